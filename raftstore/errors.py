@@ -162,8 +162,10 @@ class OutcomeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         session_id: str | None = None,
         *,
         session: Session | None = None,  # the node's last known state, for the message
+        detail: str = "",  # the cause, for the message
     ) -> None:
-        super().__init__(_with_session_details(f"{reason}: {op_id}", session, session_id))
+        what = f"{reason}: {op_id}: {detail}" if detail else f"{reason}: {op_id}"
+        super().__init__(_with_session_details(what, session, session_id))
         self.op_id = op_id
         self.reason = reason
         self.session_id = session_id

@@ -92,7 +92,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "lost-handle-never-ends": Defect(
         "The handle of a lost session is false, but `wait_ended` does not return.",
         "handles",
-        attribute(Bindings, "lost", lambda _: lambda self, lost, reason: None),
+        attribute(Bindings, "_removed", lambda _: lambda self, session_ids, reason: None),
     ),
     "bound-before-the-release": Defect(
         "A reconnect on the same node does not wait for the previous handle's `on_release`.",

@@ -273,8 +273,8 @@ async def _skips_the_owner(self: Any, session: Any, _binding: Any) -> Any:
 
 
 def _remembers_the_lost(original: Any) -> Any:
-    def fence(self: Any) -> Any:
-        lost = original(self)
+    def fence(self: Any, *reason: str) -> Any:
+        lost = original(self, *reason)
         vars(self).setdefault("lapsed", []).extend(lost)
         return lost
 

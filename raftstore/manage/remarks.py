@@ -146,7 +146,7 @@ def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     if unserved := about_unserved(name, status):
         yield f"{unserved}."
     for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
-        yield f"{name} keeps session {kept['session_id']}, because its gateway did not release it: {kept['problem']}"
+        yield f"{name} keeps session {kept['session_id']}, because its program did not release it: {kept['problem']}"
     yield from _about_refused_sessions(name, status)
     yield from _about_certificate(name, status)
     drain = status.get("drain")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
@@ -132,6 +133,7 @@ class LoopThread:
     def __init__(self, name: str) -> None:
         self._name = name
         self.thread: threading.Thread | None = None
+        self._pid = 0  # the process in which the thread runs
         self.has_ended = False
         self.ended: Future[None] = Future()  # done when the loop is closed and all callers have their errors
         self.ended.set_running_or_notify_cancel()  # Waiters must not be able to cancel it.
@@ -141,11 +143,17 @@ class LoopThread:
     @property
     def is_running(self) -> bool:
         """Whether the loop accepts work. In a forked child it never does."""
-        return self.thread is not None and self.thread.is_alive() and not self.has_ended
+        return self.thread is not None and not self.is_forked and self.thread.is_alive() and not self.has_ended
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether the thread was started in a parent process. A fork in C leaves no other sign of that."""
+        return self._pid not in (0, os.getpid())
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run this loop, and close it at the end. Raises NoThreadError."""
         self.loop = loop
+        self._pid = os.getpid()
         thread = self._new_thread()
         try:
             start_thread(thread)

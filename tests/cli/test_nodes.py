@@ -121,7 +121,7 @@ def test_status_shows_divergence_and_problems(cluster: FakeCluster) -> None:
         "vpn-2 has stopped serving: STATE_DIVERGENCE",
         "vpn-3 reports PARTIAL_WRITE",
         "vpn-3 cannot serve now: eth1 has no link",
-        "vpn-3 keeps session s, because its gateway did not release it: the device is busy",
+        "vpn-3 keeps session s, because its program did not release it: the device is busy",
         "vpn-3 cannot serve session d: there is no route",
         "If vpn-2 no longer serves any clients, run `raftstore failover --from vpn-2`.",
         "vpn-1 leader draining",

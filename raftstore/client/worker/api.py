@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -10,28 +11,56 @@ from functools import partial
 from typing import Self, TypeVar
 
 from raftstore.client.worker.dial import dial
-from raftstore.client.worker.worker import Options, WorkerClient
+from raftstore.client.worker.worker import WorkerClient, on_this_loop
 from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.store.node.bridge import Bridge
 from raftstore.store.node.callback_threads import CallbackThreads
+from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import BlockingSessionHandle, MakeHandle, SessionHandle
 from raftstore.system.clock import SystemClock
-from raftstore.system.threads import LoopThread
+from raftstore.system.log_queue import LOG_QUEUE
+from raftstore.system.threads import LoopThread, NoThreadError
 from raftstore.types import Binding, Reason, Session
 
 T = TypeVar("T")
+
+log = logging.getLogger("raftstore.worker")
 
 WORKER_START_MS = 30_000  # how long `WorkerHost.start` waits for its node by default
 WORKER_LAST_CALLBACKS_S = 5.0  # how long a stopping blocking worker waits for its calls, and then for its callbacks
 
 
-def _worker_at(socket: str | os.PathLike[str], make_handle: MakeHandle, options: Options) -> WorkerClient:
+def _path_of(socket: str | os.PathLike[str]) -> str:
     if not isinstance(socket, (str, os.PathLike)):
         raise InvalidArgument("socket", "must be the path of a node's Unix socket; a Node needs a SessionHost")
     path = os.fspath(socket)
     if not path or path.startswith(("tcp:", "http:", "https:")):
         raise InvalidArgument("socket", 'must be the path of a Unix socket; give the node api = "unix:PATH"')
-    path = os.path.abspath(path.removeprefix("unix:"))
-    return WorkerClient(path, partial(dial, path), SystemClock(), make_handle, options)
+    return os.path.abspath(os.path.expanduser(path.removeprefix("unix:")))
+
+
+def _worker_at(
+    socket: str | os.PathLike[str], make_handle: MakeHandle, options: Options, make_bridge: Callable[[], Bridge]
+) -> WorkerClient:
+    path = _path_of(socket)
+    return WorkerClient(path, partial(dial, path), SystemClock(), make_handle, options, make_bridge)
+
+
+def _on_own_thread() -> Bridge:
+    """Return a new loop for the connection, or the running one if this process cannot start threads."""
+    try:
+        bridge = Bridge(asyncio.new_event_loop(), "raftstore-worker", lambda: None)
+    except NoThreadError as problem:
+        log.info("this worker renews its deadline on the application's event loop, because %s", problem)
+        return on_this_loop()
+    return _with_queued_log(bridge)
+
+
+def _with_queued_log(bridge: Bridge) -> Bridge:
+    """Keep a slow log handler from delaying the deadline. The worker closes the queue when it stops."""
+    with suppress(NoThreadError):
+        LOG_QUEUE.open(bridge, runs_here=False)
+    return bridge
 
 
 class WorkerHost:
@@ -44,8 +73,11 @@ class WorkerHost:
     each with its own options. Each arriving session goes to one of the workers that have an `on_arrival` callback.
 
     The host connects in the background, and reconnects after the node restarts. While disconnected, its methods raise
-    `Unavailable`. It renews one deadline for all its handles on the event loop where it was created or first used. If
-    that loop is blocked for most of the node's `loop_stall_max_ms`, all handles end.
+    `Unavailable`. A dedicated thread renews one deadline for all its handles, so a busy program keeps them.
+
+    Callbacks run on the event loop where the host was created or first used. Releases are confirmed from that loop too,
+    so check your handles and send your packets there. If it has not run for three seconds, the host stops renewing,
+    and all handles end.
     """
 
     def __init__(
@@ -56,8 +88,10 @@ class WorkerHost:
         keep_alive: bool = False,
         on_arrival: Callable[[SessionHandle], object] | None = None,
         on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
+        release_veto: bool = True,
     ) -> None:
-        self._worker = _worker_at(socket, SessionHandle, Options(ttl_ms, keep_alive, on_arrival, on_release))
+        options = Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto)
+        self._worker = _worker_at(socket, SessionHandle, options, _on_own_thread)
         with suppress(RuntimeError):  # No loop is running yet, so the first call connects.
             self._worker.begin()
 
@@ -72,17 +106,17 @@ class WorkerHost:
     async def __aexit__(self, *_exc: object) -> None:
         await self.stop()
 
-    async def start(self, *, wait_ms: int = WORKER_START_MS) -> None:
+    async def start(self, *, wait_ms: int | None = WORKER_START_MS) -> None:
         """Wait until the node is connected and holds its lease. Raises Unavailable after `wait_ms`.
 
-        Raises InvalidArgument immediately if the node is a gateway, or has a `SessionHost` of its own.
+        Raises InvalidArgument immediately if the node is a gateway, or has a `SessionHost` of its own. With
+        `wait_ms=None` it waits for nothing.
         """
-        await self._worker.on_own_loop(self._worker.start(wait_ms))
+        await self._worker.start(wait_ms)
 
     async def stop(self) -> None:
         """End and release all handles, and disconnect. Otherwise their sessions wait for the deadline to pass."""
-        if not self._worker.is_forked:
-            await self._worker.on_own_loop(self._worker.stop())
+        await self._worker.stop()
 
     async def login(
         self,
@@ -95,13 +129,12 @@ class WorkerHost:
         timeout_ms: int | None = None,
     ) -> SessionHandle:
         """Start a new life of the session. See `SessionHost.login`."""
-        call = self._worker.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
-        handle: SessionHandle = await self._worker.on_own_loop(call)
+        handle: SessionHandle = await self._worker.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
         return handle
 
     async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
         """Return the live session. See `SessionHost.get`."""
-        return await self._worker.on_own_loop(self._worker.get(session_id, timeout_ms))
+        return await self._worker.get(session_id, timeout_ms)
 
     async def reconnect(
         self,
@@ -116,7 +149,7 @@ class WorkerHost:
     ) -> SessionHandle:
         """Continue the life that you have verified. See `SessionHost.reconnect`."""
         call = self._worker.reconnect(session, binding, counter, token, value, ttl_ms, timeout_ms)
-        handle: SessionHandle = await self._worker.on_own_loop(call)
+        handle: SessionHandle = await call
         return handle
 
 
@@ -135,9 +168,11 @@ class BlockingWorkerHost:
         keep_alive: bool = False,
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
+        release_veto: bool = True,
     ) -> None:
         make_handle = partial(BlockingSessionHandle, self._run)
-        self._worker = _worker_at(socket, make_handle, Options(ttl_ms, keep_alive, on_arrival, on_release))
+        options = Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto)
+        self._worker = _worker_at(socket, make_handle, options, lambda: _with_queued_log(on_this_loop()))
         self._calls = LoopThread("raftstore-worker")
         self._callbacks = self._worker.dispatcher.threads = CallbackThreads("raftstore-worker-callbacks")
         self._callbacks.start()
@@ -170,7 +205,7 @@ class BlockingWorkerHost:
     def __exit__(self, *_exc: object) -> None:
         self.stop()
 
-    def start(self, *, wait_ms: int = WORKER_START_MS) -> None:
+    def start(self, *, wait_ms: int | None = WORKER_START_MS) -> None:
         """Wait until the node is connected and holds its lease. See `WorkerHost.start`."""
         self._run(self._worker.start(wait_ms))
 

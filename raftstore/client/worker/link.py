@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from raftstore.store.node.host.handles import WORKER_LOST
 from raftstore.store.node.workers.wire import Lines, Message, ProtocolError
 from raftstore.system.clock import Clock
 from raftstore.types import OpId
@@ -23,6 +24,8 @@ log = logging.getLogger("raftstore.worker")
 WORKER_ASKS_PER_DEADLINE = 4  # A worker renews after 1/N of its remaining deadline has passed.
 WORKER_ASK_MIN_S = 0.02  # the minimum interval between requests, for example while the node has no lease
 WORKER_SILENCE_MAX_S = 5.0  # A worker without a deadline disconnects if the node is silent this long.
+
+_ROUNDING_NS = 5_000_000  # Two grants that end at the same time on the node can differ this much here.
 
 OnAnswer = Callable[[Message | None], object]  # receives the response, or None if the connection closes first
 
@@ -48,27 +51,28 @@ class LinkObserver(Protocol):
     def disconnected(self, link: NodeLink) -> None:
         """End all handles, because no more events can arrive."""
 
+    def is_stuck(self) -> bool:
+        """Return whether the deadline must not be renewed, because the application cannot confirm releases."""
+
 
 class NodeLink(Lines):
-    """Any thread may call `holds`. The rest is for the worker's event loop."""
+    """Any thread may call `holds`. The rest is for the connection's event loop."""
 
     op_id: OpId  # identifies the node's process in an OutcomeUnknown. Set after the hello.
 
     def __init__(self, clock: Clock, observer: LinkObserver) -> None:
         super().__init__()
-        self.closed = asyncio.Event()
+        self.closed: asyncio.Future[None] = self._loop.create_future()
         self._now_ns = clock.now_ns
         self._observer = observer
         self._until_ns = 0
+        self._asked_ns: int | None = None  # when the unanswered request for a deadline was sent
+        self._why_unrenewed: str | None = None  # why the last attempt did not extend the deadline, if it did not
         self._last_id = 0
         self._waiting: dict[int, OnAnswer] = {}
         self._next_ask: asyncio.TimerHandle | None = None
         self._watch: asyncio.TimerHandle | None = None
-
-    @property
-    def in_flight(self) -> int:
-        """The number of requests awaiting a response."""
-        return len(self._waiting)
+        self._silence: asyncio.TimerHandle | None = None
 
     def request(self, message: Message, on_answer: OnAnswer) -> None:
         """Send a request. `on_answer` is called once, in stream order."""
@@ -90,6 +94,8 @@ class NodeLink(Lines):
     def _apply(self, event: Message) -> None:
         match event["event"]:
             case "release":
+                if event["reason"] == WORKER_LOST:  # After a pause, this can come before the deadline's own timer.
+                    self._report_gap(self._until_ns)
                 self._observer.ended(self, event["handle"], event["reason"])
             case "arrival":
                 self._observer.arrived(self, event)
@@ -104,13 +110,12 @@ class NodeLink(Lines):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._until_ns = 0
-        for timer in filter(None, (self._next_ask, self._watch)):
-            timer.cancel()
+        self._cancel_timers()
         self._observer.disconnected(self)
         waiting, self._waiting = self._waiting, {}
         for on_answer in waiting.values():
             on_answer(None)
-        self.closed.set()
+        self.closed.set_result(None)
 
     def forget_after_fork(self) -> None:
         """Abandon this copy of the connection, because a child that read from it would steal the parent's events."""
@@ -127,22 +132,43 @@ class NodeLink(Lines):
         until_ns = self._until_ns  # The clock is read last, so a pause cannot cause a false positive.
         return self._now_ns() < until_ns
 
+    def why_lapsed(self) -> str:
+        """Return why the deadline was not renewed in time."""
+        if self._why_unrenewed is not None:
+            return self._why_unrenewed
+        if self._asked_ns is not None:
+            return f"the node has not answered for {(self._now_ns() - self._asked_ns) // 1_000_000} ms"
+        return "this process was paused, or a call held the GIL"
+
     def ask_for_deadline(self) -> None:
         """Request a deadline now, and again after each response."""
-        self.request({"op": "deadline"}, partial(self._granted, self._now_ns()))
-        if self._watch is None:
-            self._watch = self._loop.call_later(WORKER_SILENCE_MAX_S, self._give_up)
+        if self._observer.is_stuck():
+            self._why_unrenewed = "the application's event loop is blocked"
+            self._next_ask = self._loop.call_later(WORKER_ASK_MIN_S, self.ask_for_deadline)
+            return
+        asked_ns = self._now_ns()
+        self._asked_ns = asked_ns if asked_ns < self._until_ns else None  # A request that is late is not the cause.
+        self.request({"op": "deadline"}, partial(self._granted, asked_ns))
+        left_s = max(0, self._until_ns - asked_ns) / 1e9
+        self._silence = self._loop.call_later(left_s + WORKER_SILENCE_MAX_S, self._give_up)
 
     def _granted(self, asked_ns: int, answer: Message | None) -> None:
         if answer is None:
             return
+        previous_ns = self._until_ns
         self._take(self._deadline_ns(asked_ns, answer["valid_ms"]))
+        is_extended = self._until_ns - previous_ns > _ROUNDING_NS and self.holds()
+        self._why_unrenewed = None if is_extended else "the node could not renew its own lease, or had stalled"
+        self._asked_ns = None
+        self._cancel_timers()
         left_s = (self._until_ns - self._now_ns()) / 1e9
         pause_s = max(WORKER_ASK_MIN_S, left_s / WORKER_ASKS_PER_DEADLINE)
         self._next_ask = self._loop.call_later(pause_s, self.ask_for_deadline)
-        if self._watch is not None:
-            self._watch.cancel()
         self._watch_deadline()
+
+    def _cancel_timers(self) -> None:
+        for timer in filter(None, (self._next_ask, self._watch, self._silence)):
+            timer.cancel()
 
     def _deadline_ns(self, asked_ns: int, valid_ms: int) -> int:
         """A deadline counts from before the request, because the response may have been delayed arbitrarily."""
@@ -165,9 +191,7 @@ class NodeLink(Lines):
         return True
 
     def _watch_deadline(self) -> None:
-        if self._report_gap(self._until_ns):
-            self._watch = self._loop.call_later(WORKER_SILENCE_MAX_S, self._give_up)
-        else:
+        if not self._report_gap(self._until_ns):
             self._watch = self._loop.call_later((self._until_ns - self._now_ns()) / 1e9, self._watch_deadline)
 
     def _give_up(self) -> None:

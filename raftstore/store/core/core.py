@@ -531,7 +531,7 @@ class Core:
         """Stop serving permanently. From now on this node owns nothing, promises nothing and responds to nothing."""
         if self.stopped is not None:
             return
-        self.observer.fenced(self.owned.fence(), reason)
+        self.observer.fenced(self.owned.fence(reason), reason)
         self.close(f"{reason}: {detail}")
         self.observer.failed_for_good(reason, detail)
 
@@ -554,7 +554,7 @@ class Core:
         An operation that was never sent has no effect. For the others the outcome is unknown.
         """
         self.stop_taking()
-        self.owned.fence()
+        self.owned.fence(Reason.NODE_STOPPING)
         self.stopped = why
         self._timer.cancel()
         self.short_lease.cancel()

@@ -38,7 +38,7 @@ and TTLs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, KeysView
+from collections.abc import Callable, KeysView, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from raftstore import ops
@@ -59,6 +59,7 @@ AFTER_ALL_NS = 1 << 100  # later than any lease or TTL can expire
 
 LEASE_LAPSED = "LEASE_LAPSED"
 LOOP_STALLED = "LOOP_STALLED"
+GIVEN_UP = "GIVEN_UP"  # A cancelled caller gave it up, or it was bound while this process was giving it up or leaving.
 OWN_TIMEOUT_MS = 2_000  # for the node's own proposals, however short `timing.op_timeout_ms` is for callers
 REFUSED_MAX = 5  # how many times per lease duration a node retries after it is refused a lease
 
@@ -129,6 +130,9 @@ class Owned:
 
     Any thread may call `owns`, `epoch`, `expiring`, `lacking` and `is_giving_up`. The watchdog's thread may call
     `fence`. Everything else is for the node's event loop.
+
+    Sessions leave the list only in `_remove`, which calls `on_removal`. A worker's handle cannot read the list, so it
+    relies on that hook. The `reason` arguments are passed on to it.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -146,6 +150,8 @@ class Owned:
         self.has_given_up_all = False  # whether this process is leaving
         self.fences = 0  # how many times the list was emptied, so that a gap in the lease can be detected later
         self.before_grant: Callable[[str], None] | None = None  # ends the handle of the session's previous binding
+        self.on_removal: Callable[[Sequence[str], str], None] | None = None  # ends the handles of these sessions
+        self._emptying: list[None] = []  # one item for each thread in `strike_all`
         self.lease_until_ns = 0  # when this node's lease expires, by its own monotonic clock
         self._own_until_ns = 0  # `owns` is false from this time on. Never later than the lease expiry.
 
@@ -153,6 +159,11 @@ class Owned:
     def own_until_ns(self) -> int:
         """When `owns` becomes false for all sessions, unless the event loop extends it in time."""
         return self._own_until_ns
+
+    @property
+    def is_being_emptied(self) -> bool:
+        """Whether another thread may have removed sessions that it has not passed to `on_removal` yet."""
+        return bool(self._emptying)
 
     def owns(self, session_id: Any, epoch: Any = None) -> bool:
         """Return whether this node may act for the session at this instant, and has this `epoch` if one is given.
@@ -213,14 +224,20 @@ class Owned:
             self._held[session_id] = expires_ns << EPOCH_BITS | epoch
         return self._now_ns() < previous_ns  # This thread may have been paused just before it stored the new expiry.
 
-    def begin_giving_up(self, session_id: str) -> None:
+    def _remove(self, session_ids: Sequence[str], reason: str) -> None:
+        for session_id in session_ids:
+            self._held.pop(session_id, None)
+        self.last_loss = object()
+        if self.on_removal is not None:
+            self.on_removal(session_ids, reason)
+
+    def begin_giving_up(self, session_id: str, reason: str = GIVEN_UP) -> None:
         """Take the session off the list, because this node is about to propose an operation that gives it up.
 
         This must happen before the proposal is sent, so that this node has stopped by the time another may start. The
         session stays off the list even if the proposal fails.
         """
-        self._held.pop(session_id, None)
-        self.last_loss = object()
+        self._remove((session_id,), reason)
         self._giving_up[session_id] = self._giving_up.get(session_id, 0) + 1
 
     def is_giving_up(self, session_id: str) -> bool:
@@ -231,14 +248,14 @@ class Owned:
         """Return all sessions for which `is_giving_up` is true."""
         return list(self._giving_up)
 
-    def begin_release(self, session_id: str) -> int:
+    def begin_release(self, session_id: str, reason: str = GIVEN_UP) -> int:
         """Take the session off the list while the application releases it, before anything is proposed.
 
         Returns the epoch that it had on the list, or 0. This counts as a proposal, so call `end_giving_up` later.
         """
         epoch = self.epoch_held(session_id) or 0
         self._released[session_id] = epoch or self._released.get(session_id, 0)
-        self.begin_giving_up(session_id)
+        self.begin_giving_up(session_id, reason)
         return epoch
 
     def end_release(self, session_id: str) -> None:
@@ -265,7 +282,7 @@ class Owned:
         is leaving, because other nodes may take over its sessions as soon as the cluster knows.
         """
         self.has_given_up_all = True
-        return self.fence()
+        return self.fence(Reason.NODE_STOPPING)
 
     def epoch_held(self, session_id: str) -> int | None:
         """Return the session's epoch on the list, whether or not the lease is still valid."""
@@ -296,13 +313,12 @@ class Owned:
         """Return the sessions that the application may be serving, with their epochs. It must be notified of a loss."""
         return self.held() + [(session_id, epoch) for session_id, epoch in self._released.copy().items() if epoch > 0]
 
-    def strike(self, session_id: str) -> bool:
+    def strike(self, session_id: str, reason: str = GIVEN_UP) -> bool:
         """Record that this node has lost the session. Returns whether the application may be serving it."""
         is_carried = self.carried_epoch(session_id) is not None
         if session_id in self._released:
             self._released[session_id] = 0
-        self._held.pop(session_id, None)
-        self.last_loss = object()
+        self._remove((session_id,), reason)
         return is_carried
 
     def extend_lease(self, until_ns: int) -> None:
@@ -317,7 +333,7 @@ class Owned:
         """
         self._own_until_ns = min(until_ns, self.lease_until_ns)
 
-    def fence(self) -> list[tuple[str, int]]:
+    def fence(self, reason: str = LEASE_LAPSED) -> list[tuple[str, int]]:
         """Stop acting for all sessions, because the lease expired, the event loop stalled, or the node is stopping.
 
         Returns the sessions that were on the list, with their epochs. This is the only change that another thread, the
@@ -326,16 +342,16 @@ class Owned:
         """
         self._own_until_ns = 0  # first, so that `owns` is false immediately, however long the list is
         self.lease_until_ns = 0
-        return self.strike_all()
+        return self.strike_all(reason)
 
-    def strike_all(self) -> list[tuple[str, int]]:
+    def strike_all(self, reason: str = LEASE_LAPSED) -> list[tuple[str, int]]:
         """Empty the list but keep the lease. Returns the sessions that the application may be serving, with epochs."""
+        self._emptying.append(None)
         lost = self.carried()
         self._released.update(dict.fromkeys(self._released.copy(), 0))
-        for session_id, _ in lost:
-            self._held.pop(session_id, None)
-        self.last_loss = object()
+        self._remove([session_id for session_id, _ in lost], reason)
         self.fences += 1
+        self._emptying.pop()
         return lost
 
     def forget_after_fork(self) -> None:
@@ -345,6 +361,7 @@ class Owned:
         `owns` stays false.
         """
         self._now_ns = _after_all
+        self.on_removal = None  # It would wake the parent's threads and loops.
         self.fence()
 
 
@@ -501,7 +518,7 @@ class LeaseKeeper:
         """Empty the list and notify the application if `until_ns` has passed. Returns whether it has."""
         if self._clock.now_ns() < until_ns:
             return False
-        if lost := self._owned.strike_all():
+        if lost := self._owned.strike_all(reason):
             self._core.observer.fenced(lost, reason)
         return True
 

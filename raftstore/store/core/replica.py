@@ -25,12 +25,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from raftstore import ops
 from raftstore.status import HistogramStatus
-from raftstore.store.core.lease import LEASE_LAPSED, OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
+from raftstore.store.core.lease import GIVEN_UP, OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
 from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected
 from raftstore.store.ownership.events import Event, RecentEvents
 from raftstore.store.ownership.machine import StateMachine, Step
@@ -53,7 +53,6 @@ NO_LEASE = (0, 0)
 
 # The reasons that `on_fenced` receives when this process, rather than the machine, decided on the loss.
 LATE_COMMIT = "LATE_COMMIT"  # The binding was committed after its caller had given up.
-GIVEN_UP = "GIVEN_UP"  # A cancelled caller gave it up, or it was bound while this process was giving it up or leaving.
 SNAPSHOT_INSTALLED = "SNAPSHOT_INSTALLED"  # A snapshot shows that the session was lost, but not why.
 
 LATE_BINDINGS_MAX = 65_536  # Beyond this, the oldest one is never detached. No node acts for its session either way.
@@ -119,6 +118,7 @@ class Replica:
         self._lease_terms = NO_LEASE  # (length in ms, drift in ppm) of a lease that the current entry grants
         # The bindings that `detach_again` retries, each with the reason for the audit trail.
         self.late: deque[tuple[SessionRecord, str]] = deque(maxlen=LATE_BINDINGS_MAX)
+        self.on_detach_over: Callable[[str], None] = lambda session_id: None  # called when one needs no more retries
         self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is notified
         self.last_fence_ms = _last_fence_ms(machine)  # No tombstone of this node has a later fence.
 
@@ -215,7 +215,7 @@ class Replica:
                         self._take_binding(ticket, taken, waits, now_ns)
         elif ticket.request.op is ops.renew:
             if not self._owned.renew(record.session_id, record.epoch, self._expires_ns(record, now_ns)):
-                self._owned.strike(record.session_id)
+                self._owned.strike(record.session_id, TTL_EXPIRED)
                 self._lose(record.session_id, record.epoch, TTL_EXPIRED)
         elif ticket.request.binds and record.state == ATTACHED:
             self._take_binding(ticket, record, waits, now_ns)
@@ -225,7 +225,7 @@ class Replica:
             self._grant(record, now_ns)
         else:
             self._report_lost()  # now, because the application may want this binding, and an earlier loss comes first
-            if self._owned.strike(record.session_id):  # An earlier binding was valid, and this one has replaced it.
+            if self._owned.strike(record.session_id, LATE_COMMIT):  # This binding has replaced a valid one.
                 self._observer.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
             self._observer.committed_late(ticket.seq, record)
 
@@ -320,11 +320,13 @@ class Replica:
 
         No guarantee depends on this, because this node does not act for the session in any case.
         """
-        if reason == LEASE_LAPSED and record.session_id in self._owned:
-            return  # The call that made this binding was still waiting for the lease, and has given it a handle.
+        if record.session_id in self._owned:
+            return  # The call that made this binding had not finished yet, and the binding is being served after all.
         if self.machine.sessions.get(record.session_id) == record:
             request = Request(ops.detach, (record.session_id, record.state_version, reason), OWN_TIMEOUT_MS)
             self._core.submit(Ticket(request, lambda _: self.detach_later(record, reason)))
+        else:
+            self.on_detach_over(record.session_id)
 
     def detach_later(self, record: SessionRecord, reason: str) -> None:
         """Do the same in the background, as soon as this node can propose."""
@@ -350,7 +352,7 @@ class Replica:
         if mine and record.fence_until_ms > self.last_fence_ms:
             self.last_fence_ms = record.fence_until_ms
         if epoch is not None and self._is_taken_away(session_id, epoch):
-            self._owned.strike(session_id)
+            self._owned.strike(session_id, self._why_lost(session_id))
             self._lose(session_id, epoch)
         # A later operation of the same entry may have changed the session again. Only its last state is reported.
         if mine and self.waits_here(record) and self.machine.sessions.get(session_id) == record:
@@ -381,10 +383,11 @@ class Replica:
         It is delivered after the callers have their answers. `reason` defaults to that of the session's last
         transition.
         """
-        if reason is None:
-            record = self.machine.sessions.get(session_id)
-            reason = (None if record is None else as_swept(self.machine, record).reason) or "OWNER_CHANGED"
-        self._lost.setdefault(reason, {})[session_id, epoch] = None
+        self._lost.setdefault(reason or self._why_lost(session_id), {})[session_id, epoch] = None
+
+    def _why_lost(self, session_id: str) -> str:
+        record = self.machine.sessions.get(session_id)
+        return (None if record is None else as_swept(self.machine, record).reason) or "OWNER_CHANGED"
 
     def _report_lost(self) -> None:
         """Notify the application of what this node has lost, now that the callers have their answers.
@@ -470,7 +473,7 @@ class Replica:
         """Take every session off the list that the new state does not give to this process."""
         lost = [(s, e) for s, e in self._owned.carried() if self._is_taken_away(s, e)]
         for session_id, _ in lost:
-            self._owned.strike(session_id)
+            self._owned.strike(session_id, SNAPSHOT_INSTALLED)
         if lost:
             self._observer.fenced(lost, SNAPSHOT_INSTALLED)
 
@@ -500,7 +503,7 @@ class Replica:
         elif ticket.request.binds and waits and answer.reason is None:
             # The caller learns that its binding was committed. But the session has changed since, so it is already
             # lost.
-            self._owned.strike(record.session_id)  # An earlier binding may still have it on the list.
+            self._owned.strike(record.session_id, SNAPSHOT_INSTALLED)  # An earlier binding may still be on the list.
             self._lose(record.session_id, record.epoch, SNAPSHOT_INSTALLED)
         self.finish(ticket, answer, now_ns, waits)
 

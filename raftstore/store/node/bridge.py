@@ -117,6 +117,11 @@ class Bridge:
         """Whether the loop will never run again."""
         return self.loop.is_closed() if self._thread is None else self._thread.has_ended
 
+    @property
+    def is_forked(self) -> bool:
+        """Whether the loop's thread belongs to a parent process."""
+        return self._thread is not None and self._thread.is_forked
+
     async def run(self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the node's loop and return its result. Raises Unavailable if that loop ends first."""
         if self.loop is asyncio.get_running_loop():
@@ -189,10 +194,15 @@ class Bridge:
             with contextlib.suppress(RuntimeError):  # The callers' loop is closed, so no one is waiting there.
                 caller_loop.call_soon_threadsafe(_settle_all, answers)
 
-    async def close(self) -> None:
-        """Stop the node's thread, if it has one, and answer all callers that are still waiting."""
+    def close_soon(self) -> None:
+        """Stop the loop's thread, if it has one, and answer all callers that are still waiting. This does not wait."""
         if self._thread is not None:
             self._thread.stop(CLOSE_GRACE_S)
+
+    async def close(self) -> None:
+        """Like `close_soon`, but return only when the thread has ended."""
+        self.close_soon()
+        if self._thread is not None:
             await asyncio.wrap_future(self._thread.ended)
 
     def _answer_all(self, _ended: ThreadFuture[None]) -> None:

@@ -63,6 +63,11 @@ class Comeback:
                 if record := living(self._node, session_id, self._node.node_id):
                     self._name(record)
 
+    def reconsider(self, record: SessionRecord) -> None:
+        """Decide again about a session that is not being served, because a write has voided its queued detach."""
+        if self._may_act():
+            self._name(record)
+
     def _is_heard(self) -> bool:
         return self._node.bindings.is_used or (self.is_wanted and bool(self._node.dispatcher.on_assigned))
 
@@ -113,6 +118,8 @@ class Comeback:
             node.assigned(record)  # The program may have tried to resume it and failed.
         elif self._is_left_bound(record):
             self._bring_back(record)
+        elif node.dispatcher.take_up is not None and node.bindings.arrivals.is_waiting(record):
+            node.bindings.offer(record.session_id)  # An earlier offer may have timed out without a lease.
         return True
 
     def _bring_back(self, record: SessionRecord) -> None:

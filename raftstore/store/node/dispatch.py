@@ -69,6 +69,10 @@ class Dispatcher:
         """
         return self.post(lambda: self._begin(None, partial(self._fenced_calls.after_all, then), is_awaited=True))
 
+    def after_pending(self, then: Callable[[], object]) -> bool:
+        """Call `then` where callbacks run, once the pending ones have started. Returns False if that loop is closed."""
+        return self.post(partial(self._begin, None, then))
+
     def assigned(self, session: Session, *, taken_over: bool = False) -> None:
         """Notify the application that a session is waiting for it here.
 

@@ -168,7 +168,7 @@ class Node(SessionOps):
         also use it in an `atexit` handler.
         """
         runtime = self._runtime
-        if runtime.is_forked:
+        if self._is_forked():
             return
         if runtime.dispatcher.loop is not None and not self._bridge.has_ended:
             with suppress(Unavailable):  # The node's loop has already ended, for example in another stop.
@@ -210,7 +210,7 @@ class Node(SessionOps):
 
     def _opened(self) -> Runtime:
         runtime = self._runtime
-        if not runtime.is_open:
+        if not runtime.is_open or self._bridge.is_forked:
             raise self.not_running()
         if self._bridge.has_ended:
             raise loop_has_ended()
@@ -219,9 +219,13 @@ class Node(SessionOps):
             raise Unavailable(Reason.OVERLOADED, problem)
         return runtime
 
+    def _is_forked(self) -> bool:
+        """Return whether this is a child's copy. A fork in C skips the hook that tells the runtime."""
+        return self._runtime.is_forked or (self._runtime.is_open and self._bridge.is_forked)
+
     def not_running(self) -> Unavailable:
         """Return the error for a call that is made while the node is not running in this process."""
-        if self._runtime.is_forked:
+        if self._is_forked():
             detail = "runs in the parent process, from which this one was forked; call it there"
         else:
             detail = "is not running; start it first"

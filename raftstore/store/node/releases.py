@@ -118,7 +118,8 @@ class Releases:
     def unreleased(self) -> list[UnreleasedSession]:
         """Return the sessions that stay here because the application could not release them, for the node's status."""
         owned = self._node.core.owned
-        self._problems = {session_id: why for session_id, why in self._problems.items() if session_id in owned}
+        holder_of = self._node.bindings.unreleased.holder_of
+        self._problems = {one: why for one, why in self._problems.items() if one in owned or holder_of(one)}
         return [{"session_id": session_id, "problem": why} for session_id, why in self._problems.items()]
 
     async def give_up(self, request: Request, propose: Propose | None = None) -> Answer:
@@ -155,7 +156,7 @@ class Releases:
             return await node.execute(request)  # The session stays, so the application need not notice.
         reason = "MOVED" if request.op is ops.freeze else request.field("reason")
         reason = node.bindings.why_lapsed(session_id) or reason
-        node.core.owned.begin_release(session_id)
+        node.core.owned.begin_release(session_id, reason)
         try:
             with self._writes_noted(session_id, request.is_own_version) as release:
                 node.bindings.end(session_id, reason)
@@ -228,29 +229,37 @@ class Releases:
         except Exception as problem:
             raise self.failure(session_id, problem) from None
         node.core.owned.end_release(session_id)
-        self._problems.pop(session_id, None)
+        self.forget_problem(session_id)
 
     def failure(self, session_id: str, problem: Exception) -> Unavailable:
         """Record that the application could not release the session, and return the error for the requester."""
         node = self._node
-        why = f"on_release: {problem!r}"
-        if isinstance(problem, TimeoutError):
-            why = f"on_release did not finish within {dispatch.RELEASE_MAX_S:g} s"
-        elif isinstance(problem, LastValueNotSavedError):
-            why = str(problem)
-        if isinstance(problem, LastValueNotSavedError) and node.core.is_stopping:  # There is no next attempt.
-            outcome = "may be lost," if problem.may_be_saved else "was not saved, and is lost"
-            cause = f"{node.node_id} is stopping and the cluster has not confirmed the write"
-            log.warning("the last value of session %s %s because %s", session_id, outcome, cause)
-        else:
-            log.warning("%s keeps session %s, because %s", node.node_id, session_id, why)
-        self._problems[session_id] = why
-        if len(self._problems) > UNRELEASED_SHOWN_MAX:
-            del self._problems[next(iter(self._problems))]
+        why = self.note_problem(session_id, problem)
         node.count_refusal(Reason.NOT_RELEASED)
         cause = why if isinstance(problem, LastValueNotSavedError) else f"your program has not released it: {why}"
         detail = f"{node.node_id} keeps the session, because {cause}"
         return Unavailable(Reason.NOT_RELEASED, detail)
+
+    def note_problem(self, session_id: str, problem: Exception) -> str:
+        """Show a failed release in the log and in the status, and return its description."""
+        node = self._node
+        why, raised = f"on_release: {problem!r}", None
+        if isinstance(problem, TimeoutError):
+            why = f"on_release did not finish within {dispatch.RELEASE_MAX_S:g} s"
+        elif isinstance(problem, LastValueNotSavedError):
+            why = str(problem)
+        elif not node.bindings.has_workers:  # A worker logs its own traceback.
+            raised = problem
+        if not (isinstance(problem, LastValueNotSavedError) and node.core.is_stopping):  # The stop logs that loss.
+            log.warning("%s keeps session %s, because %s", node.node_id, session_id, why, exc_info=raised)
+        self._problems[session_id] = why
+        if len(self._problems) > UNRELEASED_SHOWN_MAX:
+            del self._problems[next(iter(self._problems))]
+        return why
+
+    def forget_problem(self, session_id: str) -> None:
+        """Record that no failed release holds the session any more."""
+        self._problems.pop(session_id, None)
 
     async def release_all(self) -> bool:
         """Ask the application to release all sessions, because the node is stopping. Returns whether it did.
@@ -261,7 +270,8 @@ class Releases:
             return True
         # The node may have briefly lost its lease and not be acting for all of them, while the data path keeps running.
         mine = living_sessions(self._node, self._node.node_id)
-        sessions = {record.session_id async for record in mine if record.state == ATTACHED}
+        must_release = self._node.bindings.unreleased.must_release
+        sessions = {one.session_id async for one in mine if one.state == ATTACHED or must_release(one.session_id)}
         sessions |= {session_id for session_id, lock in self._locks.items() if lock.locked()}
         # In-flight bindings may have been committed in the meantime, so repeat until none is left.
         while sessions := sessions | {session_id for session_id, _ in self._node.core.owned.held()}:
@@ -275,7 +285,7 @@ class Releases:
         try:
             async with self._lock(session_id):
                 reason = self._node.bindings.why_lapsed(session_id) or Reason.NODE_STOPPING
-                owned.begin_release(session_id)
+                owned.begin_release(session_id, reason)
                 with self._writes_noted(session_id, follows_any_write=False):
                     self._node.bindings.end(session_id, reason)
                     await self._release(session_id)

@@ -28,10 +28,10 @@ from raftstore.status import SecurityEvent
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import LegacyMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
-from raftstore.store.core.lease import LOOP_STALLED, Owned
+from raftstore.store.core.lease import GIVEN_UP, LOOP_STALLED, Owned
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
 from raftstore.store.core.proposals import Requests, Ticket
-from raftstore.store.core.replica import GIVEN_UP, LATE_COMMIT
+from raftstore.store.core.replica import LATE_COMMIT
 from raftstore.store.node import cluster_changes, waiting
 from raftstore.store.node.admission import Admission
 from raftstore.store.node.attached_gateway import AttachedGateway
@@ -179,6 +179,7 @@ class Runtime(Admission):
         self.core.exchange.on_hand_over = self._hand_over
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
         self.owned: Owned = self.core.owned
+        self.core.replica.on_detach_over = self.bindings.offer
         self.core.why_storage_refuses = persistence.watch.why_refused
         self.core.lease.on_extended = self._follow_lease
         self.core.mark_replaced = persistence.mark_replaced
@@ -413,7 +414,6 @@ class Runtime(Admission):
                 self.last_fenced_ms = self.clock.wall_ms()
             level = logging.WARNING if is_unwanted else logging.INFO
             log.log(level, "%s may no longer act for %s: %s", self.node_id, counted(len(lost), "session"), reason)
-            self.bindings.lost(lost, reason)
             self.dispatcher.fenced(lost, reason)
 
     def _stalled(self, stalled_ms: int) -> None:
@@ -421,7 +421,7 @@ class Runtime(Admission):
 
         Runs on the watchdog thread.
         """
-        lost = self.core.owned.fence()
+        lost = self.core.owned.fence(LOOP_STALLED)
         self._notify_fenced(lost, "LOOP_STALLED")
         detail = f"the node's event loop stalled for more than {stalled_ms} ms, so the node gave up its sessions"
         self.post(lambda: self._stall_ended(lost, detail))
@@ -484,7 +484,7 @@ class Runtime(Admission):
             self.core.proposals.give_up(ticket.seq)
         elif ticket.request.binds and ticket.answer.decided and ticket.answer.reason is None:
             record = ticket.answer.record
-            if self.core.owned.strike(record.session_id):
+            if self.core.owned.strike(record.session_id, LATE_COMMIT):
                 # Other callers may know that it was owned: they bound or renewed it since, or `attach` found it here.
                 self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
             self.committed_late(ticket.seq, record)

@@ -145,7 +145,9 @@ def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
         bindings=SimpleNamespace(is_used=False),
         machine=rig.replica.machine,
         core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
-        dispatcher=SimpleNamespace(on_assigned=True, assigned=lambda session, taken_over: named.append(session)),
+        dispatcher=SimpleNamespace(
+            on_assigned=True, take_up=None, assigned=lambda session, taken_over: named.append(session)
+        ),
     )
 
     async def main():

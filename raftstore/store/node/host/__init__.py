@@ -4,6 +4,8 @@
 |---|---|
 | `api.py` | The public classes. |
 | `holder.py`, `arguments.py` | The calls of a host or a worker, and argument validation. |
+| `callbacks.py` | Calls `on_arrival` and `on_release` at a pace that the program can follow. Workers use it too. |
+| `timeouts.py` | Ends a call on time even if the node's loop does not run. |
 | `binders.py` | Login, reconnect, and taking up an arrived session. **Explains why a replay evicts no one.** |
 | `handles.py` | The handle. **Explains why a session has one live handle.** |
 | `bindings.py` | Opens and ends the handles of a node. It holds the next four parts. |

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 from raftstore.errors import InvalidArgument
 from raftstore.store.node.blocking import BlockingNode
-from raftstore.store.node.callbacks import checked
 from raftstore.store.node.host.arguments import checked_life
+from raftstore.store.node.host.callbacks import HostCallbacks, Options
 from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle, MakeHandle, SessionHandle
 from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.node import Node
@@ -20,43 +18,23 @@ from raftstore.types import Binding, Session
 class _Host(HandleHolder):
     """The handle holder in the node's own process, shared by the async and the blocking host."""
 
-    def __init__(
-        self,
-        node: Node,
-        make_handle: MakeHandle,
-        ttl_ms: int | None,
-        keep_alive: bool,
-        on_arrival: Callable[[Any], object] | None,
-        on_release: Callable[[Any], object] | None,
-    ) -> None:
-        super().__init__(node, ttl_ms, keep_alive)
+    def __init__(self, node: Node, make_handle: MakeHandle, options: Options) -> None:
+        options.validate()
+        super().__init__(node, options.ttl_ms, options.keep_alive)
         self._make_handle = make_handle
-        self._on_arrival = None if on_arrival is None else checked(on_arrival)
-        release = None if on_release is None else partial(self._runtime.dispatcher.run_release, [checked(on_release)])
-        self.bindings.serve_host(node, release)
-        if on_arrival is not None:
+        self._callbacks = HostCallbacks(self._runtime.dispatcher, options, self._drop)
+        self.bindings.serve_host(node, None if options.on_release is None else self._callbacks.release)
+        if options.on_arrival is not None:
             self.bindings.arrivals.add_taker(self)
 
     def make_handle(self, session: Session) -> BaseHandle:
         return self._make_handle(session, self._runtime.owned.owns, self.bindings.writes)
 
     def announce(self, handle: BaseHandle) -> None:
-        self._runtime.dispatcher.notify(self._call_on_arrival, handle)
+        self._callbacks.announce(handle)
 
-    async def _call_on_arrival(self, handle: BaseHandle) -> None:
-        """Drop the handle if the callback fails.
-
-        Otherwise the host would keep renewing a session that no one serves.
-        """
-        assert self._on_arrival is not None
-        try:
-            result = self._on_arrival(handle)
-            if inspect.isawaitable(result):
-                await result
-        except Exception:
-            if handle:
-                self._runtime.post(partial(self.bindings.writes.drop, handle))
-            raise
+    def _drop(self, handle: BaseHandle) -> None:
+        self._runtime.post(partial(self.bindings.writes.drop, handle))
 
 
 class SessionHost:
@@ -76,7 +54,8 @@ class SessionHost:
 
     `ttl_ms` is the time to live (TTL) of the host's sessions, and defaults to `sessions.ttl_default_ms`. With
     `keep_alive`, the host renews the TTL for as long as a handle is live, so remember to close the handles of clients
-    that have gone silent.
+    that have gone silent. A renewal uses the `ttl_ms` of the call that made the handle, or else the host's, and never
+    moves the expiry earlier.
 
     Pass `on_arrival(handle)` if your server can initiate contact with its clients. It receives a new handle, with the
     client's last binding, for each session that is moved here, is taken over, or is still here after an outage or a
@@ -87,6 +66,9 @@ class SessionHost:
     handle. The node waits for the callback before the session moves, ends, or is bound again here. If the callback
     raises or takes longer than three seconds, the session stays here, and the next attempt calls it again. If this node
     loses its lease, however, other nodes take over without waiting for the callback.
+
+    If all your traffic checks its handle, pass `release_veto=False`. A failure or a timeout of `on_release` is then
+    logged, and counts as a release. A callback that has timed out may still be running when the session moves on.
 
     If `on_release` returns up to 512 bytes, the node saves them as the session's last value before it hands the session
     over, and the session stays here until they are saved. A `str`, a `bytearray` or a longer value is logged as an
@@ -110,10 +92,11 @@ class SessionHost:
         keep_alive: bool = False,
         on_arrival: Callable[[SessionHandle], object] | None = None,
         on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
+        release_veto: bool = True,
     ) -> None:
         if not isinstance(node, Node):
             raise InvalidArgument("node", "must be a Node; a BlockingNode needs a BlockingSessionHost")
-        self._host = _Host(node, SessionHandle, ttl_ms, keep_alive, on_arrival, on_release)
+        self._host = _Host(node, SessionHandle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))
 
     async def login(
         self,
@@ -192,12 +175,13 @@ class BlockingSessionHost:
         keep_alive: bool = False,
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
+        release_veto: bool = True,
     ) -> None:
         if not isinstance(node, BlockingNode):
             raise InvalidArgument("node", "must be a BlockingNode; a Node needs a SessionHost")
         self._run = node._run
         make_handle = partial(BlockingSessionHandle, node._run)
-        self._host = _Host(node._node, make_handle, ttl_ms, keep_alive, on_arrival, on_release)
+        self._host = _Host(node._node, make_handle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))
 
     def login(
         self,

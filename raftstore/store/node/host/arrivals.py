@@ -6,8 +6,8 @@ import asyncio
 from collections import deque
 from typing import TYPE_CHECKING
 
-from raftstore import ops
 from raftstore.errors import RaftstoreError
+from raftstore.store.core.lease import LEASE_LAPSED
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
 from raftstore.store.node.session_lists import living, living_sessions
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftstore.store.node.host.holder import HandleHolder
 
 # For these reasons, a session has lost its binding even though its client may still be connected.
-_CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER", WORKER_LOST}
+_CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER", WORKER_LOST, LEASE_LAPSED}
 
 
 class Arrivals:
@@ -98,7 +98,7 @@ class Arrivals:
     async def _detach(self, handle: BaseHandle) -> None:
         writes = self._bindings.writes
         try:
-            await writes.write(handle, ops.detach, (WORKER_LOST,), writes.default_timeout_ms())
+            await writes.detach(handle, WORKER_LOST)
         except RaftstoreError:
             writes.drop(handle, WORKER_LOST)
         else:
@@ -109,8 +109,7 @@ class Arrivals:
 
         async def scan() -> None:
             async for record in living_sessions(self._runtime, self._runtime.node_id):
-                is_left = record.reason == WORKER_LOST or self._runtime.core.replica.waits_here(record)
-                if is_left or (record.state == ATTACHED and not self._bindings.is_taken(record.session_id)):
+                if self.is_waiting(record):
                     self._bindings.offer(record.session_id)
 
         if self._scan is not None:

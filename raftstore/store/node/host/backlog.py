@@ -1,11 +1,11 @@
-"""Processes sessions in the background, with bounded concurrency."""
+"""Processes many sessions without holding up the event loop."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -14,6 +14,15 @@ log = logging.getLogger("raftstore.node")
 
 # How many sessions a host takes up, renews or releases concurrently. The others are queued, at most once each.
 BACKLOG_WORKERS_MAX = 256
+SLICE_HANDLES_MAX = 256  # How many handles one step on an event loop goes through. The others wait for the next.
+
+
+async def in_slices(handles: Iterable[T]) -> AsyncIterator[T]:
+    """Iterate, and let the event loop do its other work after each slice."""
+    for count, handle in enumerate(handles, 1):
+        yield handle
+        if count % SLICE_HANDLES_MAX == 0:
+            await asyncio.sleep(0)
 
 
 class Backlog(Generic[T]):

@@ -47,6 +47,7 @@ class Binder(Claim[BaseHandle]):
         self._holder = holder
         self._bindings = holder.bindings
         self._nonce = request.nonce
+        self._asked_ttl_ms: int | None = None
         self._is_abandoned = False
         self._handle: BaseHandle | None = None
 
@@ -182,7 +183,7 @@ class Binder(Claim[BaseHandle]):
             ):
                 core.replica.confirm(record)  # comeback.py explains why this is safe.
             if core.owned.owns(self._session_id, record.epoch):
-                return self._bindings.open(record, self._holder)
+                return self._bindings.open(record, self._holder, self._asked_ttl_ms)
             if self._is_late():
                 break
             await asyncio.sleep(AGAIN_S)
@@ -204,6 +205,7 @@ class Login(Binder):
     ) -> None:
         super().__init__(holder, HandOverRequest(session_id, None, is_certain=True))
         self._binding = binding
+        self._asked_ttl_ms = ttl_ms
         self._options = (binding, ttl_ms, policy)
         self._value = value
 
@@ -254,7 +256,7 @@ class Reconnect(Binder):
         self._token = request.token
         self._created_at_ms = created_at_ms
         self._binding = binding
-        self._ttl_ms = ttl_ms
+        self._asked_ttl_ms = ttl_ms
         self._value = value
         self._was_fresh = False  # whether an earlier read found the proof unspent
 
@@ -280,10 +282,20 @@ class Reconnect(Binder):
         if record.state == FROZEN:
             await self._commit(self._request(ops.resume, record.state_version, None))
             return None
-        ttl_ms = None if self._runtime.is_draining else self._ttl_ms  # A draining sticky node extends no session.
+        ttl_ms = self._new_ttl_ms(record)
         proof = (self._nonce, self._token)
         request = self._request(ops.reconnect, record.state_version, self._binding, *proof, ttl_ms, self._value)
         return None if await self._release_previous(request) else await self._commit(request)
+
+    def _new_ttl_ms(self, record: SessionRecord) -> int | None:
+        """Without a TTL from the caller, the reconnect doubles as a renewal of `keep_alive`."""
+        if self._runtime.is_draining:  # A draining sticky node extends no session.
+            return None
+        if self._asked_ttl_ms is not None:
+            return self._asked_ttl_ms
+        keep_alive = self._bindings.keep_alive
+        ttl_ms = keep_alive.ttl_ms(self._holder)
+        return ttl_ms if ttl_ms is not None and keep_alive.extends(record, ttl_ms) else None
 
 
 class TakeUp(Binder):

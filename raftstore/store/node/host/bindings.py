@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from raftstore import ops
 from raftstore.errors import InvalidArgument
@@ -14,7 +15,7 @@ from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.keep_alive import KeepAlive
 from raftstore.store.node.host.unreleased import Release, Unreleased
-from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.host.writes import HandleWrites, is_same_binding
 from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
@@ -48,6 +49,7 @@ class Bindings:
         self.workers_connected = 0
         self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions
         self._live: dict[str, BaseHandle] = {}
+        self._remembered: WeakValueDictionary[str, BaseHandle] = WeakValueDictionary()  # see `remember`
 
     def serve_host(self, node: Node, release: Release | None) -> None:
         """Serve an embedded host from now on. Any thread may call this, before or after the node starts."""
@@ -76,19 +78,40 @@ class Bindings:
         """Return the session's handle, or None. It may have become false a moment ago."""
         return self._live.get(session_id)
 
-    def open(self, record: SessionRecord, holder: HandleHolder) -> BaseHandle:
-        """Return a new handle for a session that is on the node's list."""
-        self.runtime.owned.before_grant = self._replaced
-        self._replaced(record.session_id)
+    def open(self, record: SessionRecord, holder: HandleHolder, ttl_ms: int | None = None) -> BaseHandle:
+        """Return a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""
+        session_id, owned = record.session_id, self.runtime.owned
+        owned.before_grant, owned.on_removal = self._granted, self._removed
+        self.end(session_id, REPLACED)
+        self._remembered.pop(session_id, None)
+        self.unreleased.supersede(session_id)
         handle = holder.make_handle(to_session(record))
         handle._record = record
         handle._holder = holder
-        self._live[record.session_id] = handle
+        handle._ttl_ms = ttl_ms
+        self._live[session_id] = handle
+        if session_id not in owned:  # The watchdog's thread removed it a moment before it could find this handle.
+            self._removed((session_id,), LOOP_STALLED)
         self.keep_alive.plan(handle)
         return handle
 
-    def _replaced(self, session_id: str) -> None:
+    def _granted(self, session_id: str) -> None:
         self.end(session_id, REPLACED)
+        if self._remembered and (previous := self._remembered.get(session_id)) is not None:
+            record = self.runtime.machine.sessions.get(session_id)
+            if record is None or not is_same_binding(record, previous._record):
+                del self._remembered[session_id]
+
+    def remember(self, handle: BaseHandle) -> None:
+        """Let the session's newest handle, which has ended, speak for it once more, until it is bound again.
+
+        That is how a failed logout is repeated, and how a lost worker's last value is still saved.
+        """
+        self._remembered[handle.session_id] = handle
+
+    def is_remembered(self, handle: BaseHandle) -> bool:
+        """Return whether this node has not bound the session since `remember`."""
+        return self._remembered.get(handle.session_id) is handle
 
     def would_bypass_worker(self, request: Request) -> bool:
         """Return whether the operation would rebind a session that a worker has not released.
@@ -127,10 +150,13 @@ class Bindings:
             return TTL_EXPIRED
         return LEASE_LAPSED if owned.own_until_ns >= owned.lease_until_ns else LOOP_STALLED
 
-    def lost(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
-        """End the handles of sessions that have left the node's list. The watchdog's thread may call this, too."""
-        held = self.runtime.owned.epoch_held
-        handles = [handle for one, _ in lost if (handle := self._live.get(one)) is not None and held(one) is None]
+    def _removed(self, session_ids: Sequence[str], reason: str) -> None:
+        """End the handles of sessions that have left the node's list. `Owned` calls this for every removal.
+
+        On the watchdog's thread it may run late, when the loop has already given a session a new handle.
+        """
+        owned = self.runtime.owned
+        handles = [handle for one in session_ids if (handle := self._live.get(one)) is not None and one not in owned]
         for handle in handles:
             handle._end(reason)
         if handles:

@@ -24,9 +24,12 @@ from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.holder import HandleHolder
+    from raftstore.store.node.host.writes import WriteQueue
     from raftstore.store.ownership import SessionRecord
 
 REPLACED = "REPLACED"  # the end reason when the session was bound again on the same node
+DETACHED = "DETACHED"  # the end reason when the program closed the handle
+LOGOUT = "LOGOUT"  # the end reason when the program logged it out, whether or not that succeeded
 WORKER_LOST = "WORKER_LOST"  # the end reason when the worker disconnected, died or missed its deadline
 
 Run = Callable[[Coroutine[object, None, None]], None]  # runs a coroutine, and blocks until it finishes
@@ -58,9 +61,13 @@ class BaseHandle:
     #: Why the handle ended, or None. After a process pause, it is set shortly after the handle becomes false.
     reason: str | None
 
-    # Only the handles in a node's process have these. `Bindings.open` sets them.
-    _record: SessionRecord
+    _remote: Any  # Only a worker's handles have this (raftstore/client/worker/held.py).
+    # Only the handles in a node's process use these.
+    _record: SessionRecord  # the session as it was bound
     _holder: HandleHolder
+    _ttl_ms: int | None = None  # the TTL that the call which made this handle asked for
+    _queue: WriteQueue | None = None  # created by the first write
+    _value_at_end: bytes | None = None  # the session's value when this handle ended
 
     def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:
         assert session.binding is not None
@@ -143,7 +150,10 @@ class SessionHandle(BaseHandle):
         return self.reason
 
     async def save(self, value: bytes, *, timeout_ms: int | None = None) -> None:
-        """Replace the session's value. Raises Rejected if the handle has ended, except inside its `on_release`."""
+        """Replace the session's value. Raises Rejected if the handle has ended, except inside its `on_release`.
+
+        Calls may overlap. They take effect in the order in which they were made, and before a later `close`.
+        """
         await self._writes.save(self, value, timeout_ms)
 
     async def close(self) -> None:
@@ -157,7 +167,8 @@ class SessionHandle(BaseHandle):
     async def logout(self, *, timeout_ms: int | None = None) -> None:
         """End the session, so that its client must log in again. Raises Rejected if the handle has already ended.
 
-        The handle is false afterwards, even if the call fails.
+        The handle is false afterwards, even if the call fails. The client can then still reconnect, so call this again:
+        it retries the logout, unless the session has been bound or moved since.
         """
         await self._writes.logout(self, timeout_ms)
 

@@ -8,13 +8,15 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
-from raftstore.errors import RaftstoreError, Rejected, Unavailable
+from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.claim import AGAIN_S
 from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, checked_proof
 from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient
+from raftstore.store.node.status import peek_session
 from raftstore.types import Binding, Reason, Session, SessionState
 
 if TYPE_CHECKING:
@@ -70,27 +72,32 @@ class HandleHolder(ABC):
         self.requests.make(ops.create, (session_id, binding, ttl_ms, policy))
         BINDING.validate(binding)
         MAYBE_VALUE.validate(value)
-        timeout_ms = self.bindings.writes.checked_timeout(timeout_ms)
-        return await self._bind(Login(self, session_id, binding, ttl_ms, policy, value), timeout_ms)
+        time = CallTime(self.node, timeout_ms)
+        return await self._bind(Login(self, session_id, binding, ttl_ms, policy, value), session_id, time)
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the session if it has not ended."""
-        clock = self._runtime.clock
-        until_ns = clock.now_ns() + self.bindings.writes.checked_timeout(timeout_ms) * 1_000_000
-        while True:
-            try:
-                session = await self.node.get(session_id, timeout_ms=max(1, (until_ns - clock.now_ns()) // 1_000_000))
-                break
-            except Unavailable as refusal:
-                if clock.now_ns() >= until_ns or not await self.node._bridge.run(self._is_transient(refusal)):
-                    raise
-            await asyncio.sleep(AGAIN_S)
+        time = CallTime(self.node, timeout_ms)
+        ops.SESSION_ID.validate(session_id)
+        session = self._peek(session_id) or await time.read(self._get(session_id, time))
         if session.state is SessionState.TERMINATED:
             raise Rejected(Reason.SESSION_TERMINATED, session)
         return session
 
-    async def _is_transient(self, refusal: Unavailable) -> bool:
-        return is_transient(self._runtime, refusal)
+    def _peek(self, session_id: str) -> Session | None:
+        """Return the session if this thread can read it linearizably, without the node's loop."""
+        runtime = self._runtime
+        is_readable = runtime.why_elsewhere(session_id) is None and runtime.core.may_read_now()
+        return peek_session(runtime, session_id) if is_readable else None
+
+    async def _get(self, session_id: str, time: CallTime) -> Session:
+        while True:
+            try:
+                return await self.node.get(session_id, timeout_ms=time.left_ms)
+            except Unavailable as refusal:
+                if time.is_over or not is_transient(self._runtime, refusal):
+                    raise
+            await asyncio.sleep(AGAIN_S)
 
     async def reconnect(
         self,
@@ -105,21 +112,20 @@ class HandleHolder(ABC):
         """Continue a life, identified by the session id and its creation time. Returns the new handle."""
         session_id, created_at_ms = life
         digest = checked_proof(counter, token)
-        timeout_ms = self.bindings.writes.checked_timeout(timeout_ms)
-        ttl_ms = self.bindings.keep_alive.ttl_ms(self) if ttl_ms is None else ttl_ms
+        time = CallTime(self.node, timeout_ms)
         self.requests.make(ops.reconnect, (session_id, 0, binding, counter, digest, ttl_ms, value))
         request = HandOverRequest(session_id, counter, token=digest)
         binder = Reconnect(self, request, created_at_ms, binding, ttl_ms, value)
-        return await self._bind(binder, timeout_ms)
+        return await self._bind(binder, session_id, time)
 
-    async def _bind(self, binder: Binder, timeout_ms: int) -> BaseHandle:
+    async def _bind(self, binder: Binder, session_id: str, time: CallTime) -> BaseHandle:
         try:
-            return await self.node._bridge.run(self._run(binder, timeout_ms))
-        except asyncio.CancelledError:
+            return await time.write(self._run(binder, time), session_id)
+        except (asyncio.CancelledError, OutcomeUnknown):
             self._runtime.post(binder.abandon)
             raise
 
-    async def _run(self, binder: Binder, timeout_ms: int) -> BaseHandle:
+    async def _run(self, binder: Binder, time: CallTime) -> BaseHandle:
         runtime = self._runtime
         if self._calls >= runtime.config.limits.pending_ops_max:
             runtime.count_refusal(Reason.OVERLOADED)
@@ -127,7 +133,7 @@ class HandleHolder(ABC):
             raise Unavailable(Reason.OVERLOADED, detail)
         self._calls += 1
         try:
-            return await binder.run(timeout_ms)
+            return await binder.run(time.left_ms)
         finally:
             self._calls -= 1
 

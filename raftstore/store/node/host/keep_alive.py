@@ -6,7 +6,6 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from raftstore import ops
 from raftstore.errors import RaftstoreError
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle
@@ -14,6 +13,7 @@ from raftstore.store.node.host.handles import BaseHandle
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
     from raftstore.store.node.host.holder import HandleHolder
+    from raftstore.store.ownership import SessionRecord
 
 log = logging.getLogger("raftstore.node")
 
@@ -21,7 +21,7 @@ RENEW_AGAIN_S = 0.5  # how long a host waits after a failed renewal
 
 
 class KeepAlive:
-    """The renewals of one node. Only the node's event loop uses it, unless a method says otherwise."""
+    """The renewals of one node. Only the node's event loop uses it."""
 
     def __init__(self, bindings: Bindings) -> None:
         self._bindings = bindings
@@ -29,15 +29,19 @@ class KeepAlive:
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._backlog = Backlog(self._renew)
 
-    def ttl_ms(self, holder: HandleHolder) -> int | None:
-        """Return the TTL that the holder's renewals set, or None. Any thread may call this."""
+    def ttl_ms(self, holder: HandleHolder, asked_ms: int | None = None) -> int | None:
+        """Return the TTL that the holder's renewals set, or None. `asked_ms` is that of the handle's call."""
         if holder.keep_alive_ms is None:
             return None
-        return min(holder.keep_alive_ms, int(self._runtime.machine.params["ttl_max_ms"]))
+        return min(asked_ms or holder.keep_alive_ms, int(self._runtime.machine.params["ttl_max_ms"]))
+
+    def extends(self, record: SessionRecord, ttl_ms: int) -> bool:
+        """Return whether a renewal by this TTL would move the session's expiry later."""
+        return record.expires_at_ms < self._runtime.core.cluster_clock.now_ms() + ttl_ms
 
     def plan(self, handle: BaseHandle, pause_s: float = 0.0) -> None:
         """Schedule the next renewal of the handle's session, no sooner than after the pause."""
-        ttl_ms = self.ttl_ms(handle._holder)
+        ttl_ms = self.ttl_ms(handle._holder, handle._ttl_ms)
         if ttl_ms is None or self._bindings.current(handle.session_id) is not handle:
             return
         self.cancel(handle.session_id)
@@ -59,9 +63,10 @@ class KeepAlive:
         handle = self._bindings.current(session_id)
         if not handle:
             return
-        writes = self._bindings.writes
+        ttl_ms = self.ttl_ms(handle._holder, handle._ttl_ms)
+        assert ttl_ms is not None
         try:
-            await writes.write(handle, ops.renew, (self.ttl_ms(handle._holder),), writes.default_timeout_ms())
+            await self._bindings.writes.renew(handle, ttl_ms)
         except RaftstoreError as problem:
             log.debug("session %s was not renewed: %s", session_id, problem)
             self.plan(handle, RENEW_AGAIN_S)

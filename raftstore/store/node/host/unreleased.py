@@ -2,8 +2,10 @@
 
 A handle ends immediately, and its `on_release` runs afterwards. The node waits for that callback before it gives the
 session up voluntarily, and before the session gets another handle here. A program therefore never sets up a binding
-while it is still tearing down the previous one. A failed callback is called again on the next such occasion, and a last
-value that the cluster did not save in time is written again then.
+while it is still tearing down the previous one. A failed callback is called again on the next such occasion.
+
+A last value is saved as soon as the node can: by the call that waits for the release, or else in the background. It is
+dropped, and that is logged, if the session's life, owner, binding or value changes first.
 
 A worker is notified of the end immediately, and runs its callback itself, so here its handles only wait for the
 confirmation.
@@ -15,18 +17,20 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftstore import ops
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.node import waiting
 from raftstore.store.node.host.arguments import last_value_from
-from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host.backlog import Backlog, in_slices
+from raftstore.store.node.host.callbacks import Pacer
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.writes import may_succeed_later
 from raftstore.store.node.session_lists import living
+from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.ownership import TERMINATED
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -42,17 +46,23 @@ class LastValueNotSavedError(Exception):
     """`on_release` has succeeded, but the cluster has not saved the value that it returned."""
 
     def __init__(self, problem: RaftstoreError) -> None:
-        self.may_be_saved = isinstance(problem, OutcomeUnknown)
-        outcome = "may not have been saved" if self.may_be_saved else "was not saved"
+        outcome = "may not have been saved" if isinstance(problem, OutcomeUnknown) else "was not saved"
         super().__init__(f"the last value from on_release {outcome} ({problem})")
 
 
-@dataclass
+@dataclass(slots=True)
 class _EndedHandle:
     """A handle that has ended, until its `on_release` has succeeded and its last value is saved."""
 
     handle: BaseHandle
     call: asyncio.Task[None] | None = None  # the callback, unless it is still to run or has failed
+    waiters: int = 0  # the calls that wait for this release, and so save the last value themselves
+    saving: asyncio.Lock = field(default_factory=asyncio.Lock)
+    may_be_saved: bool = False  # whether a write of the last value has had an unknown outcome
+
+    @property
+    def has_value(self) -> bool:
+        return self.handle._last_value is not None
 
 
 class Unreleased:
@@ -64,19 +74,43 @@ class Unreleased:
         self.on_release: Release | None = None
         self._entries: dict[str, _EndedHandle] = {}
         self._backlog = Backlog(self._release_in_background)
+        self._pacer = Pacer(self._runtime.dispatcher)
+        self._unsaved = Backlog(self._save_in_background)
+        self._review: asyncio.Task[None] | None = None
 
     def add(self, handle: BaseHandle) -> None:
         """Call `on_release` for a handle that has just ended."""
         if self.on_release is not None:
+            record = self._runtime.machine.sessions.get(handle.session_id)
+            handle._value_at_end = None if record is None else record.value
             self._entries[handle.session_id] = _EndedHandle(handle)
             if not self._bindings.has_workers:
                 self._backlog.add(handle.session_id)
 
-    def confirm(self, handle: BaseHandle) -> None:
-        """Record that a worker has released its handle without a last value."""
+    def confirm(self, handle: BaseHandle, value: bytes | None) -> None:
+        """Record that a worker has released its handle. The node may have given up waiting for that."""
+        entry = self._entry_of(handle)
+        if value is None:
+            if entry is not None and entry.call is None:
+                self._forget(entry)
+            return
+        if entry is None and self._bindings.is_remembered(handle):
+            entry = self._entries[handle.session_id] = _EndedHandle(handle)
+        if entry is None:
+            self._log_drop(handle, "the session has had another handle since")
+            return
+        handle._last_value = value
+        self._save_soon(entry)
+
+    def supersede(self, session_id: str) -> None:
+        """Drop a last value that came too late for the handle that is now being opened."""
+        entry = self._entries.get(session_id)
+        if entry is not None and entry.has_value:
+            self._drop(entry, "the session has got another handle")
+
+    def _entry_of(self, handle: BaseHandle) -> _EndedHandle | None:
         entry = self._entries.get(handle.session_id)
-        if entry is not None and entry.handle is handle and entry.call is None:
-            self._forget(entry)
+        return entry if entry is not None and entry.handle is handle else None
 
     def holder_of(self, session_id: str) -> HandleHolder | None:
         """Return the holder of the session's ended but unreleased handle, or None."""
@@ -85,15 +119,21 @@ class Unreleased:
 
     def is_releasing(self, handle: BaseHandle) -> bool:
         """Return whether the handle's `on_release` is running, or has left a last value that is not saved yet."""
-        entry = self._entries.get(handle.session_id)
-        return entry is not None and entry.handle is handle and (entry.call is not None or self._bindings.has_workers)
+        entry = self._entry_of(handle)
+        return entry is not None and (entry.call is not None or self._bindings.has_workers)
 
     def tick(self) -> None:
-        """Forget failed releases and last values of sessions that have left. Call this periodically."""
-        for entry in list(self._entries.values()):
+        """Retry unsaved last values, and forget the sessions that have left. Call this periodically."""
+        if self._entries and (self._review is None or self._review.done()):
+            self._review = asyncio.get_running_loop().create_task(self._review_all())
+
+    async def _review_all(self) -> None:
+        async for entry in in_slices(list(self._entries.values())):
             is_settled = entry.call.done() if entry.call is not None else self._backlog.is_idle
             if is_settled and self._has_left(entry.handle):
-                self._forget(entry)
+                self._drop(entry, "the session has left this node")
+            else:
+                self._save_soon(entry)
 
     def _has_left(self, handle: BaseHandle) -> bool:
         session_id = handle.session_id
@@ -102,13 +142,22 @@ class Unreleased:
         return living(self._runtime, session_id, self._runtime.node_id) is None
 
     async def stop(self, within_ms: int) -> bool:
-        """Wait for pending callbacks, because the node is stopping. Returns whether all finished in time."""
+        """Wait for pending callbacks and values, because the node is stopping. Returns whether the callbacks ended."""
         with suppress(TimeoutError):
             async with asyncio.timeout(within_ms / 1_000):
-                while not self._backlog.is_idle:  # noqa: ASYNC110 - `waiting` gives up when the node has failed
+                # `waiting` would give up when the node has failed.
+                while not (self._backlog.is_idle and self._unsaved.is_idle):  # noqa: ASYNC110
                     await asyncio.sleep(waiting.POLL_S)
         has_ended = self._backlog.is_idle
         self._backlog.cancel()
+        self._unsaved.cancel()
+        if self._review is not None:
+            self._review.cancel()
+        cause = f"{self._runtime.node_id} is stopping and the cluster has not confirmed the write"
+        async for entry in in_slices([entry for entry in self._entries.values() if entry.has_value]):
+            outcome = "may be lost," if entry.may_be_saved else "was not saved, and is lost"
+            log.warning("the last value of session %s %s because %s", entry.handle.session_id, outcome, cause)
+            self._forget(entry)
         return has_ended
 
     def must_release(self, session_id: str) -> bool:
@@ -126,18 +175,42 @@ class Unreleased:
         entry = self._entries.get(session_id)
         if entry is None:
             return
-        await self._run_callback(entry)
-        if entry.handle._last_value is not None:
-            await self._save_last_value(entry.handle, max(left_ms, self._runtime.config.timing.op_timeout_ms))
-        self._forget(entry)
-
-    async def _save_last_value(self, handle: BaseHandle, timeout_ms: int) -> None:
+        entry.waiters += 1
         try:
-            await self._bindings.writes.write(handle, ops.set_value, (handle._last_value,), timeout_ms)
-        except RaftstoreError as problem:
-            # After a permanent rejection the session has ended or left, so the value is no longer needed.
-            if not isinstance(problem, Rejected) or may_succeed_later(self._runtime, problem):
-                raise LastValueNotSavedError(problem) from None
+            if not entry.has_value:
+                await self._run_callback(entry)
+            await self._save_last_value(entry, left_ms)
+        finally:
+            entry.waiters -= 1
+
+    def _save_soon(self, entry: _EndedHandle) -> None:
+        if entry.has_value and not entry.waiters and self._can_write():
+            self._unsaved.add(entry.handle.session_id)
+
+    def _can_write(self) -> bool:
+        core = self._runtime.core
+        return why_not_taken(core) is None or (core.is_stopping and core.stopped is None and core.raft.has_quorum)
+
+    async def _save_in_background(self, session_id: str) -> None:
+        """This takes the session's turn, so that the write does not race with a binding. `tick` retries a failure."""
+        with suppress(TimeoutError, LastValueNotSavedError):
+            async with self._runtime.turns.take(session_id, self._runtime.config.timing.op_timeout_ms / 1_000):
+                entry = self._entries.get(session_id)
+                if entry is not None and entry.has_value and not entry.waiters and self._can_write():
+                    await self._save_last_value(entry, 0)
+
+    async def _save_last_value(self, entry: _EndedHandle, left_ms: int) -> None:
+        timeout_ms = max(left_ms, self._runtime.config.timing.op_timeout_ms)
+        async with entry.saving:
+            try:
+                if entry.has_value and self._entry_of(entry.handle) is entry:
+                    await self._bindings.writes.save_last_value(entry.handle, timeout_ms)
+            except RaftstoreError as problem:
+                entry.may_be_saved |= isinstance(problem, OutcomeUnknown)
+                if not isinstance(problem, Rejected) or may_succeed_later(self._runtime, problem):
+                    raise LastValueNotSavedError(problem) from None
+                self._drop(entry, "the session's owner, binding or value has changed")
+            self._forget(entry)
 
     async def release_or_forget(self, session_id: str, left_ms: int, taker: HandleHolder) -> bool:
         """Release an ended handle, if any, and return whether there was one. The next handle supersedes a failure.
@@ -170,15 +243,17 @@ class Unreleased:
 
     async def _release_in_background(self, session_id: str) -> None:
         entry = self._entries.get(session_id)
-        if entry is None:
+        if entry is not None and entry.call is None:
+            await self._pacer.wait()
+        if entry is None or self._entries.get(session_id) is not entry:
             return
         if entry.call is not None:  # Another task is waiting for it, and will report a failure.
             await asyncio.wait((entry.call,))
             return
         try:
             await self._run_callback(entry)
-        except Exception:
-            log.exception("on_release failed or timed out for session %s. The node keeps running.", session_id)
+        except Exception as problem:
+            self._runtime.releases.note_problem(session_id, problem)
 
     async def _run_callback(self, entry: _EndedHandle) -> None:
         if entry.call is None:
@@ -187,8 +262,13 @@ class Unreleased:
         try:
             await asyncio.shield(call)
         except asyncio.CancelledError:
-            call.add_done_callback(partial(_log_failure, entry.handle.session_id))
+            call.add_done_callback(partial(self._report_failure, entry.handle.session_id))
             raise
+
+    def _report_failure(self, session_id: str, call: asyncio.Task[None]) -> None:
+        """Report the failure of a release whose caller has stopped waiting. The next attempt calls it again."""
+        if not call.cancelled() and isinstance(problem := call.exception(), Exception):
+            self._runtime.releases.note_problem(session_id, problem)
 
     async def _call(self, entry: _EndedHandle) -> None:
         assert self.on_release is not None
@@ -197,18 +277,29 @@ class Unreleased:
         except BaseException:
             entry.call = None
             raise
-        if (value := last_value_from(result, entry.handle.session_id, log)) is None:
-            self._forget(entry)
-        else:
+        if (value := last_value_from(result, entry.handle.session_id, log)) is not None:
             entry.handle._last_value = value
+        if entry.has_value:
+            self._save_soon(entry)
+        else:
+            self._forget(entry)
+
+    def _drop(self, entry: _EndedHandle, why: str) -> None:
+        if entry.has_value and self._entry_of(entry.handle) is entry:
+            self._log_drop(entry.handle, why, may_be_saved=entry.may_be_saved)
+        self._forget(entry)
+
+    def _log_drop(self, handle: BaseHandle, why: str, *, may_be_saved: bool = False) -> None:
+        """The end of a life is routine, and needs no value."""
+        record = self._runtime.machine.sessions.get(handle.session_id)
+        level = logging.WARNING
+        if record is None or record.state == TERMINATED or record.created_at_ms != handle.session.created_at_ms:
+            level, why = logging.INFO, "its life has ended"
+        outcome = "may not have been saved" if may_be_saved else "was not saved"
+        log.log(level, "the last value of session %s %s, because %s", handle.session_id, outcome, why)
 
     def _forget(self, entry: _EndedHandle) -> None:
-        if self._entries.get(entry.handle.session_id) is entry:
+        if self._entry_of(entry.handle) is entry:
             del self._entries[entry.handle.session_id]
+            self._runtime.releases.forget_problem(entry.handle.session_id)
             entry.handle._holder.forget(entry.handle)
-
-
-def _log_failure(session_id: str, call: asyncio.Task[None]) -> None:
-    """Report the failure of a release whose caller has stopped waiting. The next attempt calls it again."""
-    if not call.cancelled() and (problem := call.exception()) is not None:
-        log.warning("on_release failed or timed out for session %s: %r", session_id, problem)

@@ -2,23 +2,28 @@
 
 A write is proposed only while the session still has the handle's binding. A newer binding that is committed first
 increases the version, so a write from an old handle never affects it.
+
+**Order.** A handle's writes take turns, first in, first out, and a write is retried only during its turn. One that was
+cancelled or has timed out may still be undecided when the next is proposed. It expects the same version as that one or
+an older one, so it either commits first, or never.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
-from raftstore.errors import RaftstoreError, Rejected, Unavailable
+from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.bridge import settle
 from raftstore.store.node.claim import AGAIN_S
 from raftstore.store.node.fetch import TRANSIENT
-from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.handles import DETACHED, LOGOUT, WORKER_LOST, BaseHandle
+from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import RECOVERING, lease_length_ms
@@ -28,7 +33,11 @@ if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
     from raftstore.store.node.runtime import Runtime
 
+HANDLE_SAVES_MAX = 4_096  # How many saves of one handle may be in progress. The next one is refused with OVERLOADED.
+
 _VALUE = ops.Value()
+
+Find = Callable[[BaseHandle], SessionRecord | None]  # returns the session if the handle may still write to it
 
 
 def is_transient(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
@@ -52,6 +61,38 @@ def is_same_binding(record: SessionRecord, bound: SessionRecord) -> bool:
     return record.state == ATTACHED and unchanged == bound
 
 
+class WriteQueue:
+    """The writes of one handle."""
+
+    __slots__ = ("logout", "saves", "turn", "values", "version")
+
+    def __init__(self) -> None:
+        self.turn = asyncio.Lock()
+        self.logout = asyncio.Lock()  # A logout cannot keep the turn, because its `on_release` may save.
+        self.saves = 0  # how many are in progress
+        self.values: set[bytes | None] = set()  # those that this handle has stored, or may still store
+        self.version = 0  # the version that the last of them expects
+
+
+def _queue_of(handle: BaseHandle) -> WriteQueue:
+    if handle._queue is None:
+        handle._queue = WriteQueue()
+    return handle._queue
+
+
+@asynccontextmanager
+async def _holding(lock: asyncio.Lock, time: CallTime) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(time.left_ms / 1_000 if lock.locked() else None):
+            await lock.acquire()
+    except TimeoutError:
+        raise Unavailable(Reason.OVERLOADED, "the call timed out behind earlier writes of its handle") from None
+    try:
+        yield
+    finally:
+        lock.release()
+
+
 class HandleWrites:
     """The writes of one node. Any loop may await `save`, `logout` and `close`. The rest runs on the node's loop."""
 
@@ -69,40 +110,90 @@ class HandleWrites:
         timing = self._runtime.config.timing
         return min(lease_length_ms(self._runtime.machine.params) + 2 * timing.op_timeout_ms, timing.op_timeout_max_ms)
 
+    def _time(self, timeout_ms: int | None = None) -> CallTime:
+        return CallTime(self._bindings.node, timeout_ms)
+
+    # --- the program's calls ---------------------------------------------------------------------------------------
     async def save(self, handle: BaseHandle, value: bytes, timeout_ms: int | None) -> None:
         """Replace the value of the handle's session."""
         _VALUE.validate(value)
-        await self._run(self._save, handle, value, self.checked_timeout(timeout_ms))
+        time = self._time(timeout_ms)
+        await time.write(self._save(handle, value, time), handle.session_id)
 
     async def logout(self, handle: BaseHandle, timeout_ms: int | None) -> None:
-        """End the handle's session."""
-        await self._run(self._leave, handle, ops.terminate, ("LOGOUT", False), self.checked_timeout(timeout_ms))
+        """End the handle's session, or try again to end it."""
+        time = self._time(timeout_ms)
+        await self._run_last(handle, LOGOUT, self._logout(handle, time), time)
 
     async def close(self, handle: BaseHandle) -> None:
         """Detach the handle's session, now or in the background."""
         if handle.reason is None:
             with suppress(RaftstoreError):
-                timeout_ms = self._runtime.config.timing.op_timeout_ms
-                await self._run(self._leave, handle, ops.detach, ("DETACHED",), timeout_ms)
+                time = self._time(self._runtime.config.timing.op_timeout_ms)
+                await self._run_last(handle, DETACHED, self._close(handle, time), time)
 
-    def checked_timeout(self, timeout_ms: int | None) -> int:
-        """Return a caller's timeout or the default. Raises Unavailable if the node is not running. Thread-safe."""
-        self._bindings.requests.timeout_ms.validate(timeout_ms)
-        self._bindings.node._opened()
-        return timeout_ms or self.default_timeout_ms()
+    async def _run_last(
+        self, handle: BaseHandle, reason: str, work: Coroutine[object, None, None], time: CallTime
+    ) -> None:
+        """Run the call that ends a handle. It is false afterwards, even if the node's loop has not seen the call."""
+        try:
+            await time.write(work, handle.session_id)
+        except (OutcomeUnknown, asyncio.CancelledError):
+            if handle:
+                handle._end(reason)
+                self._runtime.post(partial(self._abandon, handle))
+            raise
 
-    async def _run(self, work: Callable[..., Any], *arguments: object) -> None:
-        self._bindings.node._opened()
-        await self._bindings.node._bridge.run(work(*arguments))
-
-    async def _save(self, handle: BaseHandle, value: bytes, timeout_ms: int) -> None:
-        if not self._bindings.unreleased.is_releasing(handle):
-            self._check_live(handle)
-        await self.write(handle, ops.set_value, (value,), timeout_ms)
-
-    def _check_live(self, handle: BaseHandle) -> None:
-        if not handle:
+    async def _save(self, handle: BaseHandle, value: bytes, time: CallTime) -> None:
+        if handle._last_value is not None or not (handle or self._bindings.unreleased.is_releasing(handle)):
             raise self._has_ended(handle)
+        queue = _queue_of(handle)
+        if queue.saves >= HANDLE_SAVES_MAX:
+            self._runtime.count_refusal(Reason.OVERLOADED)
+            raise Unavailable(Reason.OVERLOADED, f"this handle has {HANDLE_SAVES_MAX} saves in progress; try again")
+        queue.saves += 1
+        try:
+            async with _holding(queue.turn, time):
+                await self._write(handle, ops.set_value, (value,), time, self._record_for_save)
+        finally:
+            queue.saves -= 1
+
+    async def _close(self, handle: BaseHandle, time: CallTime) -> None:
+        if handle:
+            self._bindings.end(handle.session_id, DETACHED)
+            await self._leave(handle, ops.detach, (DETACHED,), time, self._record_of)
+
+    async def _logout(self, handle: BaseHandle, time: CallTime) -> None:
+        async with _holding(_queue_of(handle).logout, time):
+            if handle:
+                self._bindings.end(handle.session_id, LOGOUT)
+                self._bindings.remember(handle)
+            elif handle.reason != LOGOUT or self._record_for_logout(handle) is None:
+                raise self._has_ended(handle)
+            await self._leave(handle, ops.terminate, (LOGOUT, False), time, self._record_for_logout)
+
+    async def _leave(
+        self, handle: BaseHandle, op: ops.Operation, fields: tuple[Any, ...], time: CallTime, find: Find
+    ) -> None:
+        session_id = handle.session_id
+        self._leaving[session_id] = handle
+        try:
+            if handle._queue is not None:
+                async with _holding(handle._queue.turn, time):
+                    pass  # The earlier saves are done. Keeping the turn would block those of `on_release`.
+            await self._write(handle, op, fields, time, find)
+        except BaseException:
+            self.drop(handle)
+            raise
+        finally:
+            if self._leaving.get(session_id) is handle:
+                del self._leaving[session_id]
+
+    def _abandon(self, handle: BaseHandle) -> None:
+        """Clean up after a close or a logout whose caller has ended the handle itself."""
+        if self._bindings.current(handle.session_id) is handle:
+            self._bindings.remember(handle)
+            self.drop(handle)
 
     def _has_ended(self, handle: BaseHandle) -> Rejected:
         record = self._runtime.machine.sessions.get(handle.session_id)
@@ -113,21 +204,24 @@ class HandleWrites:
         detail = f"the handle has ended ({handle.reason or 'the node may not act for the session'})"
         return Rejected(reason, session, detail=detail, session_id=handle.session_id)
 
-    async def _leave(self, handle: BaseHandle, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int) -> None:
-        session_id = handle.session_id
-        self._check_live(handle)
-        self._bindings.end(session_id, fields[0])
-        self._leaving[session_id] = handle
-        try:
-            await self.write(handle, op, fields, timeout_ms)
-        except BaseException:
-            self.drop(handle)
-            raise
-        finally:
-            if self._leaving.get(session_id) is handle:
-                del self._leaving[session_id]
+    # --- the node's own writes -------------------------------------------------------------------------------------
+    async def renew(self, handle: BaseHandle, ttl_ms: int) -> None:
+        """Renew the session's TTL, unless that would move its expiry earlier."""
+        time = self._time()
+        async with _holding(_queue_of(handle).turn, time):
+            await self._write(handle, ops.renew, (ttl_ms,), time, self._record_of)
 
-    def drop(self, handle: BaseHandle, reason: str = "DETACHED") -> None:
+    async def save_last_value(self, handle: BaseHandle, timeout_ms: int) -> None:
+        """Save what the handle's `on_release` has returned. Raises Rejected if the session has changed since."""
+        time = self._time(timeout_ms)
+        async with _holding(_queue_of(handle).turn, time):
+            await self._write(handle, ops.set_value, (handle._last_value,), time, self._record_for_last_value)
+
+    async def detach(self, handle: BaseHandle, reason: str) -> None:
+        """Detach the session of a handle that has ended."""
+        await self._write(handle, ops.detach, (reason,), self._time(), self._record_of)
+
+    def drop(self, handle: BaseHandle, reason: str = DETACHED) -> None:
         """End a handle that the program does not want, and detach its session in the background."""
         record = self._record_of(handle)
         if record is not None:
@@ -136,11 +230,12 @@ class HandleWrites:
 
     def detach_later(self, record: SessionRecord, reason: str) -> None:
         """Stop acting for a binding that has no live handle, and detach its session in the background."""
-        if self._runtime.owned.strike(record.session_id):
+        if self._runtime.owned.strike(record.session_id, reason):
             self._runtime.fenced([(record.session_id, record.epoch)], reason)
         self._runtime.comeback.note_late(record)
         self._runtime.core.replica.detach_later(record, reason)
 
+    # --- which state of the session a write may change -------------------------------------------------------------
     def _record_of(self, handle: BaseHandle) -> SessionRecord | None:
         """Return the session if it still has this handle's binding, and no newer handle."""
         record = self._runtime.machine.sessions.get(handle.session_id)
@@ -148,53 +243,99 @@ class HandleWrites:
         return record if is_newest and record is not None and is_same_binding(record, handle._record) else None
 
     def _detached_record_of(self, handle: BaseHandle) -> SessionRecord | None:
-        """Return the session if it was detached before this handle's last value could be saved.
+        """Return the session if it is detached, and still has the handle's life and owner."""
+        record = self._own_record_of(handle)
+        return record if record is not None and record.state == RECOVERING else None
 
-        The host releases a handle before it binds the session again, so there was no other handle in between.
-        """
-        record = living(self._runtime, handle.session_id, self._runtime.node_id)
-        if record is None or not self._bindings.unreleased.is_releasing(handle):
+    def _own_record_of(self, handle: BaseHandle) -> SessionRecord | None:
+        record, bound = living(self._runtime, handle.session_id, self._runtime.node_id), handle._record
+        is_same = record is not None and (record.created_at_ms, record.epoch) == (bound.created_at_ms, bound.epoch)
+        return record if is_same else None
+
+    def _record_for_save(self, handle: BaseHandle) -> SessionRecord | None:
+        """Saves that were called before a close keep their place. Otherwise a last value overtakes those that wait."""
+        if handle or self._leaving.get(handle.session_id) is handle:
+            return self._record_of(handle) or self._record_in_release(handle)
+        return self._record_in_release(handle) if handle._last_value is None else None
+
+    def _record_in_release(self, handle: BaseHandle) -> SessionRecord | None:
+        """The host releases a handle before it opens the next, so there was no other handle in between."""
+        if not self._bindings.unreleased.is_releasing(handle):
             return None
-        return record if record.state == RECOVERING and record.epoch == handle.epoch else None
+        return self._record_of(handle) or self._detached_record_of(handle)
+
+    def _record_for_last_value(self, handle: BaseHandle) -> SessionRecord | None:
+        record = self._record_in_release(handle)
+        if record is None or record.value == handle._value_at_end:
+            return record
+        return record if record.value in _queue_of(handle).values else None
+
+    def _record_for_logout(self, handle: BaseHandle) -> SessionRecord | None:
+        """A failed logout leaves the session detached."""
+        if not self._bindings.is_remembered(handle):
+            return None
+        return self._record_of(handle) or self._detached_record_of(handle)
 
     def _awaits_detach(self, handle: BaseHandle) -> bool:
         """Return whether a late commit has replaced the binding of a handle whose last value is still to be saved.
 
         That binding is not being served, and the node is about to detach it. The value can be saved after that.
         """
-        record = living(self._runtime, handle.session_id, self._runtime.node_id)
+        record = self._own_record_of(handle)
         if record is None or not self._bindings.unreleased.is_releasing(handle):
             return False
-        return record.state == ATTACHED and record.epoch == handle.epoch and self._runtime.comeback.is_late(record)
+        return record.state == ATTACHED and self._runtime.comeback.is_late(record)
 
-    async def write(self, handle: BaseHandle, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int) -> None:
-        """Commit an operation at the session's current version, as long as it has this handle's binding."""
-        clock = self._runtime.clock
-        until_ns = clock.now_ns() + timeout_ms * 1_000_000
+    # --- one write -------------------------------------------------------------------------------------------------
+    async def _write(
+        self, handle: BaseHandle, op: ops.Operation, fields: tuple[Any, ...], time: CallTime, find: Find
+    ) -> None:
+        """Commit an operation at the current version of the session, for as long as `find` returns it."""
         while True:
-            record = self._record_of(handle) or (self._detached_record_of(handle) if op is ops.set_value else None)
-            if record is None and op is ops.set_value and self._awaits_detach(handle) and clock.now_ns() < until_ns:
+            record = find(handle)
+            if record is None and op is ops.set_value and self._awaits_detach(handle) and not time.is_over:
                 await asyncio.sleep(AGAIN_S)
                 continue
-            # A `save` that has lost a race must not overwrite the last value with its next attempt.
-            is_outdated = op is ops.set_value and handle._last_value not in (None, *fields)
-            if record is None or is_outdated:
+            if record is None:
                 raise self._has_ended(handle)
-            left_ms = max(1, (until_ns - clock.now_ns()) // 1_000_000)
-            request = handle._holder.requests.make(op, (record.session_id, record.state_version, *fields), left_ms)
-            request.is_upkeep = op is ops.renew
-            request.is_in_release = handle.reason is not None and not op.gives_up
-            request.is_own_version = True
-            try:
-                written = await self.commit(request)
-            except (Rejected, Unavailable) as refusal:
-                if not may_succeed_later(self._runtime, refusal) or clock.now_ns() >= until_ns:
-                    raise
-                await asyncio.sleep(AGAIN_S)
-            else:
-                if not op.gives_up:
-                    handle.session = to_session(written)
+            if op is ops.renew and not self._bindings.keep_alive.extends(record, fields[0]):
+                handle.session = to_session(record)
                 return
+            try:
+                written = await self.commit(self._request(handle, record, op, fields, time))
+                break
+            except (Rejected, Unavailable) as refusal:
+                if not may_succeed_later(self._runtime, refusal) or time.is_over:
+                    raise
+            await asyncio.sleep(AGAIN_S)
+        if not op.gives_up:
+            handle.session = to_session(written)
+            self._keep_detach_due(handle, record, written)
+
+    def _request(
+        self, handle: BaseHandle, record: SessionRecord, op: ops.Operation, fields: tuple[Any, ...], time: CallTime
+    ) -> Request:
+        if op is ops.set_value:
+            queue = _queue_of(handle)
+            if record.state_version != queue.version:  # No write that expects an older version can still commit.
+                queue.values &= {record.value}
+                queue.version = record.state_version
+            queue.values.add(fields[0])
+        request = handle._holder.requests.make(op, (record.session_id, record.state_version, *fields), time.left_ms)
+        request.is_upkeep = op is ops.renew
+        request.is_in_release = handle.reason is not None and not op.gives_up
+        request.is_own_version = True
+        return request
+
+    def _keep_detach_due(self, handle: BaseHandle, before: SessionRecord, written: SessionRecord) -> None:
+        """A queued detach expects a version, so a write to a session that is not being served has voided it."""
+        runtime, session_id = self._runtime, written.session_id
+        if written.state != ATTACHED or session_id in runtime.owned or runtime.owned.is_giving_up(session_id):
+            return
+        if runtime.comeback.is_late(before):
+            self.detach_later(written, WORKER_LOST if handle.reason == WORKER_LOST else DETACHED)
+        else:
+            runtime.comeback.reconsider(written)
 
     async def commit(self, request: Request) -> SessionRecord:
         """Execute one operation for the host, and return the resulting session."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.node.host.arguments import MAYBE_VALUE
-from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Lines, Message, ProtocolError, decoded
+from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Lines, Message, ProtocolError, decoded, salvaged
 from raftstore.store.node.workers.worker import RemoteWorker, shown
 from raftstore.types import Binding, Reason
 
@@ -93,6 +93,16 @@ class WorkerLink(Lines):
         except (InvalidArgument, Unavailable) as problem:
             self.send({"id": message["id"], "error": _error_of(problem)})
 
+    def garbled(self, line: bytes, problem: str) -> None:
+        """Fail only this request if its id can still be read, because its data may come from one VPN client."""
+        message = salvaged(line) if self._has_greeted else None
+        if message is not None and message.get("op") == "released":
+            self._released(message)
+        elif message is not None and _ID.allows(message.get("id")):
+            self.send({"id": message["id"], "error": _error_of(InvalidArgument("line", problem))})
+        else:
+            super().garbled(line, problem)
+
     def _begin(self, op: object, request: Message) -> None:
         if not isinstance(op, str) or op not in _FIELDS:
             raise InvalidArgument("op", f"must be one of {', '.join(_FIELDS)}, released")
@@ -141,26 +151,26 @@ class WorkerLink(Lines):
         return {}
 
     def _released(self, message: Message) -> None:
-        """This message gets no response, so an error in it closes the connection."""
+        """This message gets no response, so without a valid handle it closes the connection."""
         try:
-            _check_fields(message, _RELEASED_FIELDS)
             number = _number_of(message)
+        except InvalidArgument as mistake:
+            raise ProtocolError(f"released: {mistake}") from None
+        value, problem = self._last_value_of(number, message), _problem_of(message)
+        # Calls that arrived before it start on the next loop iteration, and must still find the handle.
+        self._loop.call_soon(self._worker.note_answer, number, value, problem)
+
+    def _last_value_of(self, number: int, message: Message) -> bytes | None:
+        """An unusable value is only logged, as it is for `on_release`."""
+        try:
             value = decoded(message, "value")
             MAYBE_VALUE.validate(value)
         except InvalidArgument as mistake:
-            raise ProtocolError(f"released: {mistake}") from None
-        # Calls that arrived before it start on the next loop iteration, and must still find the handle.
-        self._loop.call_soon(self._note_released, number, value, message.get("problem"))
-
-    def _note_released(self, number: int, value: bytes | None, problem: object) -> None:
-        handle = self._worker.find(number)
-        if handle is None:
-            if problem is not None:  # The node gave up on the worker, which would keep this handle forever.
-                self.send({"event": "forget", "handle": number})
-        elif problem is None:
-            self._worker.confirm_release(handle, value)
-        else:
-            self._worker.fail_release(handle, str(problem)[:PROBLEM_CHARS_MAX])
+            handle = self._worker.find(number)
+            whose = f"a worker's handle {number}" if handle is None else f"session {handle.session_id}"
+            log.error("the last value of %s was not saved: it %s", whose, mistake.problem)
+            return None
+        return value
 
     # --- calls -----------------------------------------------------------------------------------------------------
     async def _login(self, request: Message) -> Message:
@@ -194,8 +204,7 @@ class WorkerLink(Lines):
         return {}
 
     async def _logout(self, request: Message) -> Message:
-        handle = self._worker.require(_number_of(request))
-        await self._worker.bindings.writes.logout(handle, request.get("timeout_ms"))
+        await self._worker.logout(_number_of(request), request.get("timeout_ms"))
         return {}
 
 
@@ -204,6 +213,18 @@ def _check_fields(message: Message, known: frozenset[str]) -> None:
     if not message.keys() <= known:
         name = min(message.keys() - known)[: ops.ID_CHARS_MAX]
         raise InvalidArgument(name, f"is an unknown field; known: {', '.join(sorted(known))}")
+
+
+def _problem_of(released: Message) -> str | None:
+    """Return why a worker has not released a handle, or None if it has. Any doubt keeps the session."""
+    try:
+        _check_fields(released, _RELEASED_FIELDS)
+    except InvalidArgument as mistake:
+        return f"released: {mistake}"
+    problem = released.get("problem")
+    if problem == "":
+        return 'the problem is empty; omit the key "problem" to confirm a release'
+    return None if problem is None else str(problem)[:PROBLEM_CHARS_MAX]
 
 
 def _required(request: Message, field: str) -> Any:

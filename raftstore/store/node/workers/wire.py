@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from abc import ABC, abstractmethod
 from base64 import b64decode, b64encode
 from typing import Any, cast
@@ -14,7 +15,8 @@ from raftstore.errors import InvalidArgument
 WORKER_PATH = "/v1/worker"
 WORKER_PROTOCOL = "raftstore-worker/1"  # the value of the Upgrade header
 
-WORKER_LINE_BYTES_MAX = 16_384  # A longer line closes a worker's connection.
+WORKER_LINE_BYTES_MAX = 16_384  # A longer request of a worker is refused.
+WORKER_SKIPPED_BYTES_MAX = 1 << 20  # A longer line closes a worker's connection.
 WORKER_UNSENT_BYTES_MAX = 32 << 20  # It is also closed if this much data is queued for a peer that does not read.
 WORKER_CALLS_MAX = 4_096  # concurrent calls per worker; further ones are refused with OVERLOADED
 
@@ -45,6 +47,10 @@ class Lines(asyncio.Protocol, ABC):
     def broken(self, problem: str) -> None:
         """Report why this end is about to close the connection."""
 
+    def garbled(self, line: bytes, problem: str) -> None:
+        """Handle a line that is too long, or is not strict JSON. Skipping it could mean missing an event."""
+        raise ProtocolError(f"a line {problem}")
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)  # uvloop's class does not derive from asyncio's
         self.is_connected = True
@@ -58,10 +64,24 @@ class Lines(asyncio.Protocol, ABC):
         *lines, self._unread = (self._unread + data).split(b"\n")
         try:
             for line in lines:
-                self.received(_parsed(line))
+                self._read_line(line)
             _check_length(self._unread)
-        except ProtocolError as problem:  # Skipping a line could mean missing an event.
+        except ProtocolError as problem:
             self.hang_up(str(problem))
+
+    def _read_line(self, line: bytes) -> None:
+        if len(line) > WORKER_LINE_BYTES_MAX:
+            _check_length(line)
+            self.garbled(line, f"is longer than {WORKER_LINE_BYTES_MAX} bytes")
+            return
+        try:
+            message = orjson.loads(line)
+        except orjson.JSONDecodeError as problem:
+            self.garbled(line, f"is not JSON in UTF-8: {problem}")
+            return
+        if type(message) is not dict:
+            raise ProtocolError("a line is not a JSON object")
+        self.received(message)
 
     def send(self, message: Message) -> None:
         """Queue a message behind all earlier ones. Without a connection it is dropped."""
@@ -92,19 +112,17 @@ class Lines(asyncio.Protocol, ABC):
 
 
 def _check_length(line: bytes) -> None:
-    if len(line) > WORKER_LINE_BYTES_MAX:
-        raise ProtocolError(f"a line is longer than {WORKER_LINE_BYTES_MAX} bytes")
+    if len(line) > WORKER_SKIPPED_BYTES_MAX:
+        raise ProtocolError(f"a line is longer than {WORKER_SKIPPED_BYTES_MAX} bytes")
 
 
-def _parsed(line: bytes) -> Message:
-    _check_length(line)
+def salvaged(line: bytes) -> Message | None:
+    """Return a garbled line as a message if its structure is intact. Its strings may be damaged."""
     try:
-        message = orjson.loads(line)
-    except orjson.JSONDecodeError as problem:
-        raise ProtocolError(f"a line is not JSON: {problem}") from None
-    if type(message) is not dict:
-        raise ProtocolError("a line is not a JSON object")
-    return message
+        message = json.loads(line.decode(errors="replace"), strict=False)
+    except (ValueError, RecursionError):
+        return None
+    return message if type(message) is dict else None
 
 
 def encoded(value: bytes | None) -> str | None:
@@ -118,4 +136,4 @@ def decoded(message: Message, field: str) -> bytes | None:
     try:
         return None if text is None else b64decode(text, validate=True)
     except (TypeError, ValueError):
-        raise InvalidArgument(field, "must be a Base64 string") from None
+        raise InvalidArgument(field, "must be a Base64 string: standard, padded, and on one line") from None

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from raftstore.errors import Rejected
 from raftstore.store.node import dispatch, waiting
-from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
+from raftstore.store.node.host.handles import LOGOUT, WORKER_LOST, BaseHandle
 from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.workers.deadline import Deadline
 from raftstore.store.node.workers.wire import Message, encoded
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.node")
 
 WORKER_ANSWER_MAX_S = 0.5  # Extra time beyond RELEASE_MAX_S, so that a worker can report its own timeout.
+WORKER_LOGOUTS_MAX = 65_536  # How many failed logouts a worker can repeat. The oldest is then refused.
 
 
 class ReleaseFailedError(Exception):
@@ -40,7 +41,6 @@ class RemoteHandle(BaseHandle):
         self.is_asked = False  # whether a `release` event is unanswered
         self.is_released = False
         self.is_overdue = False  # whether a wait for its release has failed
-        self.left_value: bytes | None = None  # the last value that the worker sent with its confirmation
         self.answer: asyncio.Future[str | None] | None = None  # gets None for a release, or the worker's problem
 
     def _end(self, reason: str) -> None:
@@ -65,7 +65,8 @@ class RemoteWorker(HandleHolder):
         self._handles: dict[int, RemoteHandle] = {}  # handles sent to the worker, until they are released
         self._ended: deque[RemoteHandle] = deque()  # ended handles that the worker has not been notified of yet
         self._is_send_scheduled = False
-        self._fences = self._runtime.owned.fences
+        self._lost: dict[int, RemoteHandle] = {}  # handles that the node gave up on, until the worker has answered
+        self._logouts: OrderedDict[int, RemoteHandle] = OrderedDict()  # handles whose logout has not succeeded
         self.bindings.serve_worker(self, lambda handle: handle.worker.release(handle))
         self.bindings.workers_connected += 1
 
@@ -98,25 +99,30 @@ class RemoteWorker(HandleHolder):
             raise Rejected(Reason.OWNERSHIP_CONFLICT, detail="the handle has ended")
         return self._handles[number]
 
+    async def logout(self, number: int, timeout_ms: int | None) -> None:
+        """End the session of a handle. After a failure the worker may repeat this, although it has released it."""
+        handle = self._logouts.get(number)
+        if handle is None:
+            handle = self._logouts[number] = self.require(number)
+            if len(self._logouts) > WORKER_LOGOUTS_MAX:
+                self._logouts.popitem(last=False)
+        try:
+            await self.bindings.writes.logout(handle, timeout_ms)
+            self._logouts.pop(number, None)
+        finally:
+            if handle.reason != LOGOUT:  # This was no attempt, so there is nothing to repeat.
+                self._logouts.pop(number, None)
+
     # --- events and deadlines --------------------------------------------------------------------------------------
     def renew(self) -> int:
         """Return a new deadline as a duration in milliseconds. All events that must precede it are queued by then."""
         valid_ms = self._deadline.grant()
-        self._end_fenced()
+        if self._runtime.owned.is_being_emptied:  # The watchdog's thread may not have ended all handles yet.
+            valid_ms = 0
         self._send_ended()
         if self._wants_arrivals:
             self.bindings.arrivals.add_taker(self)
         return valid_ms
-
-    def _end_fenced(self) -> None:
-        """End the handles that the watchdog's thread has fenced, because it may not have reported them yet."""
-        fences = self._runtime.owned.fences
-        if fences != self._fences:
-            self._fences = fences
-            for handle in list(self._handles.values()):
-                if not handle and self.bindings.current(handle.session_id) is handle:
-                    self.bindings.end(handle.session_id, "LOOP_STALLED")
-                    self._ask_once(handle)
 
     def note_ended(self, handle: RemoteHandle) -> None:
         """Schedule a notification that a handle has ended. The watchdog's thread may call this too."""
@@ -136,8 +142,8 @@ class RemoteWorker(HandleHolder):
             self._send({"event": "release", "handle": handle.number, "reason": handle.reason})
 
     # --- releases --------------------------------------------------------------------------------------------------
-    async def release(self, handle: RemoteHandle) -> bytes | None:
-        """Return the last value when the worker has confirmed the release of an ended handle, or is lost.
+    async def release(self, handle: RemoteHandle) -> None:
+        """Return when the worker has confirmed the release of an ended handle, or is lost.
 
         Raises ReleaseFailedError or TimeoutError if the worker is alive but does not confirm.
         """
@@ -151,17 +157,28 @@ class RemoteWorker(HandleHolder):
                 handle.is_overdue = not handle.is_released
             if problem is not None:
                 raise ReleaseFailedError(problem)
-        return handle.left_value
+
+    def note_answer(self, number: int, value: bytes | None, problem: str | None) -> None:
+        """Handle a `released` message."""
+        handle, lost = self._handles.get(number), self._lost.pop(number, None)
+        if handle is not None and problem is None:
+            self.confirm_release(handle, value)
+        elif handle is not None and problem is not None:
+            self.fail_release(handle, problem)
+        elif problem is not None:  # The node gave up on the worker, which would keep this handle forever.
+            self._send({"event": "forget", "handle": number})
+        elif value is not None and lost is not None:
+            self.bindings.unreleased.confirm(lost, value)
+        elif value is not None:
+            log.warning("a worker's last value was not saved, because the node has forgotten its handle %d", number)
 
     def confirm_release(self, handle: RemoteHandle, value: bytes | None) -> None:
         """Record that the worker no longer serves a handle. It may report this without being asked."""
         del self._handles[handle.number]
         handle.is_released = True
-        handle.left_value = value
         was_live = self._end_here(handle)
         _answer(handle, None)
-        if value is None:
-            self.bindings.unreleased.confirm(handle)
+        self.bindings.unreleased.confirm(handle, value)
         if was_live:
             self.bindings.arrivals.orphan(handle)
         elif handle.is_overdue:
@@ -173,6 +190,8 @@ class RemoteWorker(HandleHolder):
             self.bindings.arrivals.orphan(handle)
         self._send_ended()
         handle.is_asked = False
+        if handle.answer is None or handle.answer.done():  # No call is waiting that would report it.
+            self._runtime.releases.note_problem(handle.session_id, ReleaseFailedError(problem))
         if handle.answer is not None and handle.answer.cancelled():  # The call timed out before this answer.
             self.bindings.offer(handle.session_id)
         _answer(handle, problem)
@@ -201,6 +220,7 @@ class RemoteWorker(HandleHolder):
     def disconnect(self) -> None:
         """Handle a disconnect. That releases nothing, because the worker's deadline may not have passed yet."""
         self._is_connected = False
+        self._lost.clear()
         self.bindings.workers_connected -= 1
         self.leave()
         self._deadline.watch()
@@ -219,6 +239,10 @@ class RemoteWorker(HandleHolder):
         for handle in list(self._handles.values()):
             was_live = self._end_here(handle)
             self._ask_once(handle)
+            if self._is_connected:  # It may wake up, and still send a last value.
+                self._lost[handle.number] = handle
+                if self.bindings.unreleased.is_releasing(handle):
+                    self.bindings.remember(handle)
             self.confirm_release(handle, None)
             if was_live:
                 self.bindings.arrivals.orphan(handle)

@@ -1,7 +1,8 @@
 """Three nodes with a `SessionHost` or a worker each, and what their callbacks have seen."""
 
 import itertools
-from contextlib import AsyncExitStack, asynccontextmanager
+import threading
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
 import pytest
 
@@ -12,6 +13,7 @@ from raftstore.testing.waiting import until
 PATIENCE_MS = 30_000
 CALM = {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 5_000}
 SHORT_LEASE = {"lease_ttl_ms": 1_500}
+SHORT_DEADLINE = {"timing": {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 1_500}}
 both_hosts = pytest.mark.parametrize("is_worker", [False, True], ids=["embedded", "worker"])
 _ports = itertools.count(1_000)
 
@@ -79,6 +81,44 @@ async def cut_off(server, witness):
     yield
     server.node.isolate(set())
     await server.node.wait_ready(PATIENCE_MS)
+
+
+def is_in_state(server, state, session_id="alice"):
+    async def look():
+        return (await server.node.get(session_id)).state is state
+
+    return until(look)
+
+
+def has_value(server, value, session_id="alice"):
+    async def look():
+        return (await server.node.get(session_id)).value == value
+
+    return until(look)
+
+
+def lose_all(server):
+    """Do what the node does after a stall of its event loop."""
+    runtime = server.node._runtime
+    runtime.fenced(runtime.owned.strike_all("LOOP_STALLED"), "LOOP_STALLED")
+
+
+@contextmanager
+def paused(node):
+    """The node's event loop is blocked for the duration of the block."""
+    is_blocked, may_run = threading.Event(), threading.Event()
+    node._runtime.post(lambda: is_blocked.set() or may_run.wait(PATIENCE_MS / 1_000))
+    is_blocked.wait()
+    try:
+        yield
+    finally:
+        may_run.set()
+
+
+def rejections(node):
+    """Return how many of this node's operations the cluster has rejected."""
+    outcomes = node._call(lambda runtime: dict(runtime.core.replica.outcomes))
+    return sum(count for (_, outcome), count in outcomes.items() if outcome != "committed")
 
 
 async def refusal_of(call):

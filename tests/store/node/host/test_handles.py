@@ -25,19 +25,15 @@ from tests.store.node.host.rig import (
     address,
     both_hosts,
     cut_off,
+    has_value,
+    is_in_state,
+    lose_all,
     refusal_of,
     servers,
 )
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 LONG_FREEZE = {"sessions": {"freeze_timeout_ms": 600_000}}
-
-
-def is_in_state(server, state, session_id="alice"):
-    async def look():
-        return (await server.node.get(session_id)).state is state
-
-    return until(look)
 
 
 @both_hosts
@@ -182,7 +178,8 @@ async def test_a_node_that_stops_without_a_majority_reports_the_lost_last_value(
 async def test_a_worker_reports_a_last_value_that_it_cannot_send(caplog):
     async with servers(1, on_release=lambda handle: b"quota used", is_worker=True) as (server,):
         handle = await server.login()
-        server.host._worker._link.hang_up("the test has cut the connection")
+        worker = server.host._worker
+        worker._post(lambda: worker._link.hang_up("the test has cut the connection"))
         await until(lambda: "the last value of session alice was not saved" in caplog.text)
         assert handle.reason == "CONNECTION_LOST"
 
@@ -217,12 +214,6 @@ async def test_a_last_value_is_kept_if_its_write_times_out(where):
             first.node._call(lambda _: lose_all(first))
             handle = await first.arrival()
         assert handle.value == b"quota used"
-
-
-def lose_all(server):
-    """Do what the node does after a stall of its event loop."""
-    runtime = server.node._runtime
-    runtime.fenced(runtime.owned.strike_all(), "LOOP_STALLED")
 
 
 @both_hosts
@@ -263,12 +254,12 @@ async def test_an_earlier_save_does_not_overwrite_the_last_value():
 
         async def release():
             bindings.end("alice", "MOVED")
-            await bindings.unreleased.release("alice")
+            await until(lambda: handle._last_value)
 
         handle = await server.login(value=b"quota")
         before_first_save(server, release)
         assert await refusal_of(handle.save(b"earlier", timeout_ms=PATIENCE_MS)) is Reason.OWNERSHIP_CONFLICT
-        assert (await server.host.get("alice")).value == b"quota used"
+        await has_value(server, b"quota used")
 
 
 @pytest.mark.parametrize("call", ["migrate", "reconnect"])

@@ -1,12 +1,10 @@
 """What only workers can do: share a node, die, hang, fork, and break the protocol."""
 
 import asyncio
-import json
 import os
 import subprocess
 import sys
-import time
-from contextlib import asynccontextmanager
+import threading
 from functools import partial
 
 import pytest
@@ -24,55 +22,12 @@ from raftstore import (
 from raftstore.local import LocalNode
 from raftstore.store.node import dispatch
 from raftstore.store.node.workers import link, wire
-from raftstore.store.node.workers.wire import WORKER_LINE_BYTES_MAX
 from raftstore.testing.waiting import until
-from tests.store.node.host.rig import PATIENCE_MS, Server, address, serve_api, servers, socket_of
+from tests.store.node.host.bare_worker import Bare, bare, now_ns
+from tests.store.node.host.rig import PATIENCE_MS, SHORT_DEADLINE, Server, address, serve_api, servers, socket_of
 from tests.store.node.one_node import blocking_node, config_in
 
 pytestmark = pytest.mark.usefixtures("without_tls")
-SHORT_DEADLINE = {"timing": {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 1_500}}
-
-
-class Bare:
-    """A worker that does only what the test requests."""
-
-    async def connect(self, node, version=1):
-        self.reader, self.writer = await asyncio.open_unix_connection(socket_of(node))
-        upgrade = f"Connection: Upgrade\r\nUpgrade: raftstore-worker/{version}"
-        self.writer.write(f"GET /v1/worker HTTP/1.1\r\nHost: x\r\n{upgrade}\r\n\r\n".encode())
-        return int((await self.reader.readuntil(b"\r\n\r\n")).split()[1])
-
-    def tell(self, op, **fields):
-        self.writer.write(json.dumps({"op": op, **fields}).encode() + b"\n")
-
-    async def ask(self, op, **fields):
-        self.tell(op, id=1, **fields)
-        return await self.read()
-
-    async def read(self):
-        return json.loads(await self.reader.readline())
-
-    async def login(self, session_id="alice"):
-        """Return the deadline under which this worker serves the session."""
-        await self.ask("deadline")
-        assert "handle" in await self.ask("login", session_id=session_id, binding=address()._asdict())
-        asked_ns = now_ns()
-        return asked_ns + (await self.ask("deadline"))["valid_ms"] * 1_000_000
-
-
-def now_ns():
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-
-
-@asynccontextmanager
-async def bare(node, **hello):
-    worker = Bare()
-    assert await worker.connect(node) == 101
-    assert (await worker.ask("hello", **hello))["node"] == node.node_id
-    try:
-        yield worker
-    finally:
-        worker.writer.close()
 
 
 @pytest.mark.parametrize("then", ["reconnect", "stop"])
@@ -268,7 +223,7 @@ async def test_errors_in_requests_are_named():
             b"[]\n",
             b'{"op":"get"}\n',
             b'{"op":"released"}\n',
-            b" " * (WORKER_LINE_BYTES_MAX + 1),
+            b" " * (wire.WORKER_SKIPPED_BYTES_MAX + 1),
         ):
             async with bare(server.node) as worker:
                 worker.writer.write(line)
@@ -306,3 +261,74 @@ async def test_a_worker_that_stops_with_a_call_in_flight_is_not_counted_as_lost(
 
         await until(is_detached)
         assert server.node.status()["counters"]["workers_lost"] == 0
+
+
+@pytest.mark.parametrize("removal", ["strike", "begin_giving_up", "begin_release", "strike_all", "fence"])
+async def test_no_session_leaves_the_list_without_an_event_before_the_next_deadline(removal):
+    """The removal comes from code that reports nothing itself."""
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        await worker.login()
+        arguments = () if removal in ("strike_all", "fence") else ("alice",)
+        server.node._call(lambda runtime: getattr(runtime.owned, removal)(*arguments))
+        assert (await worker.ask("deadline")).get("event") == "release"
+
+
+async def test_no_deadline_is_granted_while_the_watchdog_is_emptying_the_list():
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        await worker.login()
+        owned = server.node._runtime.owned
+        end_handles, is_halfway, may_finish = owned.on_removal, threading.Event(), threading.Event()
+
+        def end_handles_late(session_ids, reason):
+            owned.on_removal = end_handles
+            is_halfway.set()
+            may_finish.wait(PATIENCE_MS / 1_000)
+            end_handles(session_ids, reason)
+
+        owned.on_removal = end_handles_late
+        watchdog = asyncio.create_task(asyncio.to_thread(owned.strike_all, "LOOP_STALLED"))
+        await until(is_halfway.is_set)
+        assert "alice" not in owned and (await worker.ask("deadline"))["valid_ms"] == 0
+        may_finish.set()
+        await watchdog
+        assert await worker.read() == {"event": "release", "handle": 1, "reason": "LOOP_STALLED"}
+
+
+async def test_a_queued_detach_spares_a_binding_that_has_got_a_handle_since():
+    async with servers(1, is_worker=True) as (server,):
+        handle = await server.login()
+        replica = server.node._runtime.core.replica
+        server.node._call(lambda runtime: replica.detach(runtime.machine.sessions["alice"], "WORKER_LOST"))
+        await handle.save(b"still served")
+        assert handle
+
+
+BAD_CALLS = {
+    "a lone surrogate": b'{"id":7,"op":"get","session_id":"al\\udce9x"}',
+    "Latin-1": b'{"op":"get","session_id":"al\xe9x","id":7}',
+    "a control character": b'{"id":7,"op":"get","session_id":"al\x01x"}',
+    "a huge number": b'{"id":7,"op":"get","session_id":"a","timeout_ms":1e999}',
+    "a long line": b'{"id":7,"op":"get","session_id":"%s"}' % (b"\\u0001" * 2_800),
+    "a long line with the id last": b'{"op":"get","session_id":"%s","id":7}' % (b"x" * 400_000),
+    "an id inside a string": b'{"session_id":"\xff\\",\\"id\\":1,","op":"get","id":7}',
+}
+
+
+@pytest.mark.parametrize("line", BAD_CALLS.values(), ids=BAD_CALLS)
+async def test_bad_data_in_a_call_fails_only_that_call(line):
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        await worker.login()
+        worker.writer.write(line + b"\n")
+        answer = await worker.read()
+        assert (answer.get("id"), answer["error"]["outcome"]) == (7, "invalid")
+        assert "session" in await worker.ask("save", handle=1, value="")
+
+
+@pytest.mark.parametrize("value", ["%", "A" * 1_000, 5])
+async def test_an_unusable_last_value_is_logged_and_the_release_counts(value, caplog):
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        await worker.login()
+        assert (await worker.ask("close", handle=1))["event"] == "release"
+        worker.tell("released", handle=1, value=value)
+        assert await worker.read() == {"id": 1}
+        await until(lambda: "the last value of session alice was not saved" in caplog.text)

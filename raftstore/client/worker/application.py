@@ -1,0 +1,128 @@
+"""The part of a worker that runs on the application's event loop: callbacks, and the confirmation of releases.
+
+The connection has a loop of its own, so that a busy application keeps its deadline. That is safe for these reasons:
+
+- **No deadline overtakes an event.** One thread reads both. It makes a released handle false before it reads the next
+  line, and never waits for the application to do so.
+- **No release is confirmed between a check and a send.** The application may have found its handle true just before the
+  connection's thread made it false. So the confirmation starts here, on the application's loop, even without an
+  `on_release`. By then the step that made that check has ended, and every later step finds the handle false.
+- **A stuck application pins no session.** It confirms no release, so its worker stops renewing the deadline once this
+  loop has not run for WORKER_STUCK_MS. When that deadline passes, all handles are false, as in a paused process.
+
+A `BlockingWorkerHost` has no such loop, because any thread may use its handles. This part then runs on the connection's
+loop, and the callbacks on their own threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import NamedTuple
+
+from raftstore.store.node.bridge import Inbox
+from raftstore.store.node.dispatch import Dispatcher
+from raftstore.store.node.host.arguments import last_value_from
+from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host.callbacks import HostCallbacks, Options, Pacer
+from raftstore.store.node.host.handles import BaseHandle
+from raftstore.system.clock import Clock
+
+log = logging.getLogger("raftstore.worker")
+
+WORKER_STUCK_MS = 3_000  # A `WorkerHost` whose application's event loop has not run for this long stops renewing.
+
+_PROBLEM_CHARS_MAX = 200
+
+Confirm = Callable[[bytes | None, str | None], object]  # receives the last value, or why the release has failed
+
+
+class _Release(NamedTuple):
+    handle: BaseHandle
+    confirm: Confirm
+
+    def __str__(self) -> str:
+        return self.handle.session_id
+
+
+class Application:
+    """The connection's loop calls the public methods, which pass the work to `dispatcher.loop`.
+
+    Any thread may call `drop` to close a handle.
+    """
+
+    def __init__(
+        self, dispatcher: Dispatcher, options: Options, clock: Clock, drop: Callable[[BaseHandle], None]
+    ) -> None:
+        assert dispatcher.loop is not None
+        self.loop = dispatcher.loop
+        self._inbox = Inbox(self.loop, lambda: None)
+        self._now_ns = clock.now_ns
+        self._has_on_release = options.on_release is not None
+        self._callbacks = HostCallbacks(dispatcher, options, drop)
+        self._releases = Backlog(self._release_in_turn)
+        self._pacer = Pacer(dispatcher)
+        self._awaited: set[asyncio.Task[None]] = set()
+        self._pinged_ns: int | None = None  # when the loop was asked to run, unless it has run since
+
+    def _post(self, task: Callable[[], object]) -> None:
+        with suppress(RuntimeError):  # The loop is closed, so the connection is about to end.
+            self._inbox.post(task)
+
+    def is_stuck(self) -> bool:
+        """Return whether the loop has stopped running. Call this periodically."""
+        pinged_ns = self._pinged_ns
+        if pinged_ns is None:
+            self._pinged_ns = self._now_ns()
+            self._post(self.note_running)
+            return False
+        return self._now_ns() - pinged_ns >= WORKER_STUCK_MS * 1_000_000
+
+    def note_running(self) -> None:
+        """Record that the loop runs. Call this on the application's loop."""
+        self._pinged_ns = None
+
+    def announce(self, handle: BaseHandle) -> None:
+        """Give the program the handle of a session that has arrived."""
+        self._post(partial(self._callbacks.announce, handle))
+
+    def release(self, handle: BaseHandle, confirm: Confirm, context: Context | None) -> None:
+        """Release a handle that is false, and then call `confirm` on the application's loop.
+
+        `context` is that of a blocking call that waits for this release. It may come from a callback, so the release
+        must not wait behind other callbacks.
+        """
+        release = _Release(handle, confirm)
+        if not self._has_on_release:
+            self._post(partial(confirm, None, None))
+        elif context is None:
+            self._post(partial(self._releases.add, release))
+        else:
+            self._post(partial(self._release_now, release, context.copy()))
+
+    def cancel(self) -> None:
+        """Cancel the pending callbacks."""
+        self._post(self._callbacks.cancel)
+        self._post(self._releases.cancel)
+
+    def _release_now(self, release: _Release, context: Context) -> None:
+        task = self.loop.create_task(self._release(release), context=context)
+        self._awaited.add(task)
+        task.add_done_callback(self._awaited.discard)
+
+    async def _release_in_turn(self, release: _Release) -> None:
+        await self._pacer.wait()
+        await self._release(release)
+
+    async def _release(self, release: _Release) -> None:
+        try:
+            result = await self._callbacks.release(release.handle)
+        except Exception as problem:
+            log.exception("on_release failed or timed out for session %s. The worker continues.", release)
+            release.confirm(None, ascii(problem)[:_PROBLEM_CHARS_MAX])
+        else:
+            release.confirm(last_value_from(result, release.handle.session_id, log), None)

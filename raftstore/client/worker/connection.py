@@ -1,0 +1,285 @@
+"""Keeps a worker connected to its node, sends its calls, and ends each of them on time.
+
+The node enforces a call's timeout, and knows best what has happened. But it may be paused, so the worker gives up
+shortly afterwards. A call without a timeout ends at the latest with the connection, which the worker closes when the
+node stops answering deadlines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from raftstore.client.reading import raise_outcome, session_from
+from raftstore.client.worker.application import WORKER_STUCK_MS, Application
+from raftstore.client.worker.held import HeldHandles
+from raftstore.client.worker.link import WORKER_SILENCE_MAX_S, NodeLink
+from raftstore.errors import OutcomeUnknown, RaftstoreError, Unavailable
+from raftstore.store.node import dispatch
+from raftstore.store.node.bridge import settle
+from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
+from raftstore.store.node.host.callbacks import Options
+from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Message
+from raftstore.system.clock import Clock
+from raftstore.types import OpId, Reason
+
+log = logging.getLogger("raftstore.worker")
+
+WORKER_CONNECT_AGAIN_S = 0.1  # the delay between connection attempts
+
+_POLL_S = 0.01
+_BINDS = ("login", "reconnect")
+_LEAVES = ("close", "logout")  # Their handle is already false, so they are never refused for overload.
+
+Connect = Callable[[asyncio.Protocol], Awaitable[None]]  # gives the protocol a transport to the node, or raises OSError
+Result = Message | BaseHandle | RaftstoreError
+
+
+@dataclass(eq=False, slots=True)
+class Call:
+    """One request, from its caller to the node and back. `handle` is set if the request is for one."""
+
+    request: Message
+    session_id: str | None
+    handle: BaseHandle | None = None
+    may_wait_for_release: bool = False
+    deliver: Callable[[Result], object] | None = None  # None once the caller has its result, or has gone
+    link: NodeLink | None = None  # set when it is sent
+    timer: asyncio.TimerHandle | None = None
+    result: Result | None = None
+
+    def finish(self, result: Result | None) -> None:
+        """Give the caller its result, unless it has one. None means that it has gone."""
+        deliver, self.deliver = self.deliver, None
+        if self.timer is not None:
+            self.timer.cancel()
+            self.timer = None
+        if deliver is not None and result is not None:
+            self.result = result
+            deliver(result)
+
+
+def stopped() -> Unavailable:
+    """Return the error for a call to a host that was stopped."""
+    return Unavailable(Reason.NODE_STOPPING, "this host was stopped")
+
+
+class Connection:
+    """Used only on the connection's loop. `endpoint` names the node in errors."""
+
+    def __init__(
+        self, endpoint: str, connect: Connect, clock: Clock, options: Options, held: HeldHandles, program: Application
+    ) -> None:
+        self._endpoint = endpoint
+        self._connect = connect
+        self._clock = clock
+        self._options = options
+        self._held = held
+        self._application = program
+        self.link: NodeLink | None = None  # the newest connection
+        self._is_greeted = False  # whether the node has accepted it
+        self._is_stopping = False
+        self._problem: RaftstoreError | None = None  # why the last attempt to connect failed
+        self._unsent: dict[Call, int] = {}  # calls that wait for the next attempt, and since when
+        self._in_flight = 0
+
+    # --- the connection --------------------------------------------------------------------------------------------
+    async def run(self) -> None:
+        """Stay connected until this is cancelled, or the application's loop is closed."""
+        try:
+            while not self._is_stopping and not self._application.loop.is_closed():
+                await self._serve_one(NodeLink(self._clock, self._held))
+                await asyncio.sleep(WORKER_CONNECT_AGAIN_S)
+        finally:
+            self._is_stopping = True
+            self._send_unsent()
+
+    async def _serve_one(self, link: NodeLink) -> None:
+        self.link = link
+        try:
+            if await self._attempt(link):
+                while link.is_connected and not self._application.loop.is_closed():
+                    await asyncio.wait((link.closed,), timeout=WORKER_STUCK_MS / 1_000)
+                log.info("this worker has lost its connection to %s", self._endpoint)
+        finally:
+            self._is_greeted = False
+            if link.is_connected:
+                link.transport.abort()
+
+    async def _attempt(self, link: NodeLink) -> bool:
+        problem: RaftstoreError | None = None
+        try:
+            async with asyncio.timeout(WORKER_SILENCE_MAX_S):
+                await self._connect(link)
+                await self._greet(link)
+        except OSError as error:
+            cause = error.strerror or str(error) or "no answer"
+            problem = Unavailable(Reason.NODE_STOPPING, f"cannot reach the node at {self._endpoint}: {cause}")
+        except RaftstoreError as refusal:
+            problem = refusal
+        if problem is not None and str(problem) != str(self._problem):
+            log.warning("this worker is not connected, and keeps trying: %s", problem)
+        self._problem = problem
+        self._is_greeted = problem is None
+        self._send_unsent()
+        return problem is None
+
+    async def _greet(self, link: NodeLink) -> None:
+        options = self._options
+        hello = {"ttl_ms": options.ttl_ms, "keep_alive": options.keep_alive, "arrivals": options.on_arrival is not None}
+        answer = await _ask(link, {"op": "hello", **hello}) if link.is_connected else None
+        if answer is not None and "error" in answer:
+            raise_outcome(self._endpoint, 101, answer["error"])
+        if answer is None or not link.is_connected:
+            raise ConnectionResetError("the connection was closed")
+        link.op_id = OpId(answer["node"], int(answer["incarnation"], 16), 0)
+        link.ask_for_deadline()
+
+    def _usable_link(self) -> NodeLink | None:
+        return self.link if self._is_greeted and self.link is not None and self.link.is_connected else None
+
+    def _why_unconnected(self) -> RaftstoreError:
+        if self._is_stopping:
+            return stopped()
+        silent = Unavailable(Reason.NODE_STOPPING, f"the node at {self._endpoint} has not accepted this worker")
+        return copy.copy(self._problem) or silent
+
+    async def wait_ready(self, wait_ms: int) -> None:
+        """Wait until the worker has a deadline. Raises after `wait_ms`, or immediately if the node refuses it."""
+        until_ns = self._clock.now_ns() + wait_ms * 1_000_000
+        while (link := self._usable_link()) is None or not link.holds() or self._is_stopping:
+            problem = self._why_unconnected()
+            if link is not None and not self._is_stopping:
+                problem = Unavailable(Reason.LEASE_LOST, f"the node at {self._endpoint} holds no lease")
+            is_untried = link is None and self._problem is None  # The outcome of an attempt names the cause.
+            is_late = self._clock.now_ns() >= until_ns + (ANSWER_GRACE_MS * 1_000_000 if is_untried else 0)
+            if is_late or self._is_stopping or not isinstance(problem, Unavailable):
+                raise problem
+            await asyncio.sleep(_POLL_S)
+
+    async def leave(self) -> None:
+        """Release all handles, so that their sessions need not wait for the deadline. Further calls are refused."""
+        self._is_stopping = True
+        self._send_unsent()
+        link = self._usable_link()
+        if link is not None:
+            link.request({"op": "leave"}, lambda _: None)
+        self._held.stop()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_SILENCE_MAX_S):
+                while self._held.is_releasing and not self._application.loop.is_closed():  # noqa: ASYNC110 - bounded
+                    await asyncio.sleep(_POLL_S)
+                if link is not None and link.is_connected:
+                    await _ask(link, {"op": "leave"})  # Once this is answered, the node has read all confirmations.
+
+    # --- calls -----------------------------------------------------------------------------------------------------
+    def submit(self, call: Call, deliver: Callable[[Result], object]) -> None:
+        """Send a call, now or after the next attempt to connect. `deliver` is called at most once."""
+        call.deliver = deliver
+        if (refusal := self._why_refused(call)) is not None:
+            call.finish(refusal)
+            return
+        link = self._usable_link() if call.handle is None else call.handle._remote.link
+        if (timeout_ms := call.request.get("timeout_ms")) is not None:
+            self._set_timer(call, timeout_ms, timeout_ms if link is None else timeout_ms + ANSWER_GRACE_MS)
+        if link is None:
+            self._unsent[call] = self._clock.now_ns()
+        else:
+            self._send(link, call)
+
+    def abandon(self, call: Call) -> None:
+        """Handle a caller that was cancelled. If its call yields a handle, that is closed."""
+        call.finish(None)
+        self._unsent.pop(call, None)
+        if isinstance(call.result, BaseHandle):
+            self._held.drop(call.result)
+
+    def _why_refused(self, call: Call) -> RaftstoreError | None:
+        op = call.request["op"]
+        if call.handle is not None and not call.handle._remote.link.is_connected:
+            return Unavailable(Reason.NODE_STOPPING, f"the connection to the node at {self._endpoint} has ended")
+        if call.handle is None and self._is_stopping:
+            return stopped()
+        if op not in _LEAVES and self._in_flight + len(self._unsent) >= WORKER_CALLS_MAX:
+            return Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls in progress; try again")
+        if op in _BINDS and self._application.is_stuck():
+            return Unavailable(Reason.OVERLOADED, "this host's event loop is blocked or has stopped")
+        return None
+
+    def _send_unsent(self) -> None:
+        unsent, self._unsent = self._unsent, {}
+        link = None if self._is_stopping else self._usable_link()
+        for call, since_ns in unsent.items():
+            if link is None:
+                call.finish(self._why_unconnected())
+                continue
+            if (timeout_ms := call.request["timeout_ms"]) is not None:
+                left_ms = max(1, timeout_ms - (self._clock.now_ns() - since_ns) // 1_000_000)
+                call.request["timeout_ms"] = left_ms
+                self._set_timer(call, timeout_ms, left_ms + ANSWER_GRACE_MS)
+            self._send(link, call)
+
+    def _send(self, link: NodeLink, call: Call) -> None:
+        call.link = link
+        self._in_flight += 1
+        link.request(call.request, partial(self._answered, link, call))
+
+    def _answered(self, link: NodeLink, call: Call, answer: Message | None) -> None:
+        """A handle is created before the next line is read, because that may be the event that ends it."""
+        if answer is None:
+            call.finish(self._no_answer(call, Reason.NODE_STOPPING, "has closed the connection"))
+        elif "error" not in answer and call.request["op"] in _BINDS:
+            self._held.open(link, answer, partial(self._bound, call))
+        else:
+            if call.handle is not None and "session" in answer:  # Here the responses are still in order.
+                call.handle.session = session_from(answer["session"])
+            call.finish(answer)
+        self._in_flight -= 1
+
+    def _bound(self, call: Call, handle: BaseHandle | None) -> None:
+        assert call.link is not None
+        if handle is None:
+            reason = Reason.LEASE_LOST if call.link.is_connected else Reason.NODE_STOPPING
+            detail = "the handle ended before this worker could serve it"
+            call.finish(OutcomeUnknown(call.link.op_id, reason, call.session_id, detail=detail))
+        elif call.deliver is None:
+            self._held.drop(handle)
+        else:
+            call.finish(handle)
+
+    def _set_timer(self, call: Call, timeout_ms: int, after_ms: int) -> None:
+        if call.timer is not None:
+            call.timer.cancel()
+        call.timer = asyncio.get_running_loop().call_later(after_ms / 1_000, self._time_out, call, timeout_ms)
+
+    def _time_out(self, call: Call, timeout_ms: int) -> None:
+        """A logout gets more time once if it has had to wait for the handle's `on_release`."""
+        if call.may_wait_for_release and call.handle is not None and call.handle._remote.was_asked:
+            call.may_wait_for_release = False
+            self._set_timer(call, timeout_ms, int(dispatch.RELEASE_MAX_S * 1_000))
+            return
+        self._unsent.pop(call, None)
+        call.finish(self._no_answer(call, Reason.DEADLINE_PASSED, f"has not answered within {timeout_ms} ms"))
+
+    def why_unanswered(self, call: Call) -> RaftstoreError:
+        """Return the error for a call that was open when the connection's loop ended. Any thread may call this then."""
+        return stopped() if call.link is None else self._no_answer(call, Reason.NODE_STOPPING, "is disconnected")
+
+    def _no_answer(self, call: Call, reason: Reason, what: str) -> RaftstoreError:
+        detail = f"the node at {self._endpoint} {what}"
+        if call.link is None or call.request["op"] == "get":
+            return Unavailable(Reason.OVERLOADED if reason is Reason.DEADLINE_PASSED else reason, detail)
+        return OutcomeUnknown(call.link.op_id, reason, call.session_id, detail=detail)
+
+
+def _ask(link: NodeLink, request: Message) -> asyncio.Future[Message | None]:
+    """Send a request over an open connection. The result is None if it closes before the response."""
+    answer: asyncio.Future[Message | None] = asyncio.get_running_loop().create_future()
+    link.request(request, partial(settle, answer))
+    return answer

@@ -1,0 +1,130 @@
+"""Calls a host's `on_arrival` and `on_release`. Workers use this module too, so it must not import the node.
+
+After a failure, thousands of callbacks become due at once. If they all started in one iteration of the application's
+loop, it would serve no packet meanwhile, and releases would time out behind arrivals. A `Pacer` therefore lets that
+loop catch up after each few.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+from raftstore.store.node import dispatch
+from raftstore.store.node.bridge import settle
+from raftstore.store.node.callbacks import checked
+from raftstore.store.node.host.arguments import KEEP_ALIVE, RELEASE_VETO, TTL_MS
+from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host.handles import BaseHandle
+
+log = logging.getLogger("raftstore.callbacks")
+
+CALLBACKS_AT_ONCE_MAX = 64  # How many arrivals, or releases, a host starts before it lets the application catch up.
+
+
+class Options(NamedTuple):
+    """The arguments that all hosts share."""
+
+    ttl_ms: int | None = None
+    keep_alive: bool = False
+    on_arrival: Callable[[Any], object] | None = None
+    on_release: Callable[[Any], object] | None = None
+    release_veto: bool = True
+
+    def validate(self) -> None:
+        """Raise InvalidArgument if an option is unusable."""
+        TTL_MS.validate(self.ttl_ms)
+        KEEP_ALIVE.validate(self.keep_alive)
+        RELEASE_VETO.validate(self.release_veto)
+        for callback in (self.on_arrival, self.on_release):
+            if callback is not None:
+                checked(callback)
+
+
+class Pacer:
+    """Keeps callbacks from piling up where they run. Only one event loop uses it."""
+
+    def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._line = asyncio.Lock()
+        self._started = 0
+
+    async def wait(self) -> None:
+        """Return when one more callback may be started."""
+        async with self._line:
+            if self._started >= CALLBACKS_AT_ONCE_MAX:
+                await self._caught_up()
+                self._started = 0
+            self._started += 1
+
+    async def _caught_up(self) -> None:
+        """The wait is bounded, because a release behind a blocked callback must get to its own timeout."""
+        loop = asyncio.get_running_loop()
+        reached: asyncio.Future[None] = loop.create_future()
+
+        def report() -> None:
+            with suppress(RuntimeError):  # The host has stopped.
+                loop.call_soon_threadsafe(settle, reached, None)
+
+        if self._dispatcher.after_pending(report):
+            await asyncio.wait((reached,), timeout=dispatch.RELEASE_MAX_S)
+
+
+class HostCallbacks:
+    """The callbacks of one host. Only one event loop uses it. Any thread may call `drop` to close a handle."""
+
+    def __init__(self, dispatcher: dispatch.Dispatcher, options: Options, drop: Callable[[BaseHandle], None]) -> None:
+        self._dispatcher = dispatcher
+        self._options = options
+        self._drop = drop
+        self._arrivals = Backlog(self._announce_in_turn)
+        self._pacer = Pacer(dispatcher)
+        self._unseen: WeakSet[BaseHandle] = WeakSet()  # arrivals that the program has not been given
+
+    def announce(self, handle: BaseHandle) -> None:
+        """Call `on_arrival` soon. If the handle ends first, neither callback is called for it."""
+        self._unseen.add(handle)
+        self._arrivals.add(handle)
+
+    def cancel(self) -> None:
+        """Drop the arrivals that are still waiting."""
+        self._arrivals.cancel()
+
+    async def _announce_in_turn(self, handle: BaseHandle) -> None:
+        if handle.reason is None:
+            await self._pacer.wait()
+        if handle.reason is None:
+            self._unseen.discard(handle)
+            self._dispatcher.notify(self._call_on_arrival, handle)
+
+    async def _call_on_arrival(self, handle: BaseHandle) -> None:
+        """Drop the handle if the callback fails. Otherwise the node would keep a session alive that no one serves."""
+        assert self._options.on_arrival is not None
+        try:
+            result = self._options.on_arrival(handle)
+            if inspect.isawaitable(result):
+                await result
+        except Exception:
+            if handle:
+                self._drop(handle)
+            raise
+
+    async def release(self, handle: BaseHandle) -> object:
+        """Run `on_release` for a handle that is false in this process, and return its result.
+
+        With the veto, this raises what the callback raises, or TimeoutError.
+        """
+        if self._options.on_release is None or handle in self._unseen:
+            return None
+        try:
+            return await self._dispatcher.run_release([self._options.on_release], handle)
+        except Exception:
+            if self._options.release_veto:
+                raise
+            log.exception("on_release failed or timed out for session %s, which counts as released.", handle.session_id)
+            return None

@@ -1,0 +1,89 @@
+"""Runs a host's call on the node's event loop, and ends it on time even if that loop does not run.
+
+While the loop runs, the call enforces its own timeout, and knows best what has happened. It may then also wait for
+`on_release`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, TypeVar
+
+from raftstore.errors import OutcomeUnknown, Unavailable
+from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+
+T = TypeVar("T")
+
+_NS_PER_MS = 1_000_000
+
+
+class NodeSilentError(Exception):
+    """The call has timed out, and the node's event loop is not running."""
+
+
+class CallTime:
+    """The time that one call may take, counted from its start in the caller's thread. Any thread may use it.
+
+    Raises InvalidArgument for a wrong timeout, and Unavailable if the node is not running.
+    """
+
+    __slots__ = ("_clock", "_node", "_until_ns")
+
+    def __init__(self, node: Node, timeout_ms: int | None) -> None:
+        node._requests.timeout_ms.validate(timeout_ms)
+        runtime = node._opened()
+        self._node = node
+        self._clock = runtime.clock
+        timeout_ms = timeout_ms or runtime.bindings.writes.default_timeout_ms()
+        self._until_ns = self._clock.now_ns() + timeout_ms * _NS_PER_MS
+
+    @property
+    def left_ms(self) -> int:
+        """The remaining time, and at least 1, because it is used as a timeout."""
+        return max(1, (self._until_ns - self._clock.now_ns()) // _NS_PER_MS)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the call has timed out."""
+        return self._clock.now_ns() >= self._until_ns
+
+    async def read(self, work: Coroutine[object, None, T]) -> T:
+        """Run a read on the node's loop. Raises Unavailable if the node does not answer."""
+        try:
+            return await self._run(work)
+        except NodeSilentError as silence:
+            raise Unavailable(Reason.OVERLOADED, str(silence)) from None
+
+    async def write(self, work: Coroutine[object, None, T], session_id: str) -> T:
+        """Run a write on the node's loop. Raises OutcomeUnknown if the node does not answer."""
+        try:
+            return await self._run(work)
+        except NodeSilentError as silence:
+            raise OutcomeUnknown(self._node._runtime.op_id(0), session_id=session_id, detail=str(silence)) from None
+
+    async def _run(self, work: Coroutine[object, None, T]) -> T:
+        node, loop = self._node, asyncio.get_running_loop()
+        if loop is node._bridge.loop:
+            return await work
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal timer
+            if self._clock.now_ns() - node._runtime.core.last_tick_ns >= ANSWER_GRACE_MS * _NS_PER_MS:
+                silence.reschedule(loop.time())
+            else:
+                timer = loop.call_later(ANSWER_GRACE_MS / 1_000, check)
+
+        timer = loop.call_later((self.left_ms + ANSWER_GRACE_MS) / 1_000, check)
+        try:
+            async with asyncio.timeout(None) as silence:
+                return await node._bridge.run(work)
+        except TimeoutError:
+            raise NodeSilentError(f"{node.node_id} has not answered, because its event loop is blocked") from None
+        finally:
+            timer.cancel()
