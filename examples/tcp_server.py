@@ -59,7 +59,7 @@ async def serve(host: SessionHost, reader: asyncio.StreamReader, writer: asyncio
 
 async def main(config_file: str, node_id: str) -> None:
     node = Node(ClusterConfig.load(config_file), node_id, api=True)
-    host = SessionHost(node, keep_alive=True, on_release=last_value)
+    host = SessionHost(node, keep_alive=True, on_release=last_value, release_veto=False)
     address = node.config.node(node_id).public_address
     if address is None:
         sys.exit(f"{node_id} needs a public_address in {config_file}")

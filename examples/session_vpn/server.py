@@ -89,7 +89,7 @@ class Server(asyncio.DatagramProtocol):
     def __init__(
         self, make_host: MakeHost, address: str, keys: NodeKeys, tun: Tun | None = None, idle_s: float = IDLE_S
     ) -> None:
-        self.host = make_host(keep_alive=True, on_arrival=self.take_up, on_release=self.drop)
+        self.host = make_host(keep_alive=True, on_arrival=self.take_up, on_release=self.drop, release_veto=False)
         self.address = address
         self.tunnel_address = address
         self.tunnels: dict[str, Tunnel] = {}
