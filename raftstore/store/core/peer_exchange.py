@@ -355,6 +355,10 @@ class PeerExchange:
             answer(None)
 
     # --- sessions --------------------------------------------------------------------------------------------
+    def can_ask_hand_over(self, owner: str) -> bool:
+        """Return whether `ask_hand_over` would send its request now."""
+        return owner in self._peers and len(self._hand_overs) < HAND_OVERS_MAX
+
     def ask_hand_over(self, owner: str, request: HandOverRequest, deliver: HandOverWaiter) -> None:
         """Ask the owner of a session to hand it over to this node.
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
@@ -117,7 +118,8 @@ class Claim(ABC, Generic[T]):
     async def _take(self, session: Session, binding: Binding | None) -> Session:
         """Get the session from another node. Only a takeover binds it in the same step."""
         if lease_left_ms(self._runtime, session.owner):
-            await self._fetch.ask(session, self._left_ms())
+            async with self._long_wait():
+                await self._fetch.ask(session, self._left_ms())
             return session._replace(state=SessionState.FROZEN)
         if session.policy == "terminate":
             # Below protocol level 4, the machine accepts a failover that arrives before the sweep.
@@ -130,6 +132,10 @@ class Claim(ABC, Generic[T]):
             timeout_ms=self._left_ms(),
         )
         return await self._propose(step)
+
+    def _long_wait(self) -> AbstractAsyncContextManager[None]:
+        """Return the context for a wait that another node or program can prolong."""
+        return nullcontext()
 
     async def _propose(self, step: Awaitable[Session]) -> Session:
         try:

@@ -59,6 +59,8 @@ class Dispatcher:
 
     def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Notify the application that this node may no longer act for these (session id, epoch) pairs."""
+        if not self.on_fenced:
+            return
         news = [(session_id, epoch, reason) for session_id, epoch in lost]
         self._notify_all(self.on_fenced, lambda: news, self._fenced_calls)
 

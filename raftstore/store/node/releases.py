@@ -282,6 +282,7 @@ class Releases:
 
     async def _release_for_good(self, session_id: str) -> bool:
         owned = self._node.core.owned
+        await asyncio.sleep(0)  # A session without a handle needs no waiting, and there may be very many.
         try:
             async with self._lock(session_id):
                 reason = self._node.bindings.why_lapsed(session_id) or Reason.NODE_STOPPING

@@ -422,6 +422,7 @@ class Runtime(Admission):
         Runs on the watchdog thread.
         """
         lost = self.core.owned.fence(LOOP_STALLED)
+        self.bindings.end_without_the_loop([session_id for session_id, _ in lost], LOOP_STALLED)
         self._notify_fenced(lost, "LOOP_STALLED")
         detail = f"the node's event loop stalled for more than {stalled_ms} ms, so the node gave up its sessions"
         self.post(lambda: self._stall_ended(lost, detail))
@@ -506,6 +507,7 @@ class Runtime(Admission):
         self.audit.append(index, first_number, events, head)
         self.events_stream.wake()
         self.freezes.note(events)
+        self.bindings.sleepers.note(events)
         self._follow_lease()
         if self.core.replica.is_joined:  # Until then, this node is replaying old entries with old tables.
             self.dispatcher.table_changed(self.machine.table)

@@ -95,6 +95,10 @@ class SessionTurns:
             with suppress(RuntimeError):  # Its loop is closed.
                 wake()
 
+    def is_wanted(self, session_id: str) -> bool:
+        """Return whether someone has the session's turn, or is waiting for it."""
+        return session_id in self._queues
+
     def is_overtaken(self, session_id: str, nonce: int | None) -> bool:
         """Return whether a call with a higher nonce is waiting for the turn."""
         with self._lock:

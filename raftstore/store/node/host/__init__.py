@@ -8,10 +8,12 @@
 | `timeouts.py` | Ends a call on time even if the node's loop does not run. |
 | `binders.py` | Login, reconnect, and taking up an arrived session. **Explains why a replay evicts no one.** |
 | `handles.py` | The handle. **Explains why a session has one live handle.** |
-| `bindings.py` | Opens and ends the handles of a node. It holds the next four parts. |
+| `bindings.py` | Opens and ends the handles of a node. It holds the parts below. |
 | `arrivals.py` | Finds a holder for each session that is here without a handle. |
 | `unreleased.py` | Calls `on_release` for each handle that has ended, and saves its last value. |
 | `writes.py` | The writes that a handle makes to its session: save, close and logout. |
 | `keep_alive.py` | Renews the TTL. |
-| `backlog.py` | Limits concurrent background work. |
+| `slots.py` | Bounds the calls that run at once. |
+| `sleepers.py` | Lets calls sleep until another attempt can succeed. |
+| `backlog.py` | Bounds and slices the background work. |
 """

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from itertools import islice
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -23,6 +24,25 @@ async def in_slices(handles: Iterable[T]) -> AsyncIterator[T]:
         yield handle
         if count % SLICE_HANDLES_MAX == 0:
             await asyncio.sleep(0)
+
+
+def run_in_slices(handles: Iterable[T], step: Callable[[T], object], then: Callable[[], object]) -> None:
+    """Call `step` for each item, and finally `then`. The first slice runs now, and one more in each loop iteration."""
+    remaining = iter(handles)
+
+    def run_slice() -> None:
+        some = list(islice(remaining, SLICE_HANDLES_MAX))
+        for handle in some:
+            try:
+                step(handle)
+            except Exception:  # One session's problem must not hold up the others.
+                log.exception("Background work for session %s failed. The node keeps running.", handle)
+        if len(some) == SLICE_HANDLES_MAX:
+            asyncio.get_running_loop().call_soon(run_slice)
+        else:
+            then()
+
+    run_slice()
 
 
 class Backlog(Generic[T]):
@@ -59,5 +79,6 @@ class Backlog(Generic[T]):
                     await self._work(session)
                 except Exception:  # One session's problem must not hold up the others.
                     log.exception("Background work for session %s failed. The node keeps running.", session)
+                await asyncio.sleep(0)  # The work may not have waited for anything.
         finally:
             self._workers.pop(asyncio.current_task(), None)

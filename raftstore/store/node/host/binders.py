@@ -14,9 +14,8 @@ release.
 
 from __future__ import annotations
 
-import asyncio
 from abc import abstractmethod
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
@@ -24,8 +23,9 @@ from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.members import why_level_too_low
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
-from raftstore.store.node.claim import AGAIN_S, Claim
+from raftstore.store.node.claim import Claim
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.slots import Slot
 from raftstore.store.node.host.writes import is_same_binding, is_transient
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
@@ -48,6 +48,7 @@ class Binder(Claim[BaseHandle]):
         self._bindings = holder.bindings
         self._nonce = request.nonce
         self._asked_ttl_ms: int | None = None
+        self._slot = Slot(self._bindings.slots)
         self._is_abandoned = False
         self._handle: BaseHandle | None = None
 
@@ -66,34 +67,52 @@ class Binder(Claim[BaseHandle]):
             self._bindings.writes.drop(self._handle)
 
     async def _claim(self) -> BaseHandle:
-        while True:
-            previous = self._obstacle
-            self._obstacle = None
-            try:
-                await self._first_read()
-                self._handle = await self._in_turn()
-            except Unavailable as refusal:
-                if not is_transient(self._runtime, refusal):
-                    raise
-                self._obstacle = previous if previous is not None and self._is_out_of_time() else refusal
-            if self._handle is not None:
-                if self._is_abandoned:
-                    self.abandon()
-                return self._handle
+        attempts = 0
+        while (handle := await self._attempt()) is None:
             assert self._obstacle is not None
-            await asyncio.sleep(min(AGAIN_S, self._left_ms() / 1_000))
+            await self._sleep(attempts)
             if self._is_late():
                 raise self._obstacle
+            attempts += 1
+        self._handle = handle
+        if self._is_abandoned:
+            self.abandon()
+        return handle
+
+    async def _attempt(self) -> BaseHandle | None:
+        """Return the handle, or None if `_obstacle` currently prevents that."""
+        previous, self._obstacle = self._obstacle, None
+        try:
+            await self._take_slot()
+            await self._first_read()
+            return await self._in_turn()
+        except Unavailable as refusal:
+            if not is_transient(self._runtime, refusal):
+                raise
+            self._obstacle = previous if previous is not None and self._is_out_of_time() else refusal
+            return None
+        finally:
+            self._slot.give_back()
+
+    async def _take_slot(self) -> None:
+        await self._slot.take(self._left_ms())
+
+    def _long_wait(self) -> AbstractAsyncContextManager[None]:
+        return self._slot.lent(self._left_ms)
+
+    async def _sleep(self, attempts: int) -> None:
+        sleepers = self._bindings.sleepers
+        await sleepers.sleep(self._session_id, sleepers.blocker_of(self._record()), attempts, self._left_ms())
 
     async def _first_read(self) -> None:
         self._check(await self._read(self._left_ms()))
 
     async def _in_turn(self) -> BaseHandle | None:
-        """Return the handle, or None if `_obstacle` currently prevents that."""
+        turns = self._runtime.turns
         async with AsyncExitStack() as stack:
             try:
-                turn = self._runtime.turns.take(self._session_id, self._left_ms() / 1_000, self._nonce)
-                await stack.enter_async_context(turn)
+                async with self._long_wait() if turns.is_wanted(self._session_id) else nullcontext():
+                    await stack.enter_async_context(turns.take(self._session_id, self._left_ms() / 1_000, self._nonce))
             except TimeoutError:
                 detail = f"{self._node.node_id} is still binding or moving the session for another call"
                 self._obstacle = Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
@@ -125,9 +144,10 @@ class Binder(Claim[BaseHandle]):
         if record is None or record.state == TERMINATED or record.owner == self._node.node_id:
             return await self._step_here(record)
         self._check_takes_sessions()
-        await self._take(to_session(record), None)
+        taken = await self._take(to_session(record), None)
         self._has_begun = True
-        await self._read(self._left_ms())
+        if taken.owner != self._node.node_id:  # This replica may not have applied the owner's hand-over yet.
+            await self._read(self._left_ms())
         return None
 
     def _why_level_too_low(self) -> Unavailable | None:
@@ -165,7 +185,8 @@ class Binder(Claim[BaseHandle]):
             raise refusal
         self._has_begun |= self._bindings.end(self._session_id, REPLACED)
         try:
-            await self._bindings.unreleased.release(self._session_id, self._left_ms())
+            async with self._long_wait():
+                await self._bindings.unreleased.release(self._session_id, self._left_ms())
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
         finally:
@@ -186,7 +207,8 @@ class Binder(Claim[BaseHandle]):
                 return self._bindings.open(record, self._holder, self._asked_ttl_ms)
             if self._is_late():
                 break
-            await asyncio.sleep(AGAIN_S)
+            async with self._long_wait():
+                await self._sleep(attempts=0)
         reason = Reason.NODE_STOPPING if core.is_stopping else Reason.LEASE_LOST
         raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=to_session(bound))
 
@@ -237,7 +259,8 @@ class Login(Binder):
             return
         request = self._request(ops.terminate, record.state_version, NEW_LOGIN, False)
         request.is_own_version = True
-        await self._commit(request)
+        async with self._long_wait() if self._bindings.unreleased.must_release(self._session_id) else nullcontext():
+            await self._commit(request)
 
 
 class Reconnect(Binder):
@@ -303,6 +326,9 @@ class TakeUp(Binder):
 
     def __init__(self, holder: HandleHolder, session_id: str) -> None:
         super().__init__(holder, HandOverRequest(session_id, None))
+
+    async def _take_slot(self) -> None:
+        """The backlog of arrivals has its own bound, and must not lose a session to a timeout."""
 
     async def _first_read(self) -> None:
         self._check(self._record())

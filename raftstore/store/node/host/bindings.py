@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -11,9 +12,12 @@ from raftstore import ops
 from raftstore.errors import InvalidArgument
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.proposals import Answer, Request, Requests
+from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.keep_alive import KeepAlive
+from raftstore.store.node.host.sleepers import Sleepers
+from raftstore.store.node.host.slots import Slots
 from raftstore.store.node.host.unreleased import Release, Unreleased
 from raftstore.store.node.host.writes import HandleWrites, is_same_binding
 from raftstore.store.ownership import SessionRecord, to_session
@@ -45,10 +49,14 @@ class Bindings:
         self.writes = HandleWrites(self)
         self.keep_alive = KeepAlive(self)
         self.arrivals = Arrivals(self)
+        self.slots = Slots()
+        self.sleepers = Sleepers(runtime)
+        self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
         self.workers: dict[HandleHolder, None] = {}  # those that are connected, or whose deadline may not have passed
         self.workers_connected = 0
         self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions
         self._live: dict[str, BaseHandle] = {}
+        self._fences: list[str] = []  # the reason of each fence whose handles have not all been ended yet
         self._remembered: WeakValueDictionary[str, BaseHandle] = WeakValueDictionary()  # see `remember`
 
     def serve_host(self, node: Node, release: Release | None) -> None:
@@ -135,38 +143,62 @@ class Bindings:
             return False
         was_live = handle.reason is None
         handle._end(self.why_lapsed(session_id) or reason)
-        self._retire([handle])
+        self._retire(handle)
         return was_live
 
     def why_lapsed(self, session_id: str) -> str | None:
-        """Return why a session that is still on the node's list may no longer be served, or None if it may.
+        """Return why the session's handle has become false without being ended yet, or None.
 
-        This is why its handle became false, regardless of which call ends it before the node has reported the loss.
+        That stays its reason, regardless of which call ends it before the node has reported the loss.
         """
         owned = self.runtime.owned
-        if session_id not in owned or owned.owns(session_id):
+        if session_id not in owned:
+            return self._fences[-1] if self._fences and session_id in self._live else None
+        if owned.owns(session_id):
             return None
         if owned.ends_ns(session_id) < owned.own_until_ns:
             return TTL_EXPIRED
         return LEASE_LAPSED if owned.own_until_ns >= owned.lease_until_ns else LOOP_STALLED
 
+    @property
+    def is_fencing(self) -> bool:
+        """Whether sessions may have left the node's list whose handles have not been ended yet."""
+        return self.runtime.owned.is_being_emptied or bool(self._fences)  # A fence goes from the first to the second.
+
     def _removed(self, session_ids: Sequence[str], reason: str) -> None:
         """End the handles of sessions that have left the node's list. `Owned` calls this for every removal.
 
-        On the watchdog's thread it may run late, when the loop has already given a session a new handle.
+        The watchdog's thread may call this too. After a large fence the handles end in slices. An embedded one is
+        already false, and a worker gets no deadline until then.
         """
-        owned = self.runtime.owned
-        handles = [handle for one in session_ids if (handle := self._live.get(one)) is not None and one not in owned]
+        if len(session_ids) > backlog.SLICE_HANDLES_MAX:
+            self._fences.append(reason)
+            end = partial(self._end_removed, reason)
+            self.runtime.post(partial(backlog.run_in_slices, session_ids, end, partial(self._fences.remove, reason)))
+            return
+        if handles := self.end_without_the_loop(session_ids, reason):
+            self.runtime.post(partial(backlog.run_in_slices, handles, self._retire, lambda: None))
+
+    def end_without_the_loop(self, session_ids: Iterable[str], reason: str) -> list[BaseHandle]:
+        """End and return the handles of removed sessions. Any thread may call this, so the loop must retire them."""
+        handles = [handle for one in session_ids if (handle := self._removed_handle(one)) is not None]
         for handle in handles:
             handle._end(reason)
-        if handles:
-            self.runtime.post(partial(self._retire, handles))
+        return handles
 
-    def _retire(self, ended: list[BaseHandle]) -> None:
-        for handle in ended:
-            session_id = handle.session_id
-            if self._live.get(session_id) is not handle:
-                continue
+    def _end_removed(self, reason: str, session_id: str) -> None:
+        if (handle := self._removed_handle(session_id)) is not None:
+            handle._end(reason)
+            self._retire(handle)
+
+    def _removed_handle(self, session_id: str) -> BaseHandle | None:
+        """A session that is back on the list has lost its previous handle in `_granted`, and may have a new one."""
+        handle = self._live.get(session_id)
+        return None if session_id in self.runtime.owned else handle
+
+    def _retire(self, handle: BaseHandle) -> None:
+        session_id = handle.session_id
+        if self._live.get(session_id) is handle:
             del self._live[session_id]
             self.keep_alive.cancel(session_id)
             self.unreleased.add(handle)
@@ -179,10 +211,10 @@ class Bindings:
         """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished."""
         if not self.is_used:
             return True
-        for session_id in list(self._live):
+        self.arrivals.stop()
+        async for session_id in backlog.in_slices(list(self._live)):
             self.end(session_id, Reason.NODE_STOPPING)
         self.keep_alive.stop()
-        self.arrivals.stop()
         for worker in list(self.workers):
             await worker.wait_stopped()
         return await self.unreleased.stop(within_ms)

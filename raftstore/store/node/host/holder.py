@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 from raftstore import ops
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.claim import AGAIN_S
 from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, checked_proof
 from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.slots import Slot
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient
 from raftstore.store.node.status import peek_session
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
 log = logging.getLogger("raftstore.node")
+
+SESSION_CALLS_MAX = 16  # How many logins and reconnects may be in progress for one session. More get OVERLOADED.
 
 
 class HandleHolder(ABC):
@@ -91,13 +93,18 @@ class HandleHolder(ABC):
         return peek_session(runtime, session_id) if is_readable else None
 
     async def _get(self, session_id: str, time: CallTime) -> Session:
+        slot, sleepers, attempts = Slot(self.bindings.slots), self.bindings.sleepers, 0
         while True:
             try:
+                await slot.take(time.left_ms)
                 return await self.node.get(session_id, timeout_ms=time.left_ms)
             except Unavailable as refusal:
                 if time.is_over or not is_transient(self._runtime, refusal):
                     raise
-            await asyncio.sleep(AGAIN_S)
+            finally:
+                slot.give_back()
+            await sleepers.sleep(session_id, sleepers.blocker_of_read(), attempts, time.left_ms)
+            attempts += 1
 
     async def reconnect(
         self,
@@ -120,22 +127,32 @@ class HandleHolder(ABC):
 
     async def _bind(self, binder: Binder, session_id: str, time: CallTime) -> BaseHandle:
         try:
-            return await time.write(self._run(binder, time), session_id)
+            return await time.write(self._run(binder, session_id, time), session_id)
         except (asyncio.CancelledError, OutcomeUnknown):
             self._runtime.post(binder.abandon)
             raise
 
-    async def _run(self, binder: Binder, time: CallTime) -> BaseHandle:
-        runtime = self._runtime
-        if self._calls >= runtime.config.limits.pending_ops_max:
-            runtime.count_refusal(Reason.OVERLOADED)
-            detail = f"{self._calls} logins and reconnects are in progress; try again, or raise limits.pending_ops_max"
+    async def _run(self, binder: Binder, session_id: str, time: CallTime) -> BaseHandle:
+        calls = self.bindings.calls_by_session
+        if (detail := self._why_too_many(session_id)) is not None:
+            self._runtime.count_refusal(Reason.OVERLOADED)
             raise Unavailable(Reason.OVERLOADED, detail)
         self._calls += 1
+        calls[session_id] += 1
         try:
             return await binder.run(time.left_ms)
         finally:
             self._calls -= 1
+            calls[session_id] -= 1
+            if not calls[session_id]:
+                del calls[session_id]
+
+    def _why_too_many(self, session_id: str) -> str | None:
+        if self._calls >= self._runtime.config.limits.pending_ops_max:
+            return f"{self._calls} logins and reconnects are in progress; try again, or raise limits.pending_ops_max"
+        if self.bindings.calls_by_session[session_id] >= SESSION_CALLS_MAX:
+            return f"{SESSION_CALLS_MAX} calls for session {session_id} are in progress; let its client back off"
+        return None
 
     async def take_up(self, session_id: str) -> None:
         """Bind a session that is waiting here, and announce its handle."""

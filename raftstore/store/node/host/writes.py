@@ -14,15 +14,16 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.bridge import settle
-from raftstore.store.node.claim import AGAIN_S
 from raftstore.store.node.fetch import TRANSIENT
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, WORKER_LOST, BaseHandle
+from raftstore.store.node.host.sleepers import may_recover
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
@@ -44,9 +45,7 @@ def is_transient(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
     """Return whether a call should try again. A node that is cut off from the majority refuses immediately."""
     if isinstance(refusal, Rejected):
         return refusal.reason in TRANSIENT or refusal.reason in (Reason.NODE_NOT_LIVE, Reason.REQUEST_EXPIRED)
-    core = runtime.core
-    may_recover = core.raft.sees_majority() and not core.is_witness and not core.is_stopping
-    return may_recover and refusal.reason in (Reason.NO_QUORUM, Reason.LEASE_LOST)
+    return may_recover(runtime, refusal)
 
 
 def may_succeed_later(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
@@ -291,10 +290,10 @@ class HandleWrites:
         self, handle: BaseHandle, op: ops.Operation, fields: tuple[Any, ...], time: CallTime, find: Find
     ) -> None:
         """Commit an operation at the current version of the session, for as long as `find` returns it."""
-        while True:
+        for attempts in count():
             record = find(handle)
             if record is None and op is ops.set_value and self._awaits_detach(handle) and not time.is_over:
-                await asyncio.sleep(AGAIN_S)
+                await self._sleep(handle, attempts, time)
                 continue
             if record is None:
                 raise self._has_ended(handle)
@@ -303,14 +302,19 @@ class HandleWrites:
                 return
             try:
                 written = await self.commit(self._request(handle, record, op, fields, time))
-                break
             except (Rejected, Unavailable) as refusal:
                 if not may_succeed_later(self._runtime, refusal) or time.is_over:
                     raise
-            await asyncio.sleep(AGAIN_S)
-        if not op.gives_up:
-            handle.session = to_session(written)
-            self._keep_detach_due(handle, record, written)
+                await self._sleep(handle, attempts, time)
+                continue
+            if not op.gives_up:
+                handle.session = to_session(written)
+                self._keep_detach_due(handle, record, written)
+            return
+
+    async def _sleep(self, handle: BaseHandle, attempts: int, time: CallTime) -> None:
+        sleepers = self._bindings.sleepers
+        await sleepers.sleep(handle.session_id, sleepers.blocker_of(None), attempts, time.left_ms)
 
     def _request(
         self, handle: BaseHandle, record: SessionRecord, op: ops.Operation, fields: tuple[Any, ...], time: CallTime

@@ -9,11 +9,11 @@ safe, even though the worker and its node may each be paused, killed or slow:
    lease. A graceful shutdown ends the lease early, so it first waits for each worker (`RemoteWorker.wait_stopped`).
 2. **Events come before later deadlines** (`RemoteWorker.renew`). Both share one ordered stream, and the node reports
    all ended handles before it grants a deadline. No session leaves the node's list without ending its handle, because
-   `Owned` calls one hook for every removal. While the watchdog's thread is between the two, the node grants nothing.
-   Suppose that the cluster takes a session away without asking: it
-   expires, or another node ends it or takes it over. No one else can serve it until the lease that the log had
-   granted by then has expired. A later lease counts only once this node has applied the loss, which ends the handle. A
-   deadline therefore either lies within the earlier lease, or reaches the worker after the event.
+   `Owned` calls one hook for every removal. Many handles end in slices, or on the watchdog's thread, and until all
+   their events are queued the node grants nothing. Suppose that the cluster takes a session away without asking: it
+   expires, or another node ends it or takes it over. No one else can serve it until the lease that the log had granted
+   by then has expired. A later lease counts only once this node has applied the loss, which ends the handle. A deadline
+   therefore either lies within the earlier lease, or reaches the worker after the event.
 3. **A session is given up voluntarily only after its release** (`RemoteWorker.release`). That means the worker's
    confirmation, or the expiry of its last deadline. A closed connection is neither, because the worker may not have
    noticed it. Moves, terminations and new handles for any worker of this node all wait for the release

@@ -1,14 +1,21 @@
-"""The node's end of one worker's connection: it validates, executes and answers each request."""
+"""The node's end of one worker's connection: it validates, executes and answers each request.
+
+A request for a deadline is answered as soon as it is read. Everything else waits in one of three queues, and each loop
+iteration takes only a few from each. So neither a deadline nor a confirmation ever waits behind new calls.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arguments import MAYBE_VALUE
 from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Lines, Message, ProtocolError, decoded, salvaged
 from raftstore.store.node.workers.worker import RemoteWorker, shown
@@ -20,6 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.node")
 
 PROBLEM_CHARS_MAX = 200  # How much of a worker's own text appears in errors and logs.
+WORKER_STARTS_MAX = 64  # How many new calls of a worker, and how many writes, a node starts in one loop iteration.
 
 _FIELDS = {
     op: frozenset({"op", "id", *fields})
@@ -46,14 +54,24 @@ Call = Callable[[Message], Coroutine[object, None, Message]]
 
 
 class WorkerLink(Lines):
-    """Serves one connection on the node's event loop. The audit trail names the `asked_by` of `node`."""
+    """Serves one connection on the node's event loop.
+
+    The audit trail names the `asked_by` of `node`, and the log also names the worker's process `pid`.
+    """
 
     _worker: RemoteWorker  # set by the hello
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, pid: int | None = None) -> None:
         super().__init__()
         self._node = node
-        self._has_greeted = False
+        self.has_greeted = False
+        self._pid = pid
+        self._new_calls: deque[Callable[[], object]] = deque()
+        self._writes: deque[Callable[[], object]] = deque()  # those of handles, in the order of their lines
+        self._confirmations: deque[Callable[[], object]] = deque()
+        self._unstarted: Counter[int] = Counter()  # by handle, the writes that have not started yet
+        self._is_work_scheduled = False
+        self._unanswered = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._at_once: dict[str, Callable[[Message], Message]] = {
             "hello": self._hello,
@@ -70,9 +88,10 @@ class WorkerLink(Lines):
         }
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Calls in flight continue, bounded by their timeouts."""
+        """Writes and running calls continue, bounded by their timeouts. No one would get the result of a new call."""
         super().connection_lost(exc)
-        if self._has_greeted:
+        self._new_calls.clear()
+        if self.has_greeted:
             self._worker.disconnect()
 
     def broken(self, problem: str) -> None:
@@ -81,7 +100,7 @@ class WorkerLink(Lines):
 
     def received(self, message: Message) -> None:
         op = message.get("op")
-        if op != "hello" and not self._has_greeted:
+        if op != "hello" and not self.has_greeted:
             raise ProtocolError('the first request must have "op": "hello"')
         if op == "released":
             self._released(message)
@@ -95,7 +114,7 @@ class WorkerLink(Lines):
 
     def garbled(self, line: bytes, problem: str) -> None:
         """Fail only this request if its id can still be read, because its data may come from one VPN client."""
-        message = salvaged(line) if self._has_greeted else None
+        message = salvaged(line) if self.has_greeted else None
         if message is not None and message.get("op") == "released":
             self._released(message)
         elif message is not None and _ID.allows(message.get("id")):
@@ -110,37 +129,86 @@ class WorkerLink(Lines):
         if op in self._at_once:
             self.send({"id": request["id"], **self._at_once[op](request)})
             return
-        # Only the first close or logout of a handle takes time, and the worker could not recover from a refusal.
-        if len(self._tasks) >= WORKER_CALLS_MAX and op not in ("close", "logout"):
+        number = _number_of(request) if "handle" in _FIELDS[op] else None
+        if number is not None and op == "close" and self._worker.find(number) is None:
+            self.send({"id": request["id"]})
+            return
+        if not self._is_first_leave(op, number) and self._unanswered >= WORKER_CALLS_MAX:
             self._node._runtime.count_refusal(Reason.OVERLOADED)
             raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls in progress; try again")
-        task = self._loop.create_task(self._answer(self._calls[op], request))
+        self._unanswered += 1
+        if number is not None:
+            self._unstarted[number] += 1
+        start = partial(self._start, request, number, self._node._runtime.clock.now_ns())
+        self._queue(self._new_calls if number is None else self._writes, start)
+
+    def _is_first_leave(self, op: str, number: int | None) -> bool:
+        """The first close and the first logout of a handle are never refused, because it is already false."""
+        handle = None if number is None or op == "save" else self._worker.find(number)
+        if handle is None or op in handle.leaves:
+            return False
+        handle.leaves += (op,)
+        return True
+
+    def _queue(self, queue: deque[Callable[[], object]], work: Callable[[], object]) -> None:
+        queue.append(work)
+        self._schedule_work()
+
+    def _schedule_work(self) -> None:
+        if not self._is_work_scheduled:
+            self._is_work_scheduled = True
+            self._loop.call_soon(self._work)
+
+    def _work(self) -> None:
+        self._is_work_scheduled = False
+        shares = (
+            (self._confirmations, backlog.SLICE_HANDLES_MAX),
+            (self._writes, WORKER_STARTS_MAX),
+            (self._new_calls, WORKER_STARTS_MAX),
+        )
+        if any(len(queue) > share for queue, share in shares):
+            self._schedule_work()
+        for queue, share in shares:
+            for _ in range(min(len(queue), share)):
+                queue.popleft()()
+
+    def _start(self, request: Message, number: int | None, received_ns: int) -> None:
+        timeout_ms = request.get("timeout_ms")
+        if timeout_ms is not None and self._node._requests.timeout_ms.allows(timeout_ms):
+            queued_ms = (self._node._runtime.clock.now_ns() - received_ns) // 1_000_000
+            request["timeout_ms"] = max(1, timeout_ms - queued_ms)
+        task = self._loop.create_task(self._answer(request, number))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _answer(self, call: Call, request: Message) -> None:
+    async def _answer(self, request: Message, number: int | None) -> None:
+        if number is not None:
+            self._unstarted[number] -= 1
+            if not self._unstarted[number]:
+                del self._unstarted[number]
         try:
-            answer = await call(request)
+            answer = await self._calls[request["op"]](request)
         except (InvalidArgument, Rejected, Unavailable, OutcomeUnknown) as problem:
             answer = {"error": _error_of(problem)}
         except Exception:
             log.exception("a worker's %s request failed", request["op"])
             self.hang_up("internal error; see the node's log")
             return
+        self._unanswered -= 1
         answer["id"] = request["id"]
         self.send(answer)
 
     # --- requests that are answered immediately --------------------------------------------------------------------
     def _hello(self, request: Message) -> Message:
-        if self._has_greeted:
+        if self.has_greeted:
             raise InvalidArgument("op", "hello is allowed only once per connection")
         runtime = self._node._opened()
         arrivals = request.get("arrivals", False)
         _ARRIVALS.validate(arrivals)
         self._worker = RemoteWorker(
-            self._node, self.send, request.get("ttl_ms"), request.get("keep_alive", False), arrivals
+            self._node, self.send, self._pid, request.get("ttl_ms"), request.get("keep_alive", False), arrivals
         )
-        self._has_greeted = True
+        self.has_greeted = True
         return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}"}
 
     def _deadline(self, _request: Message) -> Message:
@@ -157,8 +225,11 @@ class WorkerLink(Lines):
         except InvalidArgument as mistake:
             raise ProtocolError(f"released: {mistake}") from None
         value, problem = self._last_value_of(number, message), _problem_of(message)
-        # Calls that arrived before it start on the next loop iteration, and must still find the handle.
-        self._loop.call_soon(self._worker.note_answer, number, value, problem)
+        confirm = partial(self._worker.note_answer, number, value, problem)
+        if number in self._unstarted:  # They must still find the handle, and their tasks take an iteration to start.
+            self._queue(self._writes, partial(self._loop.call_soon, confirm))
+        else:
+            self._queue(self._confirmations, confirm)
 
     def _last_value_of(self, number: int, message: Message) -> bytes | None:
         """An unusable value is only logged, as it is for `on_release`."""

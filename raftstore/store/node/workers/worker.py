@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from raftstore.errors import Rejected
 from raftstore.store.node import dispatch, waiting
+from raftstore.store.node.host.backlog import run_in_slices
 from raftstore.store.node.host.handles import LOGOUT, WORKER_LOST, BaseHandle
 from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.workers.deadline import Deadline
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.node")
 
 WORKER_ANSWER_MAX_S = 0.5  # Extra time beyond RELEASE_MAX_S, so that a worker can report its own timeout.
+WORKER_EVENTS_MAX = 4_096  # How many `release` events a node queues for a worker in one step. The others follow.
 WORKER_LOGOUTS_MAX = 65_536  # How many failed logouts a worker can repeat. The oldest is then refused.
 
 
@@ -38,6 +40,8 @@ class RemoteHandle(BaseHandle):
         self.worker = worker
         self.number = number
         self.is_unwanted = False  # whether it became ready only after the worker had left or disconnected
+        self.is_told = False  # whether the worker was sent a `release` event
+        self.leaves: tuple[str, ...] = ()  # which of `close` and `logout` the worker has requested
         self.is_asked = False  # whether a `release` event is unanswered
         self.is_released = False
         self.is_overdue = False  # whether a wait for its release has failed
@@ -51,13 +55,24 @@ class RemoteHandle(BaseHandle):
 
 
 class RemoteWorker(HandleHolder):
-    """For the node's event loop, unless a method says otherwise. `send` queues a message for the worker."""
+    """For the node's event loop, unless a method says otherwise.
+
+    `send` queues a message for the worker. `pid` is its process, if that is known.
+    """
 
     def __init__(
-        self, node: Node, send: Callable[[Message], None], ttl_ms: int | None, keep_alive: bool, arrivals: bool
+        self,
+        node: Node,
+        send: Callable[[Message], None],
+        pid: int | None,
+        ttl_ms: int | None,
+        keep_alive: bool,
+        arrivals: bool,
     ) -> None:
         super().__init__(node, ttl_ms, keep_alive)
         self._send = send
+        self._name = f"a worker of {self.requests.asked_by}" + (f" (process {pid})" if pid else "")
+        self._losses = 0  # how many calls of `lose` are still going through their handles
         self._wants_arrivals = arrivals
         self._is_connected = True
         self._deadline = Deadline(self._runtime, self.lose)
@@ -115,11 +130,12 @@ class RemoteWorker(HandleHolder):
 
     # --- events and deadlines --------------------------------------------------------------------------------------
     def renew(self) -> int:
-        """Return a new deadline as a duration in milliseconds. All events that must precede it are queued by then."""
+        """Return a new deadline as a duration in milliseconds, or 0 if any `release` event could not precede it."""
         valid_ms = self._deadline.grant()
-        if self._runtime.owned.is_being_emptied:  # The watchdog's thread may not have ended all handles yet.
-            valid_ms = 0
+        is_ending_handles = self.bindings.is_fencing or self._losses  # Read this first: the watchdog may be running.
         self._send_ended()
+        if is_ending_handles or self._ended:
+            return 0
         if self._wants_arrivals:
             self.bindings.arrivals.add_taker(self)
         return valid_ms
@@ -127,18 +143,30 @@ class RemoteWorker(HandleHolder):
     def note_ended(self, handle: RemoteHandle) -> None:
         """Schedule a notification that a handle has ended. The watchdog's thread may call this too."""
         self._ended.append(handle)
+        self._schedule_send()
+
+    def _schedule_send(self) -> None:
         if not self._is_send_scheduled:
             self._is_send_scheduled = True
-            self._runtime.post(self._send_ended)
+            self._runtime.post(self._send_scheduled)
+
+    def _send_scheduled(self) -> None:
+        self._is_send_scheduled = False
+        self._send_ended()
+        if self._ended:
+            self._schedule_send()
 
     def _send_ended(self) -> None:
-        self._is_send_scheduled = False
-        while self._ended:
-            self._ask_once(self._ended.popleft())
+        for _ in range(min(len(self._ended), WORKER_EVENTS_MAX)):
+            self._tell(self._ended.popleft())
+
+    def _tell(self, handle: RemoteHandle) -> None:
+        if not handle.is_told:
+            self._ask_once(handle)
 
     def _ask_once(self, handle: RemoteHandle) -> None:
         if not handle.is_asked and handle.number in self._handles:
-            handle.is_asked = True
+            handle.is_asked = handle.is_told = True
             self._send({"event": "release", "handle": handle.number, "reason": handle.reason})
 
     # --- releases --------------------------------------------------------------------------------------------------
@@ -147,6 +175,8 @@ class RemoteWorker(HandleHolder):
 
         Raises ReleaseFailedError or TimeoutError if the worker is alive but does not confirm.
         """
+        if self._losses:  # Its deadline has passed, and it gets no other until `lose` has finished.
+            self._take_away(handle)
         if not handle.is_released:
             self._ask_once(handle)
             handle.answer = asyncio.get_running_loop().create_future()
@@ -188,7 +218,7 @@ class RemoteWorker(HandleHolder):
         """Fail the call that waits for this release. The next one asks the worker again."""
         if self._end_here(handle):
             self.bindings.arrivals.orphan(handle)
-        self._send_ended()
+        self._tell(handle)
         handle.is_asked = False
         if handle.answer is None or handle.answer.done():  # No call is waiting that would report it.
             self._runtime.releases.note_problem(handle.session_id, ReleaseFailedError(problem))
@@ -207,7 +237,7 @@ class RemoteWorker(HandleHolder):
     def forget(self, handle: BaseHandle) -> None:
         number = cast("RemoteHandle", handle).number
         if number in self._handles:
-            self._send_ended()
+            self._tell(self._handles[number])
             del self._handles[number]
             self._send({"event": "forget", "handle": number})
 
@@ -226,26 +256,39 @@ class RemoteWorker(HandleHolder):
         self._deadline.watch()
 
     def lose(self) -> None:
-        """Take all sessions from the worker, because its deadline has passed. It may ask for a new one later."""
+        """Take all sessions from the worker, because its deadline has passed. It may ask for a new one afterwards."""
         self.bindings.arrivals.remove_taker(self)
-        if not self._is_connected:
-            self.bindings.workers.pop(self, None)
-        lost = sum(not handle.is_unwanted for handle in self._handles.values())
-        if lost and self._runtime.is_open:
-            self.bindings.workers_lost += 1
-            sessions = counted(lost, "session")
-            cause = "missed its deadline" if self._is_connected else "disconnected"
-            log.warning("%s: a worker of %s %s and lost %s", self.node.node_id, self.requests.asked_by, cause, sessions)
-        for handle in list(self._handles.values()):
-            was_live = self._end_here(handle)
-            self._ask_once(handle)
-            if self._is_connected:  # It may wake up, and still send a last value.
-                self._lost[handle.number] = handle
-                if self.bindings.unreleased.is_releasing(handle):
-                    self.bindings.remember(handle)
-            self.confirm_release(handle, None)
-            if was_live:
-                self.bindings.arrivals.orphan(handle)
+        cause = "missed its deadline" if self._is_connected else "disconnected"
+        lost = 0
+
+        def take_away(handle: RemoteHandle) -> None:
+            nonlocal lost
+            lost += not handle.is_unwanted
+            self._take_away(handle)
+
+        def finish() -> None:
+            self._losses -= 1
+            if not self._is_connected and not self._deadline.may_run:
+                self.bindings.workers.pop(self, None)
+            if lost and self._runtime.is_open:
+                self.bindings.workers_lost += 1
+                log.warning("%s: %s %s and lost %s", self.node.node_id, self._name, cause, counted(lost, "session"))
+
+        self._losses += 1
+        run_in_slices(list(self._handles.values()), take_away, finish)
+
+    def _take_away(self, handle: RemoteHandle) -> None:
+        if handle.number not in self._handles:
+            return
+        was_live = self._end_here(handle)
+        self._ask_once(handle)
+        if self._is_connected:  # It may wake up, and still send a last value.
+            self._lost[handle.number] = handle
+            if self.bindings.unreleased.is_releasing(handle):
+                self.bindings.remember(handle)
+        self.confirm_release(handle, None)
+        if was_live:
+            self.bindings.arrivals.orphan(handle)
 
     async def wait_stopped(self) -> None:
         """The node grants no more deadlines, so this returns when the last one passes, at the latest."""

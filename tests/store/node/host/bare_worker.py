@@ -27,6 +27,11 @@ class Bare:
     async def read(self):
         return json.loads(await self.reader.readline())
 
+    def release_all(self, handles=1):
+        """Spare the node the wait for this worker's deadline when it stops."""
+        for number in range(1, handles + 1):
+            self.tell("released", handle=number)
+
     async def login(self, session_id="alice"):
         """Return the deadline under which this worker serves the session."""
         await self.ask("deadline")

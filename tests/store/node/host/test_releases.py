@@ -138,6 +138,7 @@ async def test_an_empty_problem_is_a_veto_and_the_log_says_to_omit_it(caplog):
         worker.tell("released", handle=1, problem="")
         await until(lambda: 'omit the key "problem"' in caplog.text)
         assert server.node.status()["unreleased"]
+        worker.release_all()
 
 
 @pytest.mark.parametrize("is_detached", [False, True])

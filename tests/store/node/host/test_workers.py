@@ -271,6 +271,7 @@ async def test_no_session_leaves_the_list_without_an_event_before_the_next_deadl
         arguments = () if removal in ("strike_all", "fence") else ("alice",)
         server.node._call(lambda runtime: getattr(runtime.owned, removal)(*arguments))
         assert (await worker.ask("deadline")).get("event") == "release"
+        worker.release_all()
 
 
 async def test_no_deadline_is_granted_while_the_watchdog_is_emptying_the_list():
@@ -292,6 +293,7 @@ async def test_no_deadline_is_granted_while_the_watchdog_is_emptying_the_list():
         may_finish.set()
         await watchdog
         assert await worker.read() == {"event": "release", "handle": 1, "reason": "LOOP_STALLED"}
+        worker.release_all()
 
 
 async def test_a_queued_detach_spares_a_binding_that_has_got_a_handle_since():
@@ -322,6 +324,7 @@ async def test_bad_data_in_a_call_fails_only_that_call(line):
         answer = await worker.read()
         assert (answer.get("id"), answer["error"]["outcome"]) == (7, "invalid")
         assert "session" in await worker.ask("save", handle=1, value="")
+        worker.release_all()
 
 
 @pytest.mark.parametrize("value", ["%", "A" * 1_000, 5])
