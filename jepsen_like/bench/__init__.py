@@ -6,7 +6,7 @@ targets/                 one transition and one read on each system, as performe
 host, load               the process with the callers, and the callers
 caller_process           that process as the benchmark sees it
 limits                   how fast the disk, the loopback network and the serializer of this machine are
-trials/                  what a comparison does not show: outages, a minority, idle nodes, many sessions, gateways
+trials/                  what a comparison does not show: outages, storms, idle nodes, many sessions, gateways
 run, parts               the rounds of the comparison, and all parts of a run in order
 results, findings, plot  the tables of the comparison and of the trials, and the plot
 histogram, processes     how latencies are counted, and process resource usage

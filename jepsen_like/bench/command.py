@@ -21,9 +21,9 @@ from jepsen_like.bench.peers import PEERS, USUAL
 from jepsen_like.bench.peers.base import Peer, cores
 from jepsen_like.bench.peers.raftstore import of_installation
 from jepsen_like.bench.plan import KINDS, BenchPlan, cases_of
-from jepsen_like.bench.trials import gateway_findings, sized
-from jepsen_like.bench.trials.gateway_site import CLIENTS_MAX
+from jepsen_like.bench.trials import gateway_findings, gateway_site, sized
 from jepsen_like.bench.trials.gateways import MEASUREMENTS, MODES
+from jepsen_like.bench.trials.storm import DEATHS
 from jepsen_like.cluster.installation import Installation
 from jepsen_like.commands import timing_option
 from jepsen_like.store import make_directory, write_json
@@ -31,6 +31,7 @@ from raftstore.system.time_options import Duration
 
 CONCURRENCY = (1, 64, 256)
 CALLERS_MAX = 4_096
+CLIENTS_MAX = 500_000
 FULL = {"rounds": 3, "seconds": 2.0, "warm_up_seconds": 1.0, "working_set": 100_000}
 QUICK = {"rounds": 1, "seconds": 0.4, "warm_up_seconds": 0.2, "working_set": 0}
 TABLE_WIDTH = 210
@@ -122,7 +123,18 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     callback=_parts,
     help=f"What to run: {', '.join(PARTS)}, or {ALL}.",
 )
-@click.option("--kills", type=click.IntRange(1, 1_000), help="How many outages of each kind to cause. [50; quick: 3]")
+@click.option(
+    "--kills",
+    type=click.IntRange(1, 1_000),
+    help="How often each fault is repeated. [outage: 50, quick: 3; storm and lost-worker: 3, quick: 1]",
+)
+@click.option(
+    "--deaths",
+    default=",".join(DEATHS),
+    show_default=True,
+    callback=_names_among(DEATHS),
+    help="What dies in the storm part: a follower or the leader with its workers, one worker, or an embedded follower.",
+)
 @click.option("--soak-seconds", type=Duration("s", 1, 86_400), help="How long the soak lasts. [600; quick: 10]")
 @timing_option
 @click.option(
@@ -139,7 +151,8 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     "--clients",
     "client_counts",
     callback=_numbers_up_to(CLIENTS_MAX),
-    help="Client counts for the gateways part. [250,1000,10000; quick: 250]",
+    help="Client counts. [gateways: 250,1000,10000, quick: 250; storm: 10000, quick: 1000; lost-worker: 50000, "
+    "quick: 5000]",
 )
 @click.option(
     "--mode",
@@ -177,6 +190,9 @@ def bench_command(
 
     The exit status is 0 if everything that is installed was measured, and 1 if a system or a trial failed.
     """
+    if "gateways" in parts and max(sizes["client_counts"] or (0,)) > gateway_site.CLIENTS_MAX:
+        limit = f"must be from 1 to {gateway_site.CLIENTS_MAX} for the gateways part"
+        raise click.BadParameter(limit, param_hint="--clients")
     usual = QUICK if quick else FULL
     measured, absent = present(peers if COMPARISON in parts else ())
     if COMPARISON in parts:
@@ -247,7 +263,7 @@ def complete(
         "limits": limits,
         "summary": summary,
         "targets": findings.rows([*findings.compared(summary, limits, is_asked=bool(plan.cases)), *found["findings"]]),
-        "figures": findings.figures(found["findings"]),
+        "figures": findings.figures([*findings.reconnect_costs(summary), *found["findings"]]),
         "trials": dict(found["trials"]),
         "problems": list(found["problems"]),
         "limits_by_turn": list(found["limits"]),

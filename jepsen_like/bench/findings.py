@@ -1,7 +1,7 @@
 """The findings of a run: the table of what the trials measured, and the key `targets` of bench.json.
 
 That key was released, so it still pairs each figure with a bound, for programs that read it. The human-readable output
-shows no bounds. The findings of the comparison are made here, and exist only for that key.
+shows no bounds. The findings of the comparison are made here. Those with a bound exist only for that key.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ RATE_MIN = 60_000.0
 RATE_GOAL = 120_000.0
 ASYNCIO_CLIENT = "etcd-aetcd"
 NATIVE_BEST = "etcd-wire"
+RECONNECTING = "raftstore-worker"
+SAVING = "raftstore-worker-save"
 NOT_ASKED = "not asked for"
 NOT_COMPARED = f"{NOT_ASKED}: --parts comparison"
 # The subject of a target is for people. Programs that read bench.json identify it by its key.
@@ -48,6 +50,20 @@ def compared(
     entries = {(entry["case"], entry["peer"]): entry for entry in summary}
     found = [*_rates(entries), *_latencies(entries, known), *_reads(entries, known)]
     return found if is_asked else [dataclasses.replace(finding, note=NOT_COMPARED) for finding in found]
+
+
+def reconnect_costs(summary: Sequence[Mapping[str, Any]]) -> list[Figure]:
+    """Return what a worker's `reconnect` costs the nodes relative to a `save`, for each case that measured both."""
+    entries = {(entry["case"], entry["peer"]): entry for entry in summary}
+    found = []
+    for case in (case for case, peer in entries if peer == RECONNECTING):
+        reconnect_us = _value(entries, case, RECONNECTING, "node_cpu_us_per_op")
+        save_us = _value(entries, case, SAVING, "node_cpu_us_per_op")
+        if reconnect_us and save_us:
+            what = f"the nodes' CPU time for a worker's reconnect, relative to a save, {case}"
+            note = f"{reconnect_us:,.0f} us and {save_us:,.0f} us"
+            found.append(Figure("7", what, reconnect_us / save_us, "times", note=note))
+    return found
 
 
 def _rates(entries: Entries) -> list[Figure]:
@@ -189,5 +205,5 @@ def tables(measured: Sequence[Mapping[str, Any]]) -> list[Table]:
 
 
 def _shown(value: float, unit: str) -> str:
-    digits = 0 if abs(value) >= 1_000 else 2 if abs(value) >= 1 or value == 0 else 3
+    digits = 0 if isinstance(value, int) or abs(value) >= 1_000 else 2 if abs(value) >= 1 or value == 0 else 3
     return f"{value:,.{digits}f} {unit}".rstrip()

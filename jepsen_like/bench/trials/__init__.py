@@ -11,17 +11,21 @@ from jepsen_like.bench.trials.bulk import Drain, Restart
 from jepsen_like.bench.trials.fleet import Fleet
 from jepsen_like.bench.trials.gateways import GatewaysTrial
 from jepsen_like.bench.trials.idle import Idle
+from jepsen_like.bench.trials.lost_worker import LostWorker
 from jepsen_like.bench.trials.minority import Minority
 from jepsen_like.bench.trials.outage import Outage
 from jepsen_like.bench.trials.resting_worker import RestingWorker
 from jepsen_like.bench.trials.scale import Scale
 from jepsen_like.bench.trials.soak import Soak
+from jepsen_like.bench.trials.storm import Storm
 
 TRIALS: dict[str, Trial] = {
     trial.name: trial
     for trial in (
         Outage(),
         Minority(),
+        Storm(),
+        LostWorker(),
         Idle(),
         RestingWorker(),
         Fleet(),
@@ -35,6 +39,8 @@ TRIALS: dict[str, Trial] = {
 QUICK: dict[str, Mapping[str, Any]] = {
     "outage": {"kills": 3},
     "minority": {"seconds": 1.0},
+    "storm": {"client_counts": (1_000,), "kills": 1},
+    "lost-worker": {"client_counts": (5_000,), "kills": 1},
     "idle": {"settle_seconds": 2.0, "seconds": 5.0},
     "worker": {"seconds": 5.0},
     "fleet": {"settle_seconds": 2.0, "seconds": 5.0},

@@ -61,6 +61,16 @@ def test_what_could_not_be_measured_has_a_row_unless_it_was_not_requested() -> N
     assert told([parts.missing(MadeUp(), f"{findings.NOT_ASKED}: --parts outage")]).strip() == ""
 
 
+def test_a_reconnect_is_compared_with_a_save_of_the_same_case() -> None:
+    summary = [
+        entry("transition/256/all", "raftstore-worker", node_cpu_us_per_op=300.0),
+        entry("transition/256/all", "raftstore-worker-save", node_cpu_us_per_op=120.0),
+        entry("read/1/leader", "raftstore-worker", node_cpu_us_per_op=50.0),
+    ]
+    (found,) = findings.reconnect_costs(summary)
+    assert found.measured == 2.5 and found.what.endswith("transition/256/all")
+
+
 def test_comparison_ratios_appear_next_to_the_targets() -> None:
     """For throughput, latency and reads, bench.json has the measured ratio next to the bound."""
     summary = [
