@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-import signal
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from jepsen_like.check.descendants import kill_descendants
 from jepsen_like.check.subject import DIRECTORY_VARIABLE, Subject
 from jepsen_like.cluster.cluster import Cluster
 from jepsen_like.cluster.hosts import Hosts, LoopbackHosts
 from raftstore.client import Client
-from raftstore.testing.child import EXIT_WAIT_S
 from raftstore.testing.files import CONFIG_NAME, default_ids, write_cluster
-from raftstore.testing.processes import CALL_TIMEOUT_S, POLL_S
+from raftstore.testing.processes import CALL_TIMEOUT_S
 
 NODES = tuple(default_ids(3))
 SESSIONS = {"freeze_timeout_ms": 2_000}  # A move to a gateway that dies times out quickly.
@@ -90,28 +86,4 @@ class Gateways(Cluster):
         try:
             await super().close()
         finally:
-            _kill_descendants(self.directory)
-
-
-def _kill_descendants(directory: Path) -> None:
-    """Kill every process that the gateways started. A data path must outlive a crash, but not the check.
-
-    A daemon leaves its process group, but keeps its environment. No other process's environment names our private
-    directory.
-    """
-    mark = os.fsencode(f"{DIRECTORY_VARIABLE}={directory}{os.sep}")
-    deadline = time.monotonic() + EXIT_WAIT_S
-    while (found := _processes_with(mark)) and time.monotonic() < deadline:
-        for pid in found:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
-        time.sleep(POLL_S)
-
-
-def _processes_with(mark: bytes) -> list[int]:
-    found = []
-    for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # The process has exited, or belongs to another user.
-            if any(variable.startswith(mark) for variable in (path / "environ").read_bytes().split(b"\0")):
-                found.append(int(path.name))
-    return found
+            kill_descendants([home_of(self.directory, node) for node in self.node_ids])

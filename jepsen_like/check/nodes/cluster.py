@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from jepsen_like.check import descendants
 from jepsen_like.check.account import Account
 from jepsen_like.check.faults import FaultInjector, InjectedFault
 from jepsen_like.check.gateways import SESSIONS, STORAGE, Gateways, UsersProgram, home_of
@@ -16,6 +17,7 @@ from jepsen_like.cluster.hosts import Hosts
 from raftstore.testing.files import CONFIG_NAME, write_cluster
 
 OUTAGE = "outage"
+WORKER_PAUSE = "worker pause"
 ALL_NODES = "all nodes"
 
 
@@ -55,13 +57,37 @@ class Nodes(Gateways):
     def address(self, node: str) -> str:
         return public_address(self.hosts, node)
 
+    def have_workers(self) -> bool:
+        """Return whether any node's command has started another process that is still running."""
+        homes = {home_of(self.directory, node): pid for node, pid in self.pids().items()}
+        return any(descendants.running_descendants(home, pid) for home, pid in homes.items())
+
 
 class NodeFaults(FaultInjector):
-    """The same faults as in a gateway check, plus an outage of the whole cluster."""
+    """The same faults as in a gateway check, plus an outage of the whole cluster and a pause of workers."""
 
     def __init__(self, nodes: Nodes) -> None:
         # Only `play_operator` needs accounts and clients. Here the nodes take over on their own.
         super().__init__(nodes, {node: Account(node, has_probe=True) for node in nodes.node_ids}, [])
+        self._paused_workers: dict[str, set[int]] = {}
+
+    async def pause_workers(self, node: str) -> None:
+        """Pause every process that the node's command has started. The node itself keeps running."""
+        gateways = self._gateways
+        if paused := descendants.pause_descendants(home_of(gateways.directory, node), gateways.processes[node].pid):
+            self._paused_workers[node] = paused
+            self._begin(WORKER_PAUSE, node)
+
+    async def resume(self, node: str) -> None:
+        """Resume a paused node, or its paused workers."""
+        descendants.resume(self._paused_workers.pop(node, ()))
+        self._end(node, WORKER_PAUSE)
+        await super().resume(node)
+
+    def close(self) -> None:
+        """Resume all paused workers. The final cleanup cannot find every one of them once its node is dead."""
+        while self._paused_workers:
+            descendants.resume(self._paused_workers.popitem()[1])
 
     async def outage(self) -> None:
         """Cut all links between the nodes. Clients still reach them."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from jepsen_like import history, store
 from jepsen_like.check.findings import Finding
-from jepsen_like.check.nodes.cluster import OUTAGE
+from jepsen_like.check.nodes.cluster import OUTAGE, WORKER_PAUSE
 from jepsen_like.check.nodes.run import NodeCheck
 from jepsen_like.check.nodes.story import NON_OWNER, TWO, Story
 from jepsen_like.check.outcome import FAULTS_SHOWN, WIDTH
@@ -23,6 +23,7 @@ from jepsen_like.report.pages import LANES_PAGE, write_report
 
 VALID = "VALID: only owners served their clients, no ended session was served, and after each fault all were served."
 BINDINGS_UNCHECKED = "Not checked: two live bindings of one session on one node. That needs --ping-previous."
+WORKERS_UNCHECKED = "Not checked: paused workers. The --node command started no other process that could be paused."
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,7 @@ class NodeOutcome:
             f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
             f"Clients: {len(check.clients)} added, {ended} ended. {check.attaches} x attached, {pings:,} x served.",
             *([] if check.subject.pings_previous else [BINDINGS_UNCHECKED]),
+            *([WORKERS_UNCHECKED] if self.valid is True and not faults[WORKER_PAUSE] else []),
         ]
 
     def _conviction(self, finding: Finding) -> list[str]:

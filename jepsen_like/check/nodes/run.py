@@ -91,6 +91,7 @@ class NodeCheck:
         self._failure.cancel()
         for task in self._tasks:
             task.cancel()
+        self.faults.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         for client in self._watches:
             await client.probe.close()

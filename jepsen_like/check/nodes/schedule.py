@@ -2,6 +2,9 @@
 
 Each fault hits the node of one client that stays passive. That client sends no requests, which shows whether the nodes
 resume serving it on their own. Meanwhile another client's session is terminated, and the remaining clients roam.
+
+A long pause of workers is the exception. Their node keeps its lease and its sessions, so nobody would take over, and
+that client reattaches at another node instead.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from functools import partial
 
 from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
 from jepsen_like.check.nodes.client import ProbedClient
-from jepsen_like.check.nodes.cluster import ALL_NODES, OUTAGE
+from jepsen_like.check.nodes.cluster import ALL_NODES, OUTAGE, WORKER_PAUSE
 from jepsen_like.check.nodes.run import POLL_S, NodeCheck
 from jepsen_like.check.overdue import CHECK_WAIT_MAX_S, GRACE_S
 from jepsen_like.check.schedule import FIRST_CLIENTS, LONG_LEASES, SHORT_LEASES
@@ -23,15 +26,22 @@ from jepsen_like.check.user_code import CouldNotCheck
 from raftstore.testing.waiting import WaitFailed, until
 
 KINDS = (CRASH, PAUSE, CUT_OFF, DRAIN, OUTAGE)
+PAUSES = (PAUSE, WORKER_PAUSE)
 
 
 def plan(seed: int, round_number: int) -> list[tuple[str, float]]:
-    """Return each kind of fault once, with its duration in leases. Every other round uses short faults."""
+    """Return each kind of fault once, with its duration in leases. Every other round uses short faults.
+
+    Each pause of a node is followed by an equally long pause of workers, so that both come long and short.
+    """
     rng = random.Random(f"{seed}:faults:{round_number}")
-    kinds = rng.sample(KINDS, len(KINDS))
-    return [
-        (kind, rng.uniform(*(SHORT_LEASES if round_number % 2 or kind == DRAIN else LONG_LEASES))) for kind in kinds
-    ]
+    faults = []
+    for kind in rng.sample(KINDS, len(KINDS)):
+        leases = rng.uniform(*(SHORT_LEASES if round_number % 2 or kind == DRAIN else LONG_LEASES))
+        faults.append((kind, leases))
+        if kind == PAUSE:
+            faults.append((WORKER_PAUSE, leases))
+    return faults
 
 
 async def carry_out(check: NodeCheck, seed: int, time_limit_s: float, say: Callable[[str], None]) -> None:
@@ -49,7 +59,8 @@ async def carry_out(check: NodeCheck, seed: int, time_limit_s: float, say: Calla
         for kind, leases in plan(seed, round_number):
             if round_number and time.monotonic() > end_s:
                 return
-            await _one_fault(check, kind, leases, rng, say)
+            if kind != WORKER_PAUSE or check.nodes.have_workers():
+                await _one_fault(check, kind, leases, rng, say)
         round_number += 1
 
 
@@ -78,9 +89,11 @@ async def _one_fault(
     for client in roaming:
         check.roam(client)
     await asyncio.sleep(leases * check.nodes.lease_ms / 1_000)
+    if leases > 1 and kind == WORKER_PAUSE:
+        check.roam(resting)
     if leases > 1 and kind != OUTAGE:
         await _wait_for_takeover(resting, node)
-    if kind == PAUSE:
+    if kind in PAUSES:
         await resting.ask_while(node, partial(check.faults.resume, node))
     await check.faults.end_all()
     check.asleep.clear()
@@ -100,10 +113,17 @@ async def _inflict(check: NodeCheck, kind: str, node: str) -> None:
     if kind == OUTAGE:
         await faults.outage()
         return
-    if kind == PAUSE:  # The first packet that the resumed node reads must have been sent after the takeover.
+    if kind in PAUSES:  # The first packet that a resumed process reads must have been sent after the takeover.
         check.asleep.add(node)
         await asyncio.gather(*(client.ask_all() for client in check.living))
-    await {CRASH: faults.crash, PAUSE: faults.pause, CUT_OFF: faults.cut_off, DRAIN: faults.drain}[kind](node)
+    inflict = {
+        CRASH: faults.crash,
+        PAUSE: faults.pause,
+        WORKER_PAUSE: faults.pause_workers,
+        CUT_OFF: faults.cut_off,
+        DRAIN: faults.drain,
+    }
+    await inflict[kind](node)
 
 
 async def _wait_for_takeover(client: ProbedClient, node: str) -> None:

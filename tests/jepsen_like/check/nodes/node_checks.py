@@ -21,6 +21,17 @@ def wrong(name):
     return f"{PYTHON} {WRONG_NODES} {name} {ARGUMENTS}"
 
 
+def with_wrong_workers(name, directory):
+    """Return the command of `with-workers`, with a `python` that runs the faulty copy in place of the example."""
+    python = directory / "python"
+    python.write_text(
+        f'#!/bin/sh\n[ "$2" = examples.session_vpn ] && shift 2 && set -- {WRONG_NODES} {name} "$@"\n'
+        f'exec {PYTHON} "$@"\n'
+    )
+    python.chmod(0o755)
+    return NODE_WITH_WORKERS.replace(f"PYTHON={PYTHON}", f"PYTHON={shlex.quote(str(python))}")
+
+
 def check(directory, *more, node=NODE, probe=PROBE):
     """Return the exit status and the output of one round of faults."""
     write_keys(directory, [f"client-{number}" for number in range(1, 21)])

@@ -6,6 +6,8 @@ import re
 import pytest
 from click.testing import CliRunner
 
+from jepsen_like.check.nodes.cluster import WORKER_PAUSE
+from jepsen_like.check.nodes.outcome import WORKERS_UNCHECKED
 from jepsen_like.check.nodes.schedule import KINDS
 from jepsen_like.cli import main
 from tests.jepsen_like.check.nodes.node_checks import NODE_WITH_WORKERS, PROBE, check
@@ -15,7 +17,7 @@ from tests.jepsen_like.check.nodes.node_checks import NODE_WITH_WORKERS, PROBE, 
 def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
     status, said = check(tmp_path, "--ping-previous")
     assert status == 0, said
-    assert "\nVALID: " in said and "Not checked" not in said
+    assert "\nVALID: " in said and re.findall("Not checked: .*", said) == [WORKERS_UNCHECKED]
     assert all(f"1 x {kind}" in said for kind in KINDS)
     assert "9 added, 5 ended" in said
     run = tmp_path / "store" / "latest"
@@ -29,7 +31,7 @@ def test_the_example_is_valid_with_two_workers_for_each_node(tmp_path):
     status, said = check(tmp_path, "--ping-previous", node=NODE_WITH_WORKERS)
     assert status == 0, said
     assert "\nVALID: " in said and "Not checked" not in said
-    assert all(f"1 x {kind}" in said for kind in KINDS)
+    assert all(f"1 x {kind}" in said for kind in (*KINDS, WORKER_PAUSE))
     logs = [log.read_text() for log in (tmp_path / "store" / "latest").glob("vpn-?.log")]
     assert max(len(set(re.findall(r"worker (\d+): serving client-", log))) for log in logs) == 2
 

@@ -7,7 +7,7 @@ import pytest
 
 from jepsen_like.check.faults import DRAIN
 from jepsen_like.check.nodes.schedule import plan
-from tests.jepsen_like.check.nodes.node_checks import PROBE, check, wrong
+from tests.jepsen_like.check.nodes.node_checks import PROBE, check, with_wrong_workers, wrong
 
 pytestmark = pytest.mark.slow
 
@@ -21,6 +21,13 @@ def test_a_node_that_never_checks_its_handles_is_caught_by_a_probe_with_only_att
     assert status == 1, said
     assert "Likely mistake: Check the session's handle, or `owns()`, for each packet." in said
     assert "Not checked: two live bindings of one session on one node." in said
+
+
+def test_a_worker_that_never_checks_its_handles_is_caught(tmp_path):
+    status, said = check(tmp_path, node=with_wrong_workers("TrustsOnRelease", tmp_path))
+    assert status == 1, said
+    assert "Likely mistake: Check the session's handle, or `owns()`, for each packet." in said
+    assert "1 x worker pause" in said
 
 
 def test_a_node_that_serves_two_bindings_of_one_session_is_caught(tmp_path):

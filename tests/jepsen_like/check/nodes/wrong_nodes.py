@@ -8,7 +8,7 @@ import sys
 from collections import defaultdict
 
 from examples.session_vpn import __main__ as commands
-from examples.session_vpn import server
+from examples.session_vpn import server, worker
 from examples.session_vpn.protocol import BadPacket
 from raftstore import Rejected
 
@@ -70,6 +70,13 @@ class NeverTakesUp(server.Server):
         """It waits for the client."""
 
 
+class TrustsOnRelease(worker.WorkerServer):
+    """A worker that forgets a tunnel when its handle has ended, but does not check the handle for each packet."""
+
+    def may_pass(self, tunnel):
+        return True
+
+
 if __name__ == "__main__":
-    server.Server = globals()[sys.argv.pop(1)]
+    server.Server = worker.WorkerServer = globals()[sys.argv.pop(1)]
     commands.main()
