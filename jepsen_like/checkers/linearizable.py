@@ -13,12 +13,13 @@ the first unexplained response shows a later version. If the search exhausts its
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jepsen_like.checkers.eras import first_state
 from jepsen_like.checkers.lost_owners import final_losses
-from jepsen_like.checkers.models import Model, Session, State, Step, seen_of
+from jepsen_like.checkers.models import UNBOUNDED, Model, Session, State, Step, seen_of
 from jepsen_like.checkers.trail import Trail, are_all, floor_after, merged, trails_of
 from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.history import Event, Finals, Op, by_key, finals_of, pair, sessions_of
@@ -85,7 +86,7 @@ def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = N
 
     Raises OutOfBudgetError if that takes too long.
     """
-    head = _chain(steps)
+    head = _chain(_narrowed(steps))
     missing = sum(step.ret is not None for step in steps)
     state = model.initial if initial is None else initial
     done = 0
@@ -122,6 +123,21 @@ def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = N
         else:
             return furthest
     return SearchResult(True)
+
+
+def _narrowed(steps: Sequence[Step]) -> Iterator[Step]:
+    """Limit each step that shows no version by the next one that does, because versions never decrease.
+
+    Otherwise one wrong guess before such a step makes the search try every chain of internal steps up to its limit.
+    """
+    showing = sorted((step.call, step.before) for step in steps if step.shows_version and step.ret is not None)
+    for step in steps:
+        following = len(showing) if step.ret is None else bisect_right(showing, (step.ret, UNBOUNDED))
+        if step.shows_version or following == len(showing):
+            yield step
+        else:
+            _, before = showing[following]
+            yield step._replace(before=min(step.before, before + 1))  # An internal step may keep the version.
 
 
 class _Over:

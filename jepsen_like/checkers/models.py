@@ -70,6 +70,7 @@ class Step(NamedTuple):
     op: Op
     is_read: bool = False  # does not change the state
     before: int = UNBOUNDED  # the highest version at which it can take effect
+    shows_version: bool = True  # If not, `before` may lie far beyond the version at which it took effect.
 
 
 class Model(Protocol):
@@ -313,7 +314,7 @@ class Session:
     def _not_there(self, op: Op, floor: int) -> Step:
         """Return the step of a read that found no session. A forgotten session's version was at or below the floor."""
         before = floor and floor + 1
-        return Step(op.call, op.ret, lambda state: None if state.state else state, op, True, before)
+        return Step(op.call, op.ret, lambda state: None if state.state else state, op, True, before, False)
 
     def internal(self, state: State) -> list[State]:
         if state.state == TERMINATED and (self._floor is None or state.version <= self._floor):

@@ -393,3 +393,15 @@ def test_many_concurrent_reads_cost_nothing() -> None:
         told.answer(read, "ok", session(1, binding="t1"))
     told.answer(reads[-1], "ok", session(9, binding="t1"))
     assert linearizable.check(told.history, TEST | {"linearizable_steps_max": 1_000}).valid is False
+
+
+def test_a_wrong_guess_before_a_missing_session_costs_little() -> None:
+    """A read finds no session after a login that was lost. The last floor, which limits that read, is far away."""
+    told = begun()
+    told.do("terminate", session(2, "TERMINATED"), expected_version=1)
+    told.answer(told.invoke("login", expected_version=2, binding="t2"), "info")
+    told.answer(told.invoke("get", "n2"), "fail", {"reason": "SESSION_NOT_FOUND", "session": None})
+    told.do("create", session(3, epoch=3, binding="t3"), binding="t3")
+    keys = by_key(pair(told.history))
+    model = Session(("n1", "n2", "n3"), transfers=True, floor=700, births={"s": [1, 3]})
+    assert linearizable.check_ops(keys, model, {"linearizable_steps_max": 1_000}).valid is True
