@@ -4,6 +4,7 @@ A server in the simulator records these events. Each value names its `handle`, a
 
     handle_opened    the server received it: whether it is `live`, its `state_version` and `binding`, and the `cluster`
                      and `incarnation` of the node's process. A `worker` also names itself, and the session's `life`.
+                     `has_on_release` and `release_veto` are the server's options.
     handle_turned    its truth value changed to `live`, or its process died. `is_drained` refers to its node.
     handle_ended     `wait_ended` has returned this `reason`
     handle_lingers   it is false and has not ended, although its process has run for `false_ms` since
@@ -40,6 +41,10 @@ class Handle:
     lapsed: Event | None = None
     reason: str | None = None
     releases: list[Event] = field(default_factory=list)
+    # `handle_writes.py` explains these.
+    saves: list[Event] = field(default_factory=list)
+    logouts: list[Event] = field(default_factory=list)
+    due: Event | None = None
 
     @property
     def was_live(self) -> bool:
@@ -62,7 +67,7 @@ def handles_of(history: Sequence[Event]) -> dict[str, Handle]:
     """Return the handles by name, in the order in which they were opened."""
     handles: dict[str, Handle] = {}
     for event in history:
-        if not event["f"].startswith("handle_"):
+        if not event["f"].startswith(("handle_", "host_save", "host_logout", "host_due")):
             continue
         value = event["value"]
         handle = handles.setdefault(value["handle"], Handle(event))
@@ -74,11 +79,17 @@ def handles_of(history: Sequence[Event]) -> dict[str, Handle]:
             handle.lapsed = event
         elif event["f"] == "handle_release":
             handle.releases.append(event)
+        elif event["f"] == "host_save":
+            handle.saves.append(event)
+        elif event["f"] == "host_logout":
+            handle.logouts.append(event)
+        elif event["f"] == "host_due":
+            handle.due = event
     return handles
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Check all handles. test["has_on_release"] says whether the servers have that callback."""
+    """Check all handles."""
     errors = Errors(TWO_LIVE, TRUE_AGAIN, NEVER_ENDED, WRONG_RELEASE, LOST_WITHOUT_CAUSE)
     handles = handles_of(history)
     timeout_ms = int(test.get("lease_ttl_ms", 0)) + END_SLACK_MS
@@ -102,9 +113,8 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             errors.add(LOST_WITHOUT_CAUSE, f"{handle} was taken from a worker whose deadline had not passed")
         elif value.get("false_ms", 0) > timeout_ms:
             errors.add(NEVER_ENDED, f"{handle} has been false for {value['false_ms']} ms at event {event['index']}")
-    if test.get("has_on_release"):
-        for what in (*_wrong_releases(list(handles.values())), *_early_successors(list(handles.values()))):
-            errors.add(WRONG_RELEASE, what)
+    for what in (*_wrong_releases(list(handles.values())), *_early_successors(list(handles.values()))):
+        errors.add(WRONG_RELEASE, what)
     return errors.verdict(NAME, {"handles": len(handles)}, not_checked="" if handles else "no handle was recorded")
 
 
@@ -114,6 +124,8 @@ def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
     for handle in handles:
         if any(map(_has_succeeded_in_time, handle.releases[:-1])):
             yield f"{handle} was released again after on_release had succeeded"
+        if len(handle.releases) > 1 and not handle.opened["value"]["release_veto"]:
+            yield f"{handle} was released again, although its server has no veto"
         if not handle.was_live:
             continue
         place = (handle.server, handle.opened["key"])
@@ -141,5 +153,7 @@ def _has_succeeded_in_time(release: Event) -> bool:
 
 
 def _was_released_by(handle: Handle, time: int) -> bool:
+    if not handle.opened["value"]["has_on_release"]:
+        return True
     ends = [release["value"]["until"] for release in handle.releases]
     return bool(ends) and all(until is not None and until <= time for until in ends)

@@ -14,7 +14,7 @@ A life is named by the version at which it began, so nothing here relies on how 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
@@ -28,13 +28,9 @@ PROOF_TWICE = "a proof of freshness counted twice in one life"
 OTHER_LIFE = "a reconnect continued another life than the verified one"
 WRONG_LOGIN = "a login did not begin exactly one life"
 EVICTED = "a replayed or stale request evicted a live handle"
-VALUE_LOST = "the last value that on_release returned was lost"
 
 BIRTHS = ("SessionCreated", "Revived")
-BETWEEN_BINDINGS = ("Renewed", "ValueChanged", "Detached")
-HANDS_ON = ("freeze", "reconnect")
 EVICTIONS = ("MOVED", "REPLACED", "NEW_LOGIN")  # reasons for a handle to end because of another call
-BY_CHOICE = ("MOVED", "REPLACED", "DETACHED")  # end reasons after which the node must save the last value
 AFTERMATH_NS = 5_000_000_000  # For this long, an unsuccessful call may still make an owner release the session.
 
 Finding = tuple[str, str]
@@ -47,6 +43,7 @@ class SessionHistory:
         self.calls: list[Event] = []
         self.transitions: list[Event] = []
         self.handles: list[Handle] = []
+        self.made: list[Event] = []  # see `handle_writes.py`
 
     def life_at(self, version: int) -> int:
         """Return the life that has this version. A life inherited through a restore is 0."""
@@ -70,24 +67,27 @@ class SessionHistory:
         return found
 
 
+def stories_of(history: Sequence[Event]) -> list[SessionHistory]:
+    """Split the history by cluster and session."""
+    stories: dict[tuple[str, str], SessionHistory] = defaultdict(SessionHistory)
+    for event in history:
+        if event["f"] in ("host_call", "host_made", "transition"):
+            story = stories[event["value"]["cluster"], event["key"]]
+            lists = {"host_call": story.calls, "host_made": story.made, "transition": story.transitions}
+            lists[event["f"]].append(event)
+    for handle in handles_of(history).values():
+        stories[handle.opened["value"]["cluster"], handle.opened["key"]].handles.append(handle)
+    return list(stories.values())
+
+
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded calls of hosts. "not checked" if there are none."""
-    errors = Errors(PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED, VALUE_LOST)
-    stories: dict[tuple[str, str], SessionHistory] = {}  # by cluster and session
-    for event in history:
-        if event["f"] in ("host_call", "transition"):
-            story = stories.setdefault((event["value"]["cluster"], event["key"]), SessionHistory())
-            (story.calls if event["f"] == "host_call" else story.transitions).append(event)
-    for handle in handles_of(history).values():
-        stories.setdefault((handle.opened["value"]["cluster"], handle.opened["key"]), SessionHistory()).handles.append(
-            handle
-        )
-    faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
-    rots = [fault for fault in faults if fault["value"].get("kind") == "rot"]
-    for story in stories.values():
-        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story), *_last_values(story, rots)):
+    errors = Errors(PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED)
+    stories = stories_of(history)
+    for story in stories:
+        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story)):
             errors.add(kind, what)
-    calls = sum(len(story.calls) for story in stories.values())
+    calls = sum(len(story.calls) for story in stories)
     return errors.verdict(NAME, {"calls": calls}, not_checked="" if calls else "no call of a host was recorded")
 
 
@@ -173,41 +173,3 @@ def _may_act(call: Event, event: Event) -> bool:
     return call["index"] < event["index"] and (
         fields["until"] is None or event["time"] <= fields["until"] + aftermath_ns
     )
-
-
-def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
-    """Whether the node's copy of the session was corrupted meanwhile. Then the node cannot recognize its binding."""
-    opened = handle.opened
-    place = f"{opened['key']} at {opened['node']}"
-    return any(rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"] for rot in rots)
-
-
-def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_value: str) -> bool:
-    """A late binding has had no handle, so a last value that was not saved before it is still due afterwards."""
-    following = by_version.get(version + 1)
-    was_late = following is not None and following["value"].get("reason") == "LATE_COMMIT"
-    previous = by_version.get(version - 1)
-    was_saved = previous is not None and previous["value"].get("value", last_value) == last_value
-    return (was_late and not was_saved) or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
-
-
-def _last_values(story: SessionHistory, rots: Sequence[Event]) -> Iterator[Finding]:
-    """A process that ends a handle voluntarily saves its last value before it moves or reconnects the session."""
-    by_version = {one["value"]["state_version"]: one for one in story.transitions}
-    for handle in story.handles:
-        last_value = handle.releases[-1]["value"]["value"] if handle.releases else None
-        if last_value is None or handle.reason not in BY_CHOICE:
-            continue
-        version = handle.opened["value"]["state_version"] + 1
-        while version in by_version and _is_between_bindings(by_version, version, last_value):
-            version += 1
-        leaving, before = by_version.get(version), by_version.get(version - 1)
-        if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:
-            continue
-        if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"] or handle.has_lapsed_by(leaving):
-            continue
-        has_successor = any(handle.opened["index"] < one.opened["index"] < leaving["index"] for one in story.handles)
-        found = before["value"].get("value", last_value)
-        if found != last_value and not has_successor and not _has_rotted(handle, leaving, rots):
-            what = f"{leaving['value']['op']} (event {leaving['index']}) found {found}"
-            yield VALUE_LOST, f"on_release returned {last_value} for {handle}, but the {what}"

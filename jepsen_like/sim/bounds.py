@@ -4,17 +4,19 @@ The behavior beyond each limit is defined, so every guarantee must also hold wit
 patched for the duration of one run. This also works in a compiled build, except that the Raft limits keep their
 defaults there.
 
-`REMEMBERED_OPS_MAX` is not included. It must exceed the number of operations that one node may have pending, and no
-simulated load would reach such a value.
+tests/jepsen_like/sim/test_bounds.py fails if a limit is neither listed here nor exempt there. Add a new one to
+`HOST_BOUNDS`, because any change to `CONSTANTS` or `RAFT_BOUNDS` changes the run of every seed with small bounds.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from importlib import import_module
 from random import Random
+from types import ModuleType
 from typing import Any
 
 from jepsen_like.sim.defects import patched
@@ -50,22 +52,65 @@ RAFT_BOUNDS: dict[str, tuple[int, ...]] = {  # fields of `RaftTiming`
     "snapshot_chunk_bytes": (100, 512),
     "snapshot_window_chunks": (1, 2),
 }
+BACKLOG_WORKERS = "raftstore.store.node.host.backlog.BACKLOG_WORKERS_MAX"
+UNSENT_BYTES = "raftstore.store.node.workers.wire.WORKER_UNSENT_BYTES_MAX"
+LIMITS = "limits."  # the prefix of a key in `cluster.conf`, which `Plan.config` applies
+HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only seeds with hosts choose from
+    BACKLOG_WORKERS: (1, 1, 2, 4),
+    UNSENT_BYTES: (4_096,),
+    "raftstore.store.node.workers.wire.WORKER_CALLS_MAX": (3, 8),
+    "raftstore.store.node.workers.worker.WORKER_LOGOUTS_MAX": (1,),
+    "raftstore.store.node.workers.worker.WORKER_EVENTS_MAX": (1, 2),
+    "raftstore.store.node.workers.link.WORKER_STARTS_MAX": (1, 2),
+    "raftstore.store.node.host.slots.CALL_SLOTS_MAX": (1, 4),
+    "raftstore.store.node.host.holder.SESSION_CALLS_MAX": (1, 2),
+    "raftstore.store.node.host.backlog.SLICE_HANDLES_MAX": (1, 2),
+    "raftstore.store.node.host.callbacks.CALLBACKS_AT_ONCE_MAX": (1, 2),
+    "raftstore.store.node.host.writes.HANDLE_SAVES_MAX": (1, 2),
+    "raftstore.store.node.bridge.INBOX_MAX": (4, 16),
+    "raftstore.store.node.bulk_moves.BULK_SESSIONS_MAX": (1, 3),
+    "raftstore.store.node.drain.PARTS_AT_ONCE": (1,),
+    "raftstore.store.node.takeover.BULKS_AT_ONCE": (1,),
+    "raftstore.store.node.listing.LISTINGS_MAX": (1,),
+    "raftstore.store.node.listing.IDS_AT_ONCE": (1, 3),
+    "raftstore.store.node.listing.RECORDS_AT_ONCE": (1, 3),
+    "raftstore.store.node.listing.EVENTS_AT_ONCE_MAX": (1, 3),
+    "raftstore.store.node.releases.UNRELEASED_SHOWN_MAX": (1,),
+    "raftstore.store.node.runtime.SECURITY_EVENTS_MAX": (1,),
+    "raftstore.store.core.membership.REQUESTS_MAX": (1,),
+    "raftstore.store.core.peer_exchange.HAND_OVERS_MAX": (1, 2),
+    "raftstore.store.core.proposals.UNKNOWN_OPS_MAX": (2, 8),
+    "raftstore.store.core.proposals.UPKEEP_OPS_MAX": (2, 8),
+    "raftstore.store.ownership.sessions.PAGE_IDS_MAX": (2, 4),
+    "raftstore.store.ownership.sessions.CHANGED_MAX": (1, 4),
+    "raftstore.store.ownership.snapshot.SLICE_RECORDS": (1, 5),
+    "raftstore.store.frozen_map.RECENT_CHANGES_MAX": (1, 2),
+    "raftstore.store.audit.trail.GROUP_EVENTS": (1, 8),
+    "raftstore.store.audit.trail.GROUP_EVENTS_MAX": (8, 32),
+    "raftstore.store.audit.lines.RENDER_SLICE_EVENTS": (1, 3),
+    "raftstore.store.storage.worker.BACKLOG_BYTES_MAX": (2_000, 20_000),
+    "inflight_bytes_max": (1, 2_000),
+    "limits.pending_ops_max": (4, 16),
+    "limits.batch_ops_max": (1, 3),
+}
+# Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
+KEPT_COPIES = ("raftstore.store.node.comeback.LATE_BINDINGS_MAX",)
 USUAL = {
     "raftstore.store.core.replica.COMPARE_EVERY_MS": 2_000
 }  # applied to all seeds, because runs last less than a minute
 CHANCE = 0.3  # probability that a given bound is small, in a seed that has small bounds
 
 
-def draw_bounds(rng: Random) -> dict[str, int]:
+def draw_bounds(rng: Random, choices: Mapping[str, tuple[int, ...]] = CONSTANTS | RAFT_BOUNDS) -> dict[str, int]:
     """Choose some of the bounds, and a small value for each."""
-    return {name: rng.choice(values) for name, values in (CONSTANTS | RAFT_BOUNDS).items() if rng.random() < CHANCE}
+    return {name: rng.choice(values) for name, values in choices.items() if rng.random() < CHANCE}
 
 
 @contextmanager
 def small_bounds(bounds: Mapping[str, int]) -> Iterator[None]:
     """Temporarily apply these bounds to the product."""
-    bounds = {**USUAL, **bounds}
-    of_raft = {name: value for name, value in bounds.items() if name in RAFT_BOUNDS}
+    bounds = {name: value for name, value in {**USUAL, **bounds}.items() if not name.startswith(LIMITS)}
+    of_raft = {name: value for name, value in bounds.items() if "." not in name}
     usual = vars(core)["raft_timing"]
 
     def raft_timing(*configs: Any) -> Any:
@@ -74,7 +119,19 @@ def small_bounds(bounds: Mapping[str, int]) -> Iterator[None]:
     with ExitStack() as stack:
         for name in bounds.keys() - of_raft.keys():
             module, _, constant = name.rpartition(".")
-            stack.enter_context(patched(import_module(module), constant, bounds[name]))
+            for holder in _holders(import_module(module), constant):
+                stack.enter_context(patched(holder, constant, bounds[name]))
         if of_raft:
             stack.enter_context(patched(core, "raft_timing", raft_timing))
         yield
+
+
+def _holders(origin: ModuleType, constant: str) -> list[ModuleType]:
+    """Return the module that defines a constant, and the product's modules that have imported it by name."""
+    return [
+        module
+        for name, module in list(sys.modules.items())
+        if name.startswith("raftstore.")
+        and vars(module).get(constant) is getattr(origin, constant)
+        and f"{name}.{constant}" not in KEPT_COPIES
+    ]

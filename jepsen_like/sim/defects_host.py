@@ -92,7 +92,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "lost-handle-never-ends": Defect(
         "The handle of a lost session is false, but `wait_ended` does not return.",
         "handles",
-        attribute(Bindings, "_removed", lambda _: lambda self, session_ids, reason: None),
+        attribute(Bindings, "_removed_handle", lambda _: lambda self, session_id: None),
     ),
     "bound-before-the-release": Defect(
         "A reconnect on the same node does not wait for the previous handle's `on_release`.",
@@ -121,12 +121,12 @@ HOST_MUTANTS: dict[str, Defect] = {
     ),
     "last-value-dropped": Defect(
         "The value that `on_release` returns is not saved.",
-        "host_rules",
+        "handle_writes",
         attribute(Unreleased, "_call", _without_last_value),
     ),
     "arrival-not-offered": Defect(
         "`on_arrival` gets no handle for a session that has arrived or returned.",
-        "liveness",
+        "arrivals",
         attribute(Bindings, "offer", lambda _: lambda self, session_id: None),
     ),
 }

@@ -1,14 +1,24 @@
-"""Defects in the rules for workers. The rules are numbered as in raftstore/store/node/workers/deadline.py."""
+"""Defects in the rules for workers. The rules are numbered as in raftstore/store/node/workers/deadline.py.
+
+The defects without a number concern handles too. They are here because a schedule for workers finds them.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any
 
 from jepsen_like.sim.defects import Defect, attribute, several
 from jepsen_like.sim.virtual_time import MS
 from raftstore.client.worker.link import NodeLink
+from raftstore.store.core.lease import GIVEN_UP, LEASE_LAPSED
+from raftstore.store.core.replica import LATE_COMMIT, Replica
+from raftstore.store.node.host import arrivals, writes
 from raftstore.store.node.host.arrivals import Arrivals
+from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.releases import Releases
 from raftstore.store.node.workers import deadline
 from raftstore.store.node.workers.deadline import Deadline
@@ -55,6 +65,34 @@ def _loses_all(original: Any) -> Any:
             original(worker)
 
     return lose
+
+
+def _detaches_a_served_binding(original: Any) -> Any:
+    def detach(self: Any, record: Any, reason: str = LATE_COMMIT) -> None:
+        if reason != LEASE_LAPSED and self.machine.sessions.get(record.session_id) == record:
+            self._owned.strike(record.session_id)
+        original(self, record, reason)
+
+    return detach
+
+
+async def _runs_without_a_pause(self: Any) -> None:
+    """Such a backlog gets to the next session before the other callers of the same log entry have their answers."""
+    try:
+        while self._waiting:
+            await self._work(self._waiting.popitem(last=False)[0])
+    finally:
+        self._workers.pop(asyncio.current_task(), None)
+
+
+def _unless_given_up(original: Any) -> Any:
+    return lambda self, session_ids, reason: None if reason == GIVEN_UP else original(self, session_ids, reason)
+
+
+def _ignores_a_lost_handle(original: Any) -> Any:
+    return lambda self, number, value, problem: original(
+        self, number, None if self.find(number) is None else value, problem
+    )
 
 
 WORKER_MUTANTS: dict[str, Defect] = {
@@ -115,5 +153,34 @@ WORKER_MUTANTS: dict[str, Defect] = {
         "Rule 4: the sessions of a lost worker are neither detached nor reassigned.",
         "workers",
         attribute(Arrivals, "orphan", lambda _: lambda self, handle: None),
+    ),
+    "detach-spares-the-handle": Defect(
+        "Rule 2: a queued detach takes a session off the list that has got a handle since, and the handle stays live.",
+        "workers",
+        several(
+            attribute(Backlog, "_run", lambda _: _runs_without_a_pause),
+            attribute(Replica, "detach", _detaches_a_served_binding),
+            attribute(Bindings, "_removed", _unless_given_up),
+        ),
+    ),
+    "saves-race-each-other": Defect(
+        "A handle's saves do not take turns, so one that is retried overwrites a later one.",
+        "handle_writes",
+        attribute(writes, "_holding", lambda _: lambda lock, time: nullcontext()),
+    ),
+    "no-arrival-after-a-pause": Defect(
+        "Sessions that came back with the lease while no worker was there are never offered to `on_arrival`.",
+        "arrivals",
+        attribute(arrivals, "_CLIENT_MAY_STAY", lambda reasons: reasons - {LEASE_LAPSED}),
+    ),
+    "late-last-value-ignored": Defect(
+        "A node ignores the last value from a worker that has missed its deadline.",
+        "handle_writes",
+        attribute(RemoteWorker, "note_answer", _ignores_a_lost_handle),
+    ),
+    "last-value-waits-for-a-move": Defect(
+        "A last value stays in memory until its session is moved or bound again.",
+        "handle_writes",
+        attribute(Unreleased, "_save_soon", lambda _: lambda self, entry: None),
     ),
 }

@@ -15,13 +15,17 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
+from jepsen_like.sim.arrival_watch import ArrivalWatch
 from jepsen_like.sim.host_program import HostProgram, Server
 from jepsen_like.sim.host_steps import Transitions, record_operations
+from jepsen_like.sim.host_watch import HostWatch
+from jepsen_like.sim.host_writes import HandleWriter, outcome_of, reason_of
 from jepsen_like.sim.load import Known, SimLoad
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
-from raftstore import Binding, OutcomeUnknown, RaftstoreError, Reason, Session, SessionHandle, SessionState, Table
+from raftstore import Binding, RaftstoreError, Reason, Session, SessionHandle, SessionState, Table
+from raftstore.ops import HANDLES_LEVEL
 
 WAYS = {  # relative weights
     "login": 1.5,
@@ -97,12 +101,15 @@ class HostLoad(SimLoad):
         self.clients = [HostClient(known.key) for known in self.known]
         self._servers: list[Server] = []
         self._rng = Random(f"host clients:{self.plan.seed}")
+        self.nodes = HostWatch(world, self._living_servers)
+        ArrivalWatch(world, self.nodes, self._living_servers, [client.key for client in self.clients])
         Transitions(world)
 
     def started(self, process: Process) -> None:
         super().started(process)
         self.world.record("observer", "info", "drain", node=process.node_id)  # It may initiate handovers.
         record_operations(self, process)
+        self.nodes.started(process)
         self._start_servers(process)
 
     def _start_servers(self, process: Process) -> None:
@@ -122,7 +129,10 @@ class HostLoad(SimLoad):
     def _poll(self) -> None:
         for server in self._servers:
             server.poll()
-        self._servers = [server for server in self._servers if not server.life.is_dead]
+        self._servers = self._living_servers()
+
+    def _living_servers(self) -> list[Server]:
+        return [server for server in self._servers if not server.life.is_dead]
 
     def bound(self, process: Process, session: Session) -> None:
         """Do nothing: a server serves only through handles."""
@@ -222,7 +232,7 @@ class HostLoad(SimLoad):
             try:
                 await work()
             except (RaftstoreError, TimeoutError) as problem:
-                then(_outcome(problem), _reason(problem))
+                then(outcome_of(problem), reason_of(problem))
             except Exception:
                 if not process.life.is_dead:  # Otherwise the coroutine was closed while suspended.
                     self.world.violation("exception", f"{process.name}: {traceback.format_exc(limit=-3)}")
@@ -247,7 +257,7 @@ class HostLoad(SimLoad):
             await asyncio.sleep(rng.choice(VERIFY_S))
             await self._reconnect(server, client, request, Verified(session, process.core.raft.cluster_id), rng)
         except RaftstoreError as problem:
-            if _reason(problem) not in MUST_LOG_IN:
+            if reason_of(problem) not in MUST_LOG_IN:
                 raise
             await self._login(server, client, rng)
 
@@ -289,7 +299,7 @@ class HostLoad(SimLoad):
         try:
             result = await call
         except RaftstoreError as problem:
-            entry |= {"outcome": _outcome(problem), "reason": _reason(problem)}
+            entry |= {"outcome": outcome_of(problem), "reason": reason_of(problem)}
             raise
         else:
             entry["outcome"] = "ok"
@@ -304,8 +314,8 @@ class HostLoad(SimLoad):
         """Have the client's server save a value, close the connection, or log the client out."""
         for server in self._running_servers():
             if (handle := server.live_handle(client.key)) is not None:
-                value = f"saved-{rng.getrandbits(48):x}".encode()
-                self._run(server, partial(handle.save, value) if way == "save" else getattr(handle, way), then)
+                writer = HandleWriter(self.world, server, handle, rng)
+                self._run(server, handle.close if way == "close" else getattr(writer, way), then)
                 return
         then("fail", None)
 
@@ -334,16 +344,25 @@ class HostLoad(SimLoad):
     def keep_one_client(self, process: Process) -> None:
         """From now on, every unserved client retries, unless it is up to its server to reach it."""
         owning = [one for one in self.world.serving() if self.world.is_member(one.machine) and not one.core.is_witness]
+        if owning:
+            self._finish_upgrade(owning[0])
         for client in self.clients:
             if owning and not (client.calls or self._is_served(client) or self._will_be_reached(client, owning)):
                 self.begin("reconnect", self._rng.choice(owning), client, self._rng)
         if not self.world.is_over:
             self.world.later(RETRY_MS * MS, self.keep_one_client, process)
 
+    def _finish_upgrade(self, process: Process) -> None:
+        """Raise the protocol level if it is still too low for hosts. All nodes have the new release by now."""
+        now = process.core.replica.machine.cluster_map
+        if now is not None and now.level < HANDLES_LEVEL:
+            raised = now._replace(version=now.version + 1, level=HANDLES_LEVEL)
+            self.world.steer(process, partial(process.node.change_map, raised))
+
     def _will_be_reached(self, client: HostClient, owning: list[Process]) -> bool:
         """Whether the session is bound at a node whose `on_arrival` must receive a handle for it."""
-        if self.plan.host is not None and self.plan.host.has_on_arrival:
-            for process in owning:
+        for process in owning:
+            if any(server.options.has_on_arrival for server in self.servers_at(process)):
                 record = process.core.replica.machine.sessions.get(client.key)
                 if record is not None and (record.owner, record.state) == (process.node_id, SessionState.ATTACHED):
                     return True
@@ -364,11 +383,3 @@ class _Lasting(Known):
 
     def ended(self, again_at: int = 0) -> None:
         self.session, self.ended_at = None, again_at
-
-
-def _outcome(problem: Exception) -> str:
-    return "info" if isinstance(problem, OutcomeUnknown | TimeoutError) else "fail"
-
-
-def _reason(problem: Exception) -> str:
-    return str(getattr(problem, "reason", type(problem).__name__))

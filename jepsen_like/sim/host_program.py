@@ -11,17 +11,49 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
+from jepsen_like.sim.plan import Plan
 from jepsen_like.sim.process import RELEASE_FAILS, Process
-from jepsen_like.sim.virtual_time import SimLoop
+from jepsen_like.sim.virtual_time import MS, SimLoop
 from jepsen_like.sim.world import World
 from raftstore import SessionHandle, SessionHost, WorkerHost
+from raftstore.store.node.dispatch import RELEASE_MAX_S
 
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
 POLL_MS = 1_000  # the interval between checks for false handles that have not ended
 RELEASE_S = (0, 0.001, 0.03)
+IN_TIME = 0.9  # A paused release that takes more than this share of its timeout may count as failed.
+WITH_VETO = 0.6  # the share of varied servers whose failing `on_release` keeps the session
 LAST_VALUES = 0.7  # the share of releases that return a last value
+
+
+class ServerOptions(NamedTuple):
+    """How one server sets up its host."""
+
+    ttl_ms: int | None
+    keep_alive: bool
+    has_on_arrival: bool
+    has_on_release: bool
+    release_veto: bool = True
+
+
+def draw_options(plan: Plan, name: str) -> ServerOptions:
+    """Return the options of the server with this name. Embedded servers differ only in their veto."""
+    assert plan.host is not None
+    planned = ServerOptions(plan.host.ttl_ms, plan.host.keep_alive, plan.host.has_on_arrival, plan.releases)
+    if not plan.host.is_varied:
+        return planned
+    planned = planned._replace(release_veto=Random(f"veto:{plan.seed}:{name}").random() < WITH_VETO)
+    if not plan.host.workers:
+        return planned
+    rng = Random(f"options:{plan.seed}:{name}")
+    return planned._replace(
+        ttl_ms=rng.choice((planned.ttl_ms, None)),
+        keep_alive=rng.random() < 0.5,
+        has_on_arrival=rng.random() < (0.6 if planned.has_on_arrival else 0.3),
+        has_on_release=rng.random() < (0.9 if planned.has_on_release else 0.3),
+    )
 
 
 @dataclass
@@ -30,6 +62,7 @@ class Watched:
 
     handle: SessionHandle
     name: str
+    connection: object  # what linked its server to the node when it was opened
     is_live: bool = False
     has_ended: bool = False
     false_ms: int = 0  # how long the server has run while the handle was false but had not ended
@@ -39,13 +72,23 @@ class Server(ABC):
     """A server on `loop` whose node is in `process`. `poll_everywhere` makes all servers poll their handles."""
 
     def __init__(
-        self, world: World, process: Process, name: str, loop: SimLoop, poll_everywhere: Callable[[], None]
+        self,
+        world: World,
+        process: Process,
+        name: str,
+        loop: SimLoop,
+        poll_everywhere: Callable[[], None],
+        options: ServerOptions | None = None,
     ) -> None:
         self.process = process
         self.name = name
         self.loop = loop
         self.life = loop.life
         self.bad_releases = 0  # how many upcoming releases go wrong; they hang and fail in turn, and the last fails
+        self.options = options or draw_options(world.plan, name)
+        self.troubled_until = 0  # when this server's last fault ends
+        self.last_values: dict[SessionHandle, int] = {}  # when `on_release` returned one, until it is due
+        self.failed_releases: set[str] = set()  # the sessions whose release it has ever vetoed
         self._world = world
         self._poll_everywhere = poll_everywhere
         self._rng = Random(f"host:{world.plan.seed}:{name}")
@@ -58,15 +101,23 @@ class Server(ABC):
     def host(self) -> SessionHost | WorkerHost:
         """The object through which the server makes its calls."""
 
-    def _options(self) -> dict[str, Any]:
-        plan = self._world.plan
-        assert plan.host is not None
+    @property
+    def connection(self) -> object:
+        """What currently links the server to its node."""
+        return self.process
+
+    def _host_arguments(self) -> dict[str, Any]:
         return {
-            "ttl_ms": plan.host.ttl_ms,
-            "keep_alive": plan.host.keep_alive,
-            "on_arrival": self._arrived if plan.host.has_on_arrival else None,
-            "on_release": self._release if plan.releases else None,
+            "ttl_ms": self.options.ttl_ms,
+            "keep_alive": self.options.keep_alive,
+            "on_arrival": self._arrived if self.options.has_on_arrival else None,
+            "on_release": self._release if self.options.has_on_release else None,
+            "release_veto": self.options.release_veto,
         }
+
+    def takes_arrivals_since(self, since: int) -> bool:
+        """Whether it has been able to call `on_arrival` at all times since then, as far as its node was."""
+        return self.options.has_on_arrival
 
     def live_handles(self) -> list[SessionHandle]:
         return [one.handle for one in self._asked if one.is_live]
@@ -93,7 +144,8 @@ class Server(ABC):
         """Track a handle. `on_release` may deliver it before the call that opened it returns, or instead of that."""
         if handle not in self._all:
             self._poll_everywhere()
-            watched = self._all[handle] = Watched(handle, f"{self.name}#{len(self._all)}", bool(handle))
+            watched = Watched(handle, f"{self.name}#{len(self._all)}", self.connection, bool(handle))
+            self._all[handle] = watched
             self._asked.append(watched)
             self._record(
                 "handle_opened",
@@ -103,6 +155,8 @@ class Server(ABC):
                 cluster=self.process.core.raft.cluster_id,
                 state_version=handle.session.state_version,
                 binding=handle.binding.transport_id,
+                has_on_release=self.options.has_on_release,
+                release_veto=self.options.release_veto,
                 **self._opened(watched),
             )
             self.loop.create_task(self._await_end(watched))
@@ -134,7 +188,7 @@ class Server(ABC):
 
     async def _release(self, handle: SessionHandle) -> bytes | None:
         """Remove the session from the data path. This occasionally fails or times out."""
-        watched, rng = self._watch(handle), self._rng
+        watched, rng, began = self._watch(handle), self._rng, self._world.scheduler.now
         self.poll()
         entry = self._record("handle_release", watched, outcome=None, until=None, value=None)
         chance = 1.0 if self._world.is_ending else rng.random()
@@ -146,12 +200,31 @@ class Server(ABC):
             if chance < 2 * RELEASE_FAILS:
                 raise OSError("the device is busy")
         except (OSError, asyncio.CancelledError):
+            if self.options.release_veto:
+                self.failed_releases.add(handle.session_id)
             entry |= {"outcome": "fail", "until": self._world.scheduler.now}
             raise
         self._released(handle)
         last_value = f"last-{watched.name}" if rng.random() < LAST_VALUES else None
         entry |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value}
-        return None if last_value is None else last_value.encode()
+        self.last_values.pop(handle, None)
+        if last_value is None:
+            return None
+        if self._world.scheduler.now - began < RELEASE_MAX_S * 1_000 * MS * IN_TIME:
+            self.last_values[handle] = self._world.scheduler.now
+        return last_value.encode()
+
+    def note_due(self, since: int) -> None:
+        """Record that the node must have saved the last values from before `since`, if it could receive them."""
+        for handle in [handle for handle, returned_at in self.last_values.items() if returned_at < since]:
+            del self.last_values[handle]
+            if self.connection is not None and self._all[handle].connection is self.connection:
+                self._world.reached["last value due"] += 1
+                self.record("host_due", handle)
+
+    def record(self, f: str, handle: SessionHandle, **fields: Any) -> dict[str, Any]:
+        """Add an event about one of this server's handles to the history, and return its value."""
+        return self._record(f, self._all[handle], **fields)
 
     def _record(self, f: str, watched: Watched, **fields: Any) -> dict[str, Any]:
         value = {"handle": watched.name, **fields}
@@ -164,15 +237,16 @@ class HostProgram(Server):
 
     def __init__(self, world: World, process: Process, poll_everywhere: Callable[[], None]) -> None:
         super().__init__(world, process, process.name, process.loop, poll_everywhere)
-        self._host = SessionHost(process.node, **self._options())
-        process.on_event = self.poll
+        self._host = SessionHost(process.node, **self._host_arguments())
+        process.on_event.append(self.poll)
 
     @property
     def host(self) -> SessionHost:
         return self._host
 
     def serve(self, handle: SessionHandle) -> None:
-        if self._watch(handle).is_live and self._world.plan.releases:
+        # Without the veto, a server must check its handles, and can have no data path outside its process.
+        if self._watch(handle).is_live and self.options.has_on_release and self.options.release_veto:
             self.process.gateway.begin(handle.session_id, handle.epoch)
 
     def _released(self, handle: SessionHandle) -> None:

@@ -33,6 +33,13 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime.execute = partial(_recorded, load, process, runtime.execute)
     runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
     runtime.bindings.writes.detach_later = partial(_detached_later, load, process, runtime.bindings.writes.detach_later)
+    runtime.bindings.open = partial(_made, load.world, process, runtime.bindings.open)
+
+
+def _made(world: World, process: Process, make: Callable[..., object], record: SessionRecord, *more: Any) -> object:
+    value = {"cluster": process.core.raft.cluster_id, "state_version": record.state_version}
+    world.record("observer", "info", "host_made", key=record.session_id, value=value, node=process.node_id)
+    return make(record, *more)
 
 
 def _detached_later(

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from jepsen_like.checkers import unconfirmed
 from jepsen_like.checkers.compose import CHECKERS
-from jepsen_like.sim.bounds import draw_bounds
+from jepsen_like.sim.bounds import LIMITS, draw_bounds
 from jepsen_like.sim.releases import OLD
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import SHARED
@@ -113,6 +113,7 @@ class HostSettings(NamedTuple):
     keep_alive: bool = False
     has_on_arrival: bool = False
     workers: int = 0  # worker processes per node; with 0, the server runs in the node's process
+    is_varied: bool = False  # whether each server draws its own options, and overlaps and repeats its calls
 
 
 @dataclass(frozen=True)
@@ -226,7 +227,8 @@ class Plan:
             wal_segment_bytes=self.segment_bytes,
             snapshot_every_entries=self.snapshot_every_entries,
         )
-        limits = replace(config.limits, entry_bytes_max=self.entry_bytes)
+        small = {name.removeprefix(LIMITS): bound for name, bound in self.bounds.items() if name.startswith(LIMITS)}
+        limits = replace(config.limits, entry_bytes_max=self.entry_bytes, **small)
         audit = replace(config.audit, file_bytes_max=self.segment_bytes, files_max=1_000)
         return replace(config, storage=storage, limits=limits, audit=audit)
 
@@ -247,7 +249,6 @@ class Plan:
             "callers_in_process": True,
             "records_losses": True,
             "give_up_delay_ms": 5,
-            "has_on_release": self.releases,
             **({"checkers": [name for name in CHECKERS if name != unconfirmed.NAME]} if acts_unrecorded else {}),
             **self.timing,
             **self.sessions,

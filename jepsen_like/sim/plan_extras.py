@@ -42,11 +42,16 @@ def _with_short_stalls(plan: Plan, rng: Random) -> Plan:
     return _with_faults(plan, SHORT_STALL, SHORT_STALLS, plan.time_limit_ms - 500, rng)
 
 
-def _with_old_level(plan: Plan, rng: Random) -> Plan:
-    """The cluster starts at the previous protocol level with the policy "terminate", and is then upgraded."""
+def upgraded_from(plan: Plan, level: int, rng: Random) -> Plan:
+    """Return the plan with a cluster that starts at this protocol level, and is then upgraded."""
     if not plan.is_upgraded:
         plan = _with_faults(plan, UPGRADE, 1, plan.time_limit_ms // 3, rng)
-    return replace(plan, is_upgraded=True, old_release=LEVEL_MAX - 1, policy="terminate", takeover="manual")
+    return replace(plan, is_upgraded=True, old_release=level)
+
+
+def _with_old_level(plan: Plan, rng: Random) -> Plan:
+    """The cluster starts at the previous protocol level with the policy "terminate", and is then upgraded."""
+    return replace(upgraded_from(plan, LEVEL_MAX - 1, rng), policy="terminate", takeover="manual")
 
 
 def _with_host(plan: Plan, rng: Random) -> Plan:

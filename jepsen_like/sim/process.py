@@ -213,7 +213,7 @@ class Process:
         # By task, the callback for the next operation that the task submits.
         self.op_taken: dict[asyncio.Task[Any] | None, Callable[[OpId, int, str], None]] = {}
         self.is_stopping = False
-        self.on_event: Callable[[], None] = lambda: None  # called after each event once the node is running
+        self.on_event: list[Callable[[], None]] = []  # called after each event once the node is running
         self.on_end: Callable[[], None] = lambda: None
         self._outlived: dict[tuple[str, int], int] = {}  # sessions carried without ownership, and since when
         self._role = (-1, -1)
@@ -369,7 +369,8 @@ class Process:
         assert self.tracker is not None
         self.tracker.poll()
         self.gateway.renew()
-        self.on_event()
+        for listener in self.on_event:
+            listener()
         if self.life.is_cut_off:
             return  # its role and its votes reach no other node
         raft, disk = self.core.raft, self.machine.disk

@@ -44,6 +44,7 @@ from jepsen_like.sim.operators import Operators
 from jepsen_like.sim.plan import Plan, draw
 from jepsen_like.sim.plan_extras import with_extras
 from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
+from jepsen_like.sim.plan_hosts import with_varied_hosts
 from jepsen_like.sim.plan_short_lease import with_short_lease
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.programs import RecipeLoad
@@ -58,6 +59,7 @@ from jepsen_like.sim.world import RESTART_MAX_MS, World
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import CorruptionError
 from raftstore.hook import HookError
+from raftstore.store.core import proposals
 
 SUPERVISE_EVERY_NS = 250 * MS
 EVENT_MAX_S = 10.0  # An event is considered stuck after this many seconds of CPU time.
@@ -121,9 +123,9 @@ class Simulation:
         except Spinning as problem:
             world.violation("spins", str(problem))
         finally:
-            logger.setLevel(level)
             world.is_over = True
             world.end()
+            logger.setLevel(level)
 
     def _run(self, script: Script | None) -> None:
         world, plan = self.world, self.world.plan
@@ -244,8 +246,9 @@ class Simulation:
 
     def _check_bounds(self, process: Process) -> None:
         core, limits = process.core, self.world.config.limits
+        reserve = proposals.UPKEEP_OPS_MAX if "limits.pending_ops_max" in self.world.plan.bounds else 0
         queues = (
-            ("pending ops", len(core.proposals), limits.pending_ops_max + 8),
+            ("pending ops", len(core.proposals), limits.pending_ops_max + reserve + 8),
             ("forwarded groups", len(core.leader.forwarded), 64),
             ("held messages", len(core.outbox._held), 65_536),
             ("storage backlog", process.runtime.persistence._worker.backlog_bytes, 128 << 20),
@@ -269,6 +272,7 @@ class Options(NamedTuple):
     extras: tuple[str, ...] | None = None  # names from `plan_extras` that override the seed's choice
     store: str | None = None
     replay: str = ""  # the command that reproduces the run, for its report
+    varies_hosts: bool = True  # False leaves out `plan_hosts`, for a seed that has failed without its choices
 
 
 class Result(NamedTuple):
@@ -298,6 +302,8 @@ def plan_of(seed: int, options: Options) -> Plan:
         beyond_drift=options.beyond_drift,
     )
     plan = with_extras(plan, options.extras)
+    if options.varies_hosts:
+        plan = with_varied_hosts(plan)
     if options.policy is not None and not plan.has_gateways:
         plan = replace(plan, policy=options.policy)  # An extra may have changed the policy.
     if plan.has_gateways:

@@ -1,9 +1,15 @@
-"""Schedules for the rules that workers and their nodes must follow."""
+"""Schedules for the rules that workers and their nodes must follow, and for those that all handles share."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 
+from jepsen_like.checkers.handles import END_SLACK_MS
+from jepsen_like.sim.arrival_watch import OFFER_MAX_NS
+from jepsen_like.sim.bounds import BACKLOG_WORKERS
+from jepsen_like.sim.host_clients import HostLoad
+from jepsen_like.sim.host_program import POLL_MS
 from jepsen_like.sim.plan import HostSettings
 from jepsen_like.sim.script import Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.virtual_time import MS
@@ -13,6 +19,7 @@ from jepsen_like.sim.worker_program import WorkerProgram
 LEASE_MS = 1_500
 LONG_NS = 3 * LEASE_MS * MS
 DRIFT_PPM = 50_000
+STALL_MS = 1_200  # more than `loop_stall_max_ms`
 
 
 class Stage:
@@ -123,11 +130,70 @@ def killed_worker(run: ScriptedRun) -> None:
     stage.serve(stage.sibling, "login", slot=1)
     stage.load.watch.expect_stop(stage.worker)
     stage.worker.kill()
-    run.wait(stage.load.watch.timeout_ns / MS + 1)
+    run.wait(stage.load.nodes.timeout_ns / MS + 1)
+
+
+def brief_taker_beside_reconnects(run: ScriptedRun) -> None:
+    """The only worker with `on_arrival` stops. One of its arrivals is still queued, and commits as a reconnect."""
+    stage = Stage(run)
+    stage.serve(stage.worker, "login", slot=1)
+    stage.worker.stop()
+    run.wait(300)
+    for machine in run.world.machine_list:
+        machine.disk.stalls_until = run.world.scheduler.now + 300 * MS
+    stage.ask(stage.sibling, "login", slot=2)  # Its sync hangs, so the following operations share the next one.
+    taker = stage.load.start_worker(stage.node, stage.sibling.options._replace(has_on_arrival=True))
+    run.wait(50)
+    for slot in (0, 1):
+        stage.ask(stage.sibling, "reconnect", slot)
+    taker.stop()
+    run.wait(1_000)
+
+
+def overlapping_saves(run: ScriptedRun) -> None:
+    """A server starts two saves at once, and a third as soon as the first has committed."""
+    stage = Stage(run)
+    for number, after_ms in enumerate((0, 20, 200)):
+        stage.load.begin("save", stage.node, stage.load.clients[0], Random(number))
+        run.wait(after_ms)
+
+
+def paused_machine(run: ScriptedRun) -> None:
+    """A node and its workers are paused together, and the node gives the workers up before its lease is back."""
+    stage = Stage(run)
+    for worker in (stage.worker, stage.sibling):
+        worker.pause(LONG_NS)
+    stage.node.life.paused_until = run.world.scheduler.now + STALL_MS * MS
+    for machine in run.world.machine_list:
+        machine.disk.stalls_until = stage.node.life.paused_until + 100 * MS
+    run.wait((LONG_NS + 2 * OFFER_MAX_NS) / MS)
+
+
+def stalled_worker(run: ScriptedRun) -> None:
+    """A worker wakes up after its deadline, and returns last values for sessions that no one else has had."""
+    stage = Stage(run)
+    stage.serve(stage.worker, "login", slot=1)
+    stage.worker.pause(LONG_NS)
+    run.until("a last value is due", lambda: run.world.reached["last value due"] > 0)
+
+
+def stalled_host(run: ScriptedRun) -> None:
+    """A node with an embedded host stalls and recovers, and its clients do not come back."""
+    assert isinstance(run.load, HostLoad)
+    run.until_ready()
+    node = run.others(run.leader)[0]
+    for client in run.load.clients:
+        run.load.arrive(run.load.servers_at(node)[0], client, "login", Usual())
+    run.wait(300)
+    node.life.stalled_until = run.world.scheduler.now + STALL_MS * MS
+    run.wait(STALL_MS + LEASE_MS + END_SLACK_MS + 2 * POLL_MS)
 
 
 WORKERS = replace(quiet_plan(lease_ttl_ms=LEASE_MS), host=HostSettings(workers=2), keys=2, packets_per_s=0.1)
 DRIFTING = replace(WORKERS, timing=WORKERS.timing | {"max_clock_drift_ppm": DRIFT_PPM})
+ONE_AT_A_TIME = replace(WORKERS, keys=3, bounds={BACKLOG_WORKERS: 1})
+WITH_ARRIVALS = replace(WORKERS, host=HostSettings(has_on_arrival=True, workers=2))
+EMBEDDED = replace(WORKERS, host=HostSettings(), keys=3)
 WORKER_SCHEDULES: dict[str, Schedule] = {
     "deadline-counts-from-the-answer": Schedule(WORKERS, late_answer_and_a_pause),
     "deadline-beyond-the-lease": Schedule(WORKERS, paused_node),
@@ -140,4 +206,10 @@ WORKER_SCHEDULES: dict[str, Schedule] = {
     "failed-release-costs-all-sessions": Schedule(WORKERS, failed_release),
     "lost-worker-costs-the-others": Schedule(WORKERS, killed_worker),
     "dead-worker-keeps-its-sessions": Schedule(WORKERS, killed_worker),
+    "detach-spares-the-handle": Schedule(ONE_AT_A_TIME, brief_taker_beside_reconnects),
+    "saves-race-each-other": Schedule(WORKERS, overlapping_saves),
+    "no-arrival-after-a-pause": Schedule(WITH_ARRIVALS, paused_machine),
+    "late-last-value-ignored": Schedule(WORKERS, stalled_worker),
+    "last-value-waits-for-a-move": Schedule(EMBEDDED, stalled_host),
+    "lost-handle-never-ends": Schedule(EMBEDDED, stalled_host),
 }

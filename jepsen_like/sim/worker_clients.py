@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from random import Random
 
 from jepsen_like.sim.host_clients import HostLoad
-from jepsen_like.sim.host_program import Server
+from jepsen_like.sim.host_program import Server, ServerOptions
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.worker_program import WorkerProgram
 from jepsen_like.sim.worker_watch import WorkerWatch
@@ -21,7 +21,7 @@ class WorkerLoad(HostLoad):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._workers: dict[str, list[WorkerProgram]] = {}  # by node, including the dead ones
-        self.watch = WorkerWatch(world, self.workers_of)
+        self.watch = WorkerWatch(world, self.nodes, self.workers_of)
 
     def workers_of(self, process: Process) -> Sequence[WorkerProgram]:
         return self._workers.get(process.node_id, ())
@@ -41,12 +41,13 @@ class WorkerLoad(HostLoad):
             for _ in range(self.plan.host.workers):
                 self.start_worker(process)
 
-    def start_worker(self, process: Process) -> None:
-        """Start another worker on this process's machine."""
+    def start_worker(self, process: Process, options: ServerOptions | None = None) -> WorkerProgram:
+        """Start another worker on this process's machine. Without `options`, the plan determines them."""
         workers = self._workers.setdefault(process.node_id, [])
         name = f"{process.node_id}/worker-{len(workers) + 1}"
-        workers.append(WorkerProgram(self.world, process, name, self._poll, self.watch.lapsed))
+        workers.append(WorkerProgram(self.world, process, name, self._poll, self.watch.lapsed, options))
         self._servers.append(workers[-1])
+        return workers[-1]
 
     def _node_ended(self, process: Process) -> None:
         if self.world.is_over:

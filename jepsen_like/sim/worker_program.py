@@ -10,13 +10,16 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, cast
 
-from jepsen_like.sim.host_program import Server, Watched
+from jepsen_like.sim.bounds import UNSENT_BYTES
+from jepsen_like.sim.host_program import Server, ServerOptions, Watched
+from jepsen_like.sim.plan import Plan
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS, Life, SimClock, SimLoop
 from jepsen_like.sim.worker_socket import SocketEnd, join
 from jepsen_like.sim.world import World
 from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
-from raftstore.client.worker.worker import Options, WorkerClient
+from raftstore.client.worker.worker import WorkerClient
+from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.workers.link import WorkerLink
 from raftstore.store.node.workers.wire import Message
 
@@ -24,6 +27,12 @@ from raftstore.store.node.workers.wire import Message
 # consecutive refusals, further ones are therefore delayed.
 PROMPT_REFUSALS = 5
 REFUSAL_DELAY_NS = 180 * MS
+
+
+def _is_overrun(plan: Plan, end: SocketEnd) -> bool:
+    """Whether the connection has exceeded a small bound on its unread data, which closes it."""
+    bound = plan.bounds.get(UNSENT_BYTES)
+    return bound is not None and max(end.most_unread, end.peer.most_unread) > bound
 
 
 class _SimHost(WorkerHost):
@@ -45,7 +54,8 @@ class _SimLink(WorkerLink):
         return answer
 
     def broken(self, problem: str) -> None:
-        if not self._process.life.is_dead:
+        is_overrun = _is_overrun(self._process.world.plan, cast("SocketEnd", self.transport))
+        if not self._process.life.is_dead and not is_overrun:
             self._process.world.violation("exception", f"{self._process.name} disconnected a worker: {problem}")
 
 
@@ -62,21 +72,22 @@ class WorkerProgram(Server):
         name: str,
         poll_everywhere: Callable[[], None],
         on_lapse: Callable[[WorkerProgram], None],
+        options: ServerOptions | None = None,
     ) -> None:
         rng, bound = Random(f"worker:{world.plan.seed}:{name}"), world.plan.drift_ppm
         self.clock = SimClock(world.scheduler, rng.randrange(10**12), rng.choice((-bound, 0, bound)))
         loop = SimLoop(world.scheduler, Life(), lambda text: world.violation("exception", f"{name}: {text}"))
         loop.rate, loop.clock, loop.life.watch = self.clock.rate, self.clock.now_ns, self.poll
-        super().__init__(world, process, name, loop, poll_everywhere)
+        super().__init__(world, process, name, loop, poll_everywhere, options)
         self.socket: SocketEnd | None = None
-        self.troubled_until = 0  # when this worker's last fault ends
         self.stopped_at = 0  # when it was last paused or killed
         self.is_stopping = False
+        self.covered_since = 0  # when its current, unbroken series of deadlines began
         self._on_lapse = on_lapse
         self._until_ns = 0  # its current deadline, as last observed
         self._covered: list[Watched] = []  # the handles received since its last lapse
         self._opened_at: dict[str, int] = {}  # when it last received a handle, by session
-        self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, Options(**self._options()))
+        self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, Options(**self._host_arguments()))
         loop.run(self._worker.begin)
 
     @property
@@ -91,6 +102,14 @@ class WorkerProgram(Server):
         return self.socket is not None and self.socket.is_open
 
     @property
+    def connection(self) -> SocketEnd | None:
+        return self.socket if self.socket is not None and self.socket.is_open and self.socket.peer.is_open else None
+
+    @property
+    def is_overrun(self) -> bool:
+        return self.socket is not None and _is_overrun(self._world.plan, self.socket)
+
+    @property
     def is_running(self) -> bool:
         return not self.life.is_dead and self.life.paused_until <= self._world.scheduler.now
 
@@ -98,6 +117,10 @@ class WorkerProgram(Server):
     def deadline_at(self) -> int:
         """When its deadline expires, in world time."""
         return self.clock.world_ns(self._until_ns)
+
+    def takes_arrivals_since(self, since: int) -> bool:
+        is_steady = self._until_ns > 0 and max(self.covered_since, self.troubled_until) < since
+        return self.options.has_on_arrival and is_steady and not self.is_stopping
 
     def has_had(self, session_id: str, since: int) -> bool:
         """Whether it has received a handle for this session since the given time."""
@@ -127,6 +150,8 @@ class WorkerProgram(Server):
             for watched in covered:
                 self._record("handle_lapsed", watched)
             self._on_lapse(self)
+        if min(until_ns, self._until_ns) <= now_ns:
+            self.covered_since = self._world.scheduler.now
         self._until_ns = until_ns if until_ns > now_ns else 0
 
     # --- faults ----------------------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ from collections import deque
 from jepsen_like.sim.virtual_time import Scheduler, SimLoop
 
 LATENCY_NS = 50_000
+BUFFERED_NS = 10_000_000
 
 
 class SocketEnd(asyncio.Transport):
@@ -20,9 +21,10 @@ class SocketEnd(asyncio.Transport):
         self._scheduler = scheduler
         self._loop = loop
         self._protocol = protocol
-        self._unread: deque[bytes | None] = deque()  # None marks the end of the stream.
+        self._unread: deque[tuple[int, bytes | None]] = deque()  # with the time of writing; None ends the stream
         self._last_read_at = 0
         self.is_open = True
+        self.most_unread = 0  # the most bytes that this end has seen waiting for its peer
         self.lag_ns = 0  # the read delay at this end; if set, it reads one line at a time
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -31,7 +33,11 @@ class SocketEnd(asyncio.Transport):
                 self.peer._queue(piece)
 
     def get_write_buffer_size(self) -> int:
-        return sum(len(piece) for piece in self.peer._unread if piece)
+        """Only data that the peer is slow to read counts, because a kernel would have buffered a burst."""
+        overdue = self._scheduler.now - BUFFERED_NS
+        size = sum(len(piece) for written_at, piece in self.peer._unread if piece and written_at < overdue)
+        self.most_unread = max(self.most_unread, size)
+        return size
 
     def abort(self) -> None:
         if self.is_open:
@@ -50,12 +56,12 @@ class SocketEnd(asyncio.Transport):
 
     def _queue(self, piece: bytes | None) -> None:
         if self.is_open:
-            self._unread.append(piece)
+            self._unread.append((self._scheduler.now, piece))
             self._last_read_at = max(self._last_read_at, self._scheduler.now + self.lag_ns) + LATENCY_NS
             self._scheduler.at(self._last_read_at, self._loop.run, self._read, life=self._loop.life, on_loop=True)
 
     def _read(self) -> None:
-        piece = self._unread.popleft()
+        _, piece = self._unread.popleft()
         if piece is None:
             self.cut()
         elif self.is_open:

@@ -8,10 +8,10 @@ pytestmark = pytest.mark.slow
 
 OPTIONS = {
     "mix": Options(),
-    "host": Options(extras=("host",)),
+    "host": Options(extras=("host",), varies_hosts=False),
     "short-stalls": Options(extras=("short-stalls",)),
-    "host-stalls": Options(extras=("short-stalls", "host")),
-    "workers": Options(extras=("workers",)),
+    "host-stalls": Options(extras=("short-stalls", "host"), varies_hosts=False),
+    "workers": Options(extras=("workers",), varies_hosts=False),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -27,7 +27,7 @@ SEEDS = {
     "host": (192485482, 260716397, 260716456, 540000007, 540000058, 540000302, 540000347, 612290220, 612290401),
     "short-stalls": (41928918,),
     "host-stalls": (196273622,),
-    "workers": (570024, 570083, 570105, 612310151),
+    "workers": (570024, 570083, 570105, 571000, 612310151),
     "old-level": (920028,),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,

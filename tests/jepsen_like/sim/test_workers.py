@@ -14,6 +14,11 @@ WORDS = {
     "failed-release-costs-all-sessions": "whose deadline had not passed",
     "lost-worker-costs-the-others": "whose deadline had not passed",
     "dead-worker-keeps-its-sessions": "neither detached nor reassigned",
+    "detach-spares-the-handle": "but its handle lives",
+    "saves-race-each-other": "which is older than",
+    "no-arrival-after-a-pause": "is not offered",
+    "late-last-value-ignored": "still unsaved",
+    "last-value-waits-for-a-move": "still unsaved",
 }
 
 

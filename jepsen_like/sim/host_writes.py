@@ -1,0 +1,99 @@
+"""The saves and logouts of a server's handles. `checkers/handle_writes.py` checks what they record.
+
+A plain server makes one call and waits for it. A varied one behaves like a packet loop, which cannot wait for a commit:
+it starts several saves as tasks, cancels some, and gives others little time. It also repeats a logout that failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+from jepsen_like.sim.host_program import Server
+from jepsen_like.sim.world import World
+from raftstore import OutcomeUnknown, RaftstoreError, Reason, SessionHandle
+
+SAVES = (1, 2, 3, 5)  # in one burst
+APART_S = (0, 0, 0.002, 0.02, 0.06)  # between two saves of a burst
+TIMEOUTS_MS = (None, None, None, 1, 5, 60)
+CANCELLED = 0.2  # the share of saves that their caller abandons
+CANCEL_MEAN_S = 0.01
+LOGOUT_TRIES = 3
+LOGOUT_AGAIN_S = (0, 0.05, 1.0)
+
+
+class HandleWriter:
+    """Writes through one handle, on its server's event loop."""
+
+    def __init__(self, world: World, server: Server, handle: SessionHandle, rng: Random) -> None:
+        assert world.plan.host is not None
+        self._world = world
+        self._server = server
+        self._handle = handle
+        self._rng = rng
+        self._is_varied = world.plan.host.is_varied
+
+    async def save(self) -> None:
+        """Save one value, or a burst of them."""
+        if not self._is_varied:
+            await self._save(None)
+            return
+        loop, rng = asyncio.get_running_loop(), self._rng
+        saves = []
+        for _ in range(rng.choice(SAVES)):
+            saves.append(loop.create_task(self._try_save(rng.choice(TIMEOUTS_MS))))
+            if rng.random() < CANCELLED:
+                loop.call_later(rng.expovariate(1 / CANCEL_MEAN_S), saves[-1].cancel)
+            await asyncio.sleep(rng.choice(APART_S))
+        for save in saves:
+            with suppress(asyncio.CancelledError):
+                await save
+
+    async def _try_save(self, timeout_ms: int | None) -> None:
+        if self._handle:  # Otherwise the value could follow the one that `on_release` returns.
+            with suppress(RaftstoreError):
+                await self._save(timeout_ms)
+
+    async def _save(self, timeout_ms: int | None) -> None:
+        value = f"saved-{self._rng.getrandbits(48):x}"
+        await self._recorded("save", partial(self._handle.save, value.encode(), timeout_ms=timeout_ms), value)
+
+    async def logout(self) -> None:
+        """End the session."""
+        for _ in range(LOGOUT_TRIES - 1 if self._is_varied else 0):
+            try:
+                await self._recorded("logout", partial(self._handle.logout, timeout_ms=self._rng.choice(TIMEOUTS_MS)))
+            except RaftstoreError as problem:
+                if reason_of(problem) == Reason.SESSION_TERMINATED:
+                    raise
+                await asyncio.sleep(self._rng.choice(LOGOUT_AGAIN_S))
+                self._world.reached["logout repeated"] += 1
+            else:
+                return
+        await self._recorded("logout", self._handle.logout)
+
+    async def _recorded(self, kind: str, call: Callable[[], Awaitable[None]], value: str | None = None) -> None:
+        entry = self._server.record(f"host_{kind}", self._handle, value=value, outcome="info", reason=None, until=None)
+        try:
+            await call()
+        except RaftstoreError as problem:
+            entry |= {"outcome": outcome_of(problem), "reason": reason_of(problem)}
+            raise
+        else:
+            entry["outcome"] = "ok"
+        finally:
+            entry["until"] = self._world.scheduler.now
+            self._world.reached[f"{kind} {entry['reason'] or entry['outcome']}"] += 1
+
+
+def outcome_of(problem: Exception) -> str:
+    """Return how a history names the outcome of a call that raised this."""
+    return "info" if isinstance(problem, OutcomeUnknown | TimeoutError) else "fail"
+
+
+def reason_of(problem: Exception) -> str:
+    """Return the error's reason, or else its type."""
+    return str(getattr(problem, "reason", type(problem).__name__))
