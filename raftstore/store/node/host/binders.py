@@ -95,7 +95,11 @@ class Binder(Claim[BaseHandle]):
             self._slot.give_back()
 
     async def _take_slot(self) -> None:
-        await self._slot.take(self._left_ms())
+        self._holder.calls_in_line += 1
+        try:
+            await self._slot.take(self._left_ms())
+        finally:
+            self._holder.calls_in_line -= 1
 
     def _long_wait(self) -> AbstractAsyncContextManager[None]:
         return self._slot.lent(self._left_ms)

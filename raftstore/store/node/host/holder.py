@@ -40,6 +40,7 @@ class HandleHolder(ABC):
         self._ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
         self.keep_alive_ms = self._ttl_ms if keep_alive else None
         self._calls = 0  # logins and reconnects in progress
+        self.calls_in_line = 0  # those of them that wait for a slot
 
     @abstractmethod
     def make_handle(self, session: Session) -> BaseHandle:
@@ -96,7 +97,7 @@ class HandleHolder(ABC):
         slot, sleepers, attempts = Slot(self.bindings.slots), self.bindings.sleepers, 0
         while True:
             try:
-                await slot.take(time.left_ms)
+                await slot.take(time.left_ms, is_read=True)
                 return await self.node.get(session_id, timeout_ms=time.left_ms)
             except Unavailable as refusal:
                 if time.is_over or not is_transient(self._runtime, refusal):

@@ -16,7 +16,7 @@ from raftstore.store.core.proposals import why_unread
 from raftstore.store.node import waiting
 from raftstore.store.node.bridge import settle
 from raftstore.store.node.fetch import lease_left_ms
-from raftstore.store.node.host import backlog
+from raftstore.store.node.host import slots
 from raftstore.store.ownership import TERMINATED, SessionRecord
 from raftstore.store.ownership.events import FIELDS, Event
 from raftstore.store.ownership.transitions import succession
@@ -130,7 +130,7 @@ class Sleepers:
         for blocker, line in list(self._blocked.items()):
             if line and not self._blocks(blocker):
                 has_woken = True
-                for _ in range(min(len(line), backlog.SLICE_HANDLES_MAX)):
+                for _ in range(min(len(line), slots.CALL_WAKES_MAX)):
                     settle(line.popitem(last=False)[0], None)
             if not line:
                 del self._blocked[blocker]

@@ -18,10 +18,21 @@ from raftstore.errors import Unavailable
 from raftstore.store.node.bridge import settle
 from raftstore.types import Reason
 
-CALL_SLOTS_MAX = 256  # How many logins, reconnects and reads of its hosts a node runs at once. The others are queued.
+CALL_SLOTS_MAX = 128  # How many logins, reconnects and reads of its hosts a node runs at once. The others are queued.
+CALL_WAKES_MAX = 32  # How many of the queued or sleeping ones it lets continue in one iteration of its event loop.
 # A call stops waiting for a slot this long before its timeout, or after three quarters of a short one. With less time,
 # it could disconnect a client and then fail.
 SLOT_RESERVE_MS = 1_000
+
+
+def may_queue_ms(left_ms: int) -> int:
+    """Return how much of its remaining time a call may spend in a queue."""
+    return left_ms - min(left_ms // 4, SLOT_RESERVE_MS)
+
+
+def queued_too_long() -> Unavailable:
+    """Return the error for a call that has used up that time."""
+    return Unavailable(Reason.OVERLOADED, "too many calls are queued at this node; let the client back off")
 
 
 class Slots:
@@ -30,20 +41,22 @@ class Slots:
     def __init__(self) -> None:
         self._taken = 0
         # Each future gets True with a slot, or False when its time is up.
-        self._resuming: deque[asyncio.Future[bool]] = deque()
-        self._starting: deque[asyncio.Future[bool]] = deque()
+        self._first_line: deque[asyncio.Future[bool]] = deque()
+        self._second_line: deque[asyncio.Future[bool]] = deque()
+        self._is_grant_scheduled = False
 
-    async def take(self, within_ms: int, *, is_resuming: bool) -> bool:
-        """Return whether the caller has got a slot in time. Calls that are halfway through go first."""
-        if self._taken < CALL_SLOTS_MAX:
+    async def take(self, within_ms: int, *, goes_first: bool) -> bool:
+        """Return whether the caller has got a slot in time."""
+        if self._taken < CALL_SLOTS_MAX and not self._first_line and (goes_first or not self._second_line):
             self._taken += 1
             return True
         loop = asyncio.get_running_loop()
         granted: asyncio.Future[bool] = loop.create_future()
-        line = self._resuming if is_resuming else self._starting
+        line = self._first_line if goes_first else self._second_line
         while line and line[0].done():
             line.popleft()
         line.append(granted)
+        self._schedule_grant()
         timer = loop.call_later(within_ms / 1_000, settle, granted, False)
         try:
             return await granted
@@ -55,13 +68,23 @@ class Slots:
             timer.cancel()
 
     def give_back(self) -> None:
-        """Pass a slot on to the next call in line."""
-        for line in (self._resuming, self._starting):
-            while line:
-                if not (granted := line.popleft()).done():
-                    granted.set_result(True)
-                    return
+        """Free a slot for the next call in line."""
         self._taken -= 1
+        self._schedule_grant()
+
+    def _schedule_grant(self) -> None:
+        if not self._is_grant_scheduled and self._taken < CALL_SLOTS_MAX and (self._first_line or self._second_line):
+            self._is_grant_scheduled = True
+            asyncio.get_running_loop().call_soon(self._grant)
+
+    def _grant(self) -> None:
+        self._is_grant_scheduled = False
+        enough = min(CALL_SLOTS_MAX, self._taken + CALL_WAKES_MAX)
+        while self._taken < enough and (line := self._first_line or self._second_line):
+            if not (granted := line.popleft()).done():
+                self._taken += 1
+                granted.set_result(True)
+        self._schedule_grant()
 
 
 class Slot:
@@ -73,11 +96,14 @@ class Slot:
         self._slots = slots
         self._is_held = False
 
-    async def take(self, left_ms: int) -> None:
-        """Wait for a slot. Raises Unavailable if too little of the call's time would be left."""
-        self._is_held = await self._slots.take(left_ms - min(left_ms // 4, SLOT_RESERVE_MS), is_resuming=False)
+    async def take(self, left_ms: int, *, is_read: bool = False) -> None:
+        """Wait for a slot. Raises Unavailable if too little of the call's time would be left.
+
+        A read goes first, because it is cheap, and its client would otherwise queue twice for one reconnect.
+        """
+        self._is_held = await self._slots.take(may_queue_ms(left_ms), goes_first=is_read)
         if not self._is_held:
-            raise Unavailable(Reason.OVERLOADED, "too many calls are queued at this node; let the client back off")
+            raise queued_too_long()
 
     def give_back(self) -> None:
         """Give the slot back, if the call has one."""
@@ -87,9 +113,12 @@ class Slot:
 
     @asynccontextmanager
     async def lent(self, left_ms: Callable[[], int]) -> AsyncIterator[None]:
-        """Do without the slot for the duration of the block. An attempt that fails does not get it back."""
+        """Do without the slot for the duration of the block. An attempt that fails does not get it back.
+
+        Afterwards the call goes first, because it may already have disconnected a client.
+        """
         was_held = self._is_held
         self.give_back()
         yield
         if was_held:
-            self._is_held = await self._slots.take(left_ms(), is_resuming=True)
+            self._is_held = await self._slots.take(left_ms(), goes_first=True)

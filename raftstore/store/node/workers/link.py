@@ -1,22 +1,21 @@
 """The node's end of one worker's connection: it validates, executes and answers each request.
 
-A request for a deadline is answered as soon as it is read. Everything else waits in one of three queues, and each loop
-iteration takes only a few from each. So neither a deadline nor a confirmation ever waits behind new calls.
+A request for a deadline is answered as soon as it is read. All other work is queued (queues.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
-from raftstore.store.node.host import backlog
+from raftstore.store.node.host import slots
 from raftstore.store.node.host.arguments import MAYBE_VALUE
+from raftstore.store.node.workers.queues import RequestQueues
 from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Lines, Message, ProtocolError, decoded, salvaged
 from raftstore.store.node.workers.worker import RemoteWorker, shown
 from raftstore.types import Binding, Reason
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.node")
 
 PROBLEM_CHARS_MAX = 200  # How much of a worker's own text appears in errors and logs.
-WORKER_STARTS_MAX = 64  # How many new calls of a worker, and how many writes, a node starts in one loop iteration.
 
 _FIELDS = {
     op: frozenset({"op", "id", *fields})
@@ -66,11 +64,7 @@ class WorkerLink(Lines):
         self._node = node
         self.has_greeted = False
         self._pid = pid
-        self._new_calls: deque[Callable[[], object]] = deque()
-        self._writes: deque[Callable[[], object]] = deque()  # those of handles, in the order of their lines
-        self._confirmations: deque[Callable[[], object]] = deque()
-        self._unstarted: Counter[int] = Counter()  # by handle, the writes that have not started yet
-        self._is_work_scheduled = False
+        self._queues = RequestQueues(node._runtime.clock, self._is_crowded)
         self._unanswered = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._at_once: dict[str, Callable[[Message], Message]] = {
@@ -90,7 +84,7 @@ class WorkerLink(Lines):
     def connection_lost(self, exc: Exception | None) -> None:
         """Writes and running calls continue, bounded by their timeouts. No one would get the result of a new call."""
         super().connection_lost(exc)
-        self._new_calls.clear()
+        self._queues.drop_new_calls()
         if self.has_greeted:
             self._worker.disconnect()
 
@@ -133,14 +127,19 @@ class WorkerLink(Lines):
         if number is not None and op == "close" and self._worker.find(number) is None:
             self.send({"id": request["id"]})
             return
+        self._node._requests.timeout_ms.validate(request.get("timeout_ms"))
         if not self._is_first_leave(op, number) and self._unanswered >= WORKER_CALLS_MAX:
             self._node._runtime.count_refusal(Reason.OVERLOADED)
             raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls in progress; try again")
         self._unanswered += 1
-        if number is not None:
-            self._unstarted[number] += 1
         start = partial(self._start, request, number, self._node._runtime.clock.now_ns())
-        self._queue(self._new_calls if number is None else self._writes, start)
+        if number is not None:
+            self._queues.add_write(number, start)
+        elif op == "get":
+            self._queues.add_read(start)
+        else:
+            request["timeout_ms"] = request.get("timeout_ms") or self._worker.bindings.writes.default_timeout_ms()
+            self._queues.add_bind(request["timeout_ms"], start, partial(self._refuse_late, request))
 
     def _is_first_leave(self, op: str, number: int | None) -> bool:
         """The first close and the first logout of a handle are never refused, because it is already false."""
@@ -150,31 +149,15 @@ class WorkerLink(Lines):
         handle.leaves += (op,)
         return True
 
-    def _queue(self, queue: deque[Callable[[], object]], work: Callable[[], object]) -> None:
-        queue.append(work)
-        self._schedule_work()
+    def _is_crowded(self) -> bool:
+        return self._worker.calls_in_line >= slots.CALL_SLOTS_MAX
 
-    def _schedule_work(self) -> None:
-        if not self._is_work_scheduled:
-            self._is_work_scheduled = True
-            self._loop.call_soon(self._work)
-
-    def _work(self) -> None:
-        self._is_work_scheduled = False
-        shares = (
-            (self._confirmations, backlog.SLICE_HANDLES_MAX),
-            (self._writes, WORKER_STARTS_MAX),
-            (self._new_calls, WORKER_STARTS_MAX),
-        )
-        if any(len(queue) > share for queue, share in shares):
-            self._schedule_work()
-        for queue, share in shares:
-            for _ in range(min(len(queue), share)):
-                queue.popleft()()
+    def _refuse_late(self, request: Message) -> None:
+        self._node._runtime.count_refusal(Reason.OVERLOADED)
+        self._respond(request, {"error": _error_of(slots.queued_too_long())})
 
     def _start(self, request: Message, number: int | None, received_ns: int) -> None:
-        timeout_ms = request.get("timeout_ms")
-        if timeout_ms is not None and self._node._requests.timeout_ms.allows(timeout_ms):
+        if (timeout_ms := request.get("timeout_ms")) is not None:
             queued_ms = (self._node._runtime.clock.now_ns() - received_ns) // 1_000_000
             request["timeout_ms"] = max(1, timeout_ms - queued_ms)
         task = self._loop.create_task(self._answer(request, number))
@@ -183,9 +166,7 @@ class WorkerLink(Lines):
 
     async def _answer(self, request: Message, number: int | None) -> None:
         if number is not None:
-            self._unstarted[number] -= 1
-            if not self._unstarted[number]:
-                del self._unstarted[number]
+            self._queues.note_started(number)
         try:
             answer = await self._calls[request["op"]](request)
         except (InvalidArgument, Rejected, Unavailable, OutcomeUnknown) as problem:
@@ -194,6 +175,9 @@ class WorkerLink(Lines):
             log.exception("a worker's %s request failed", request["op"])
             self.hang_up("internal error; see the node's log")
             return
+        self._respond(request, answer)
+
+    def _respond(self, request: Message, answer: Message) -> None:
         self._unanswered -= 1
         answer["id"] = request["id"]
         self.send(answer)
@@ -225,11 +209,7 @@ class WorkerLink(Lines):
         except InvalidArgument as mistake:
             raise ProtocolError(f"released: {mistake}") from None
         value, problem = self._last_value_of(number, message), _problem_of(message)
-        confirm = partial(self._worker.note_answer, number, value, problem)
-        if number in self._unstarted:  # They must still find the handle, and their tasks take an iteration to start.
-            self._queue(self._writes, partial(self._loop.call_soon, confirm))
-        else:
-            self._queue(self._confirmations, confirm)
+        self._queues.add_confirmation(number, partial(self._worker.note_answer, number, value, problem))
 
     def _last_value_of(self, number: int, message: Message) -> bytes | None:
         """An unusable value is only logged, as it is for `on_release`."""

@@ -84,7 +84,7 @@ async def test_the_documented_number_of_calls_is_queued_and_a_deadline_goes_firs
 
 
 async def test_a_node_starts_only_a_few_calls_in_each_iteration(monkeypatch):
-    monkeypatch.setattr(link, "WORKER_STARTS_MAX", 4, raising=False)
+    monkeypatch.setattr("raftstore.store.node.workers.queues.WORKER_STARTS_MAX", 4)
     started = Iterations()
     started.count_calls(monkeypatch, Binder, "run")
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
