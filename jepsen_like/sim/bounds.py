@@ -4,8 +4,8 @@ The behavior beyond each limit is defined, so every guarantee must also hold wit
 patched for the duration of one run. This also works in a compiled build, except that the Raft limits keep their
 defaults there.
 
-tests/jepsen_like/sim/test_bounds.py fails if a limit is neither listed here nor exempt there. Add a new one to
-`HOST_BOUNDS`, because any change to `CONSTANTS` or `RAFT_BOUNDS` changes the run of every seed with small bounds.
+tests/jepsen_like/sim/test_bounds.py fails if a limit is neither listed here nor exempt there. Add a new one at
+the end of `HOST_BOUNDS`, because any other change alters the run of every seed with small bounds.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.store.node.workers.wire.WORKER_CALLS_MAX": (3, 8),
     "raftstore.store.node.workers.worker.WORKER_LOGOUTS_MAX": (1,),
     "raftstore.store.node.workers.worker.WORKER_EVENTS_MAX": (1, 2),
-    "raftstore.store.node.workers.link.WORKER_STARTS_MAX": (1, 2),
+    "raftstore.store.node.workers.queues.WORKER_STARTS_MAX": (1, 2),
     "raftstore.store.node.host.slots.CALL_SLOTS_MAX": (1, 4),
     "raftstore.store.node.host.holder.SESSION_CALLS_MAX": (1, 2),
     "raftstore.store.node.host.backlog.SLICE_HANDLES_MAX": (1, 2),
@@ -92,6 +92,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "inflight_bytes_max": (1, 2_000),
     "limits.pending_ops_max": (4, 16),
     "limits.batch_ops_max": (1, 3),
+    "raftstore.store.node.host.slots.CALL_WAKES_MAX": (1, 2),
 }
 # Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
 KEPT_COPIES = ("raftstore.store.node.comeback.LATE_BINDINGS_MAX",)
