@@ -251,6 +251,13 @@ def test_unserved_sessions_are_a_ticket(tmp_path, real):
     recording.assert_raised(["ticket sessions_unserved"], by="severity,cause")
 
 
+def test_a_refused_worker_group_is_a_ticket(tmp_path, real):
+    views = changed(real, ({}, {"worker_group_problem": None}, {"worker_group_problem": "no such group"}))
+    assert causes_in(views) == {Cause.WORKER_GROUP_REFUSED}
+    recording = recorded(tmp_path, real, views, LONGEST_WAIT_S)
+    recording.assert_raised(["ticket worker_group_refused"], by="severity,cause")
+
+
 @pytest.mark.parametrize(("holder", "alerts"), [({}, []), (REFUSES, ["RaftstoreAllClientsRefused"])])
 def test_refused_clients_page_if_no_other_one_is_served(tmp_path, gateways, holder, alerts):
     recording = recorded(tmp_path, gateways, changed(gateways, (holder, REFUSES, {})), 80)

@@ -78,6 +78,11 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
     f"the last tolerates the longest pause. [default: {GATEWAY_DEFAULT.name} for gateways, otherwise no short lease]",
 )
 @click.option(
+    "--worker-group",
+    metavar="GROUP",
+    help="A Unix group whose members may be workers on the nodes' machines, with the role gateway.",
+)
+@click.option(
     "--wireguard", is_flag=True, help="Make the nodes WireGuard gateways. All options below apply only to gateways."
 )
 @click.option(
@@ -121,6 +126,7 @@ def init(
     base_port: int,
     witness: str | None,
     timing: str | None,
+    worker_group: str | None,
     wireguard: bool,
     lan: str | None,
     old_file: str | None,
@@ -183,6 +189,7 @@ def init(
         timing=None if timing is None else TIMINGS[timing],
         private_key=None if key_file is None else read_key_file(file_or_stdin(key_file)),
         progress=print_progress,
+        worker_group=worker_group or "",
     )
     click.echo(f"{directory / CONFIG_NAME}: {counted(nodes, 'node')}, cluster {cluster}, strategy {strategy}")
     if lan is not None:

@@ -54,6 +54,7 @@ class ClusterConfig(Tables):
         default=(), compare=False
     )  # deprecated keys and values in the file
     stall_limit_follows: bool = field(default=False, compare=False)  # whether the file leaves out `loop_stall_max_ms`
+    worker_group: str = ""  # the Unix group whose members may be workers, or empty
 
     digest = compat.digest
     machine_params = compat.machine_params
@@ -229,7 +230,8 @@ class ClusterConfig(Tables):
         shared = self._shared_values()
         for name in settings:
             table, _, key = name.partition(".")
-            if name not in shared and table in TABLES and key in (f.name for f in fields(TABLES[table])):
+            is_in_table = table in TABLES and key in (f.name for f in fields(TABLES[table]))
+            if name not in shared and (is_in_table or name == "worker_group"):
                 problem = "each node has its own value of this key"
                 raise reader.fail(name, problem, "Change it in cluster.conf, and restart the node.")
         reader.known("", settings, tuple(shared))

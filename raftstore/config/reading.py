@@ -43,7 +43,8 @@ SHOWN_VALUE_CHARS_MAX = 200  # in a message
 
 NODE_ID = re.compile(r"[a-z0-9-]{1,32}\Z")
 CLUSTER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
-_PLAIN_TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES)
+_GROUP = re.compile(r"(?![0-9]{10,}\Z)\w[\w.@-]{0,63}\Z", re.ASCII)  # a name, or a number that fits a group id
+_PLAIN_TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES, "worker_group")
 _TOP_KEYS = (*_PLAIN_TOP_KEYS, "node", "wireguard", *TABLES)
 _NODE_KEYS = ("id", "peer", "bind", "api", "public_address", "role", "weight", "data_dir", "cert", "key")
 _PATH_KEYS = ("data_dir", "dir", "archive", "ca", "cert", "key")  # in whichever table
@@ -65,6 +66,16 @@ class NodeConfig:
     weight: int  # how many new sessions should start here, compared with the other nodes
     role: str  # what the node is in a new cluster, see raftstore/members/__init__.py
     public_address: Address | None = None  # where the clients of the VPN reach the node
+    local_socket: Path | None = None  # for workers of the node's own user, if `api` is a TCP port
+    group_socket: Path | None = None  # for workers in `worker_group`, if that is set
+
+    @property
+    def worker_socket(self) -> Path:
+        """The socket for a `WorkerHost` on the node's machine. With `worker_group`, it is that group's socket."""
+        path = self.group_socket or self.local_socket or self.api.path
+        if path is None:
+            raise ConfigError(f"node {self.id}: it has no socket for workers, because that path is another node's api")
+        return path
 
 
 def node_tag(node_id: str) -> str:
@@ -118,6 +129,7 @@ class ConfigReader:
         values["cluster"] = self.cluster_name(data)
         values["strategy"] = self.choice(data, "strategy", STRATEGIES)
         values |= self.shared_choices(data)
+        values["worker_group"] = self.worker_group(data)
         for name, kind in TABLES.items():
             values[name] = self.table(name, kind, data.get(name, {}))
         if "heartbeat_interval_ms" not in data.get("timing", {}):
@@ -190,6 +202,14 @@ class ConfigReader:
             return name
         remedy = "Use 1 to 64 letters, digits, '.', '_' and '-', as in cluster = \"vpn\"."
         raise self.refuse("cluster", name, remedy)
+
+    def worker_group(self, data: Mapping[str, object]) -> str:
+        """Return the group whose members may be workers, or an empty string. Only a node's machine can look it up."""
+        group = data.get("worker_group", "")
+        if isinstance(group, str) and (not group or _GROUP.match(group)):
+            return group
+        remedy = 'Write the name or the number of one group in quotes, as in worker_group = "www-data".'
+        raise self.refuse("worker_group", group, remedy)
 
     def choice(self, data: Mapping[str, object], key: str, allowed: tuple[str, ...], where: str = "") -> str:
         """Return the value of a key that allows only a few words. The first one is the default."""
@@ -297,7 +317,20 @@ class ConfigReader:
         if not any(node.weight for node in nodes):
             remedy = "Give at least one node a positive weight."
             raise self.fail("node.weight", "it is 0 for every node, so no session could start anywhere", remedy)
-        return nodes
+        apis = {node.api.path for node in nodes}
+        return tuple(self.with_worker_sockets(node, apis, values["worker_group"]) for node in nodes)
+
+    def with_worker_sockets(self, node: NodeConfig, apis: set[Path | None], group: str) -> NodeConfig:
+        """Return the node with the sockets that it opens besides its `api`. They never take the path of any `api`."""
+        local_socket = self.base_dir / "run" / f"{node.id}.sock"
+        if node.api.path is None and local_socket not in apis:
+            node = replace(node, local_socket=local_socket)
+        if not group or node.role == WITNESS:
+            return node
+        group_socket = self.base_dir / "run-workers" / f"{node.id}.sock"
+        if group_socket in apis:
+            raise self.fail("worker_group", f"its socket {group_socket} is the api of a node", "Change that api.")
+        return replace(node, group_socket=group_socket)
 
     def node(self, i: int, table: Mapping[str, Any], values: dict[str, Any]) -> NodeConfig:
         """Return what the i-th [[node]] table says. Defaults depend on `values`, which are the other tables."""

@@ -392,6 +392,13 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} is not serving {{ $value }} sessions still bound to it'
           description: 'Its program or the clients have to attach again, as after an outage.'
+      - alert: RaftstoreWorkerGroupRefused
+        expr: 'raftstore_worker_group_refused > 0'
+        for: 1m
+        labels: { severity: ticket, cause: worker_group_refused }
+        annotations:
+          summary: '{{ $labels.instance }} cannot admit the group of its workers'
+          description: 'Workers under their own user cannot connect. `raftstore status` says why.'
       - alert: RaftstorePeerLags
         expr: 'deriv(raftstore_peer_lag_entries[1m]) > 0 and raftstore_peer_lag_entries > 1000'
         for: 1m

@@ -67,6 +67,8 @@ class Cause(StrEnum):
     """A gateway warns that packets may not pass."""
     SESSIONS_UNSERVED = auto()
     """A node without a gateway does not act for sessions that are bound there."""
+    WORKER_GROUP_REFUSED = auto()
+    """A node cannot admit the group that `worker_group` names, so its workers cannot connect."""
 
 
 _ERRORS = {Cause.TWO_CLUSTERS, Cause.TWO_HOLDERS, Cause.NO_NODE_ANSWERS, Cause.HISTORIES_DIFFER}

@@ -70,14 +70,15 @@ def create_cluster(
     old_server: Server | None = None,
     timing: Timing | None = None,
     progress: Progress = silent,
+    worker_group: str = "",
 ) -> NewCluster:
     """Check everything, and then write the files into the directory. No file is overwritten.
 
     `nodes` are the [[node]] tables. `wireguard` has keys of [wireguard], and `private_key` is the gateways' key.
     Anything that these two omit comes from `old_server`, if the gateways replace one. Without `timing`, gateways get
-    their default timing, and other nodes get each key's default.
+    their default timing, and other nodes get each key's default. `worker_group` is written only if it is given.
     """
-    plan: dict[str, Any] = {"cluster": cluster, "strategy": strategy, "node": list(nodes)}
+    plan: dict[str, Any] = {"cluster": cluster, "strategy": strategy, "worker_group": worker_group, "node": list(nodes)}
     config = _config_of(plan, directory)
     if old_server is not None:
         given = wireguard or {}
@@ -191,6 +192,9 @@ def _text_of(config: ClusterConfig, timing: Timing | None) -> str:
     ]
     if config.wireguard is not None:
         lines += ["", "# If a gateway fails, the others take over its clients automatically.", 'takeover = "auto"']
+    if config.worker_group:
+        lines += ["", "# Members of this group may be workers. They open run-workers/ID.sock."]
+        lines.append(f'worker_group = "{config.worker_group}"')
     if timing is not None:
         lines += ["", *_timing_lines(timing)]
     if config.wireguard is not None:

@@ -105,6 +105,9 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     yield from _node_problems(views)
     if missing_links := about_missing_links(views):
         yield Problem(Cause.LINK_MISSING, missing_links)
+    for name, status in answered.items():
+        if why := status.get("worker_group_problem"):
+            yield Problem(Cause.WORKER_GROUP_REFUSED, f"{name} cannot admit the group of its workers: {why}")
     yield from (Problem(Cause.CLIENTS_REFUSED, sentence) for sentence in about_refused_clients(answered))
     yield from (Problem(Cause.DOCTOR_OBJECTS, sentence) for sentence in about_machines(answered))
     for name, status in answered.items():

@@ -125,6 +125,17 @@ def peer_user_id(connection: socket.socket) -> int:
     return int(user_id)
 
 
+def peer_process_id(connection: socket.socket | None) -> int | None:
+    """Return the process at the other end of a Unix socket. None for TCP, or if a PID namespace hides it."""
+    if sys.platform != "linux":
+        raise _needs_linux()
+    if connection is None or connection.family != socket.AF_UNIX:
+        return None
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    process_id, _, _ = _PEER_CREDENTIALS.unpack(credentials)
+    return int(process_id) or None
+
+
 def _needs_linux() -> PlatformError:
     return PlatformError(
         f"a node needs Linux, and this system is {sys.platform}; "

@@ -31,11 +31,24 @@ WORKER_LAST_CALLBACKS_S = 5.0  # how long a stopping blocking worker waits for i
 
 
 def _path_of(socket: str | os.PathLike[str]) -> str:
-    if not isinstance(socket, (str, os.PathLike)):
-        raise InvalidArgument("socket", "must be the path of a node's Unix socket; a Node needs a SessionHost")
-    path = os.fspath(socket)
-    if not path or path.startswith(("tcp:", "http:", "https:")):
-        raise InvalidArgument("socket", 'must be the path of a Unix socket; give the node api = "unix:PATH"')
+    if isinstance(socket, (str, os.PathLike)):
+        path = os.fspath(socket)
+    else:
+        from raftstore.config import ApiEndpoint  # Most workers start without this package.
+
+        if not isinstance(socket, ApiEndpoint):
+            raise InvalidArgument(
+                "socket",
+                "must be the path of a node's Unix socket, such as config.node(ID).worker_socket; a Node needs a "
+                "SessionHost",
+            )
+        path = str(socket)
+    if not path or path.startswith(("tcp:", "tcp-insecure:", "http:", "https:")):
+        raise InvalidArgument(
+            "socket",
+            "must be the path of a Unix socket; a node with a TCP api also listens on run/ID.sock next to its "
+            "cluster.conf, or on run-workers/ID.sock for its worker_group; config.node(ID).worker_socket is that path",
+        )
     return os.path.abspath(os.path.expanduser(path.removeprefix("unix:")))
 
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+import stat
+from contextlib import suppress
 
 import orjson
 
@@ -21,8 +24,7 @@ async def dial(path: str, protocol: asyncio.Protocol) -> None:
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.setblocking(False)
-        with short_path(path) as reachable:
-            connection.connect(reachable)  # On a Unix socket this succeeds or fails immediately.
+        _connect(connection, path)
         await loop.sock_sendall(connection, _REQUEST.encode())
         answer = await _read_until(connection, b"", _END_OF_HEAD)
         head, _, body = answer.partition(_END_OF_HEAD)
@@ -33,6 +35,29 @@ async def dial(path: str, protocol: asyncio.Protocol) -> None:
     except BaseException:
         connection.close()
         raise
+
+
+def _connect(connection: socket.socket, path: str) -> None:
+    try:
+        with short_path(path) as reachable:
+            connection.connect(reachable)  # On a Unix socket this succeeds or fails immediately.
+    except PermissionError as denial:
+        raise PermissionError(denial.errno, f"{denial.strerror}; {_way_in(path)}") from None
+
+
+def _way_in(path: str) -> str:
+    """Say how this process can get access. It names ids, because a lookup of their names could block the loop."""
+    with suppress(OSError):
+        found = os.stat(path)
+        if found.st_mode & stat.S_IWGRP and found.st_gid not in (os.getegid(), *os.getgroups()):
+            return (
+                f"this process (uid {os.geteuid()}) is not in the node's worker_group (gid {found.st_gid}), so add its "
+                "user to that group, and restart it"
+            )
+    return (
+        f"a worker under another user than the node's (here uid {os.geteuid()}) needs worker_group in cluster.conf, "
+        "the socket run-workers/ID.sock, and permission to enter the directories above it"
+    )
 
 
 async def _read_until(connection: socket.socket, received: bytes, end: bytes) -> bytes:

@@ -1,6 +1,7 @@
 """The HTTP API of a node, with its health checks, its metrics and its OpenAPI document.
 
     server.py         opens the endpoint, and lists the handler classes
+    worker_sockets.py opens the Unix sockets for workers, besides that endpoint
     callers.py        decides which connections are served
     roles.py          who the caller is, and what that role may do
     routes.py         the `@route` decorator, and the validation of requests

@@ -4,13 +4,16 @@ A node serves a limited number of callers at a time. A caller gets a slot when t
 arrived, and keeps it until it disconnects or stays idle for too long:
 
     accepted -> TLS -> head of the first request -> a slot is free: the caller is served
-                                                 -> none is free: a health check is answered, others get 503
+                                                 -> none is free: a health check or an operator's command is
+                                                    answered, others get 503
 
 - A caller that sends nothing, or sends slowly, holds no slot. Until it has one it counts as an unauthenticated
   connection, and the listener closes the oldest of those if there are too many.
 - A health check always gets a response, even if no slot is free, because a supervisor restarts a node that does not
   respond. Such a check gets a single response, within a bounded time. If there are too many of them, a new one evicts
   the oldest.
+- Workers keep their slots for as long as they are connected, so they may take them all. A few spare slots therefore let
+  an operator drain the node, back it up or change the cluster. Each serves a single request, so none can be leaked.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, cast
 
+from raftstore.store.transport.certs import OPERATOR
 from raftstore.store.transport.interfaces import Accepted
 from raftstore.store.transport.tls import ApiUser
 
@@ -28,8 +32,10 @@ HEAD_TIMEOUT_S = 5.0  # after the TLS handshake, the head of the first request m
 HEAD_BYTES_MAX = 16_384
 ANSWER_TIMEOUT_S = 3.0  # how long a caller without a slot has to receive its response
 CHECKS_MAX = 64  # concurrent health checks when no slot is free; beyond that, the oldest is closed
+COMMANDS_MAX = 8  # concurrent commands of operators when no slot is free; further ones get 503
 
 _HEALTH_CHECK = re.compile(rb"(GET|HEAD) /(livez|readyz|metrics|v1/status)[ ?]")
+_COMMAND = re.compile(rb"(GET|POST) /v1/(node/(un)?drain|leader/transfer|failover|snapshot|bootstrap|map|table)[ ?]")
 
 
 def _refusal(head: str, body: str) -> bytes:
@@ -48,7 +54,7 @@ ExtraInfo = Callable[[str], Any]  # the `get_extra_info` of a transport, whose r
 
 
 class ConnectionSlots:
-    """The callers currently being served, and the health checks that have no slot.
+    """The callers currently being served, and the health checks and commands that have no slot.
 
     At most `slots_max` callers are served, and at most `slots_of_one_max` per user. `identify` returns the user who
     opened a connection, or None if the caller must not be served. `serve` creates an HTTP protocol for a caller.
@@ -69,6 +75,7 @@ class ConnectionSlots:
         self.taken: set[ApiConnection] = set()
         self._by_user: Counter[str] = Counter()  # how many slots each user has
         self.checks: dict[asyncio.BaseProtocol, ApiConnection] = {}  # by HTTP protocol, oldest first
+        self.commands: dict[asyncio.BaseProtocol, ApiConnection] = {}  # by HTTP protocol
         self._slots_max = slots_max
         self._slots_of_one_max = slots_of_one_max
 
@@ -87,9 +94,13 @@ class ConnectionSlots:
             self.taken.remove(caller)
             self._by_user -= Counter([caller.user.name])
 
+    def is_single_use(self, http: asyncio.BaseProtocol) -> bool:
+        """Return whether this connection has no slot, and so gets only one response."""
+        return http in self.checks or http in self.commands
+
     def identify_again(self) -> None:
         """Disconnect all callers that are no longer authorized."""
-        for connection in (*self.taken, *self.checks.values()):
+        for connection in (*self.taken, *self.checks.values(), *self.commands.values()):
             if not connection.identify():
                 connection.hang_up()
 
@@ -143,6 +154,7 @@ class ApiConnection(Accepted):
         self.end_greeting()
         if self._http is not None:
             self._slots.checks.pop(self._http, None)
+            self._slots.commands.pop(self._http, None)
             self._http.connection_lost(exc)
         if self._upgraded is not None:
             self._upgraded.connection_lost(exc)
@@ -163,7 +175,7 @@ class ApiConnection(Accepted):
             self._refuse(HEAD_TOO_LONG)
 
     def _decide(self) -> None:
-        """The head is complete. Serve the caller, answer its health check, or refuse it."""
+        """The head is complete. Serve the caller, answer its health check or command, or refuse it."""
         slots = self._slots
         if not self.identify():
             self._refuse(REVOKED)
@@ -176,6 +188,11 @@ class ApiConnection(Accepted):
             self._end_within(ANSWER_TIMEOUT_S)
             http = slots.serve()
             slots.checks[http] = self
+            self._serve(http)
+        elif self.user.role == OPERATOR and _COMMAND.match(self._head) and len(slots.commands) < COMMANDS_MAX:
+            self.end_greeting()
+            http = slots.serve()
+            slots.commands[http] = self
             self._serve(http)
         else:
             slots.refused()

@@ -109,6 +109,13 @@ def _identity(status: Status) -> Iterator[Metric]:
         yield cluster
 
 
+def _worker_group(status: Status) -> Iterator[Metric]:
+    if "worker_group_problem" in status:
+        text = "1 if the workers' group cannot open its socket, otherwise 0. Only with worker_group"
+        is_refused = status["worker_group_problem"] is not None
+        yield GaugeMetricFamily("raftstore_worker_group_refused", text, value=float(is_refused))
+
+
 def _leases(status: Status) -> Iterator[Metric]:
     """Without a majority, the node's view of other nodes' leases may be stale."""
     leases = status.get("nodes", [])
@@ -191,6 +198,7 @@ class ApiMetrics(Collector):
         yield from _identity(status)
         yield one_of("raftstore_role", "1 for the node's current role", "role", ROLES, status.get("role"))
         yield from _leases(status)
+        yield from _worker_group(status)
         yield from _peers(status["peers"])
         yield from gateway_metrics(status)
         yield from _counters(status["counters"])

@@ -1,14 +1,18 @@
 """Identifies API callers, and checks what their role allows.
 
-On a TCP port, the role comes from the caller's certificate (see `raftstore/store/transport/certs.py`). Anyone who can
-open the node's Unix socket has full access, because that is the user who runs the node.
+On a TCP port, the role comes from the caller's certificate (see `raftstore/store/transport/certs.py`). If `api` is a
+Unix socket, anyone who can open it has full access, because that is the user who runs the node. The additional sockets
+for workers give the role `gateway` (see `worker_sockets.py`).
 """
 
 from __future__ import annotations
 
+import grp
 import logging
 import os
-from typing import TYPE_CHECKING, Final, cast
+import pwd
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from aiohttp import web
 
@@ -24,14 +28,42 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftstore.admin.roles")
 
+_LOCAL: Final = "local:"
+
 
 def _name_of(uid: int) -> str:
-    name = user_name(uid)
-    return name if is_id(f"local:{name}") else str(uid)
+    name = _LOCAL + user_name(uid)
+    return name if is_id(name) else f"{_LOCAL}{uid}"
 
 
-# No other user can open the Unix socket. The names are looked up only once, because a directory service can be slow.
+# The names are looked up only once, because a directory service can be slow.
 _LOCAL_USERS: Final = {uid: _name_of(uid) for uid in (0, os.geteuid())}
+
+
+def local_user(uid: int) -> str:
+    """Return the audit trail's name for a user of this machine. Only root and the node's user have more than an id."""
+    return _LOCAL_USERS.get(uid, f"{_LOCAL}{uid}")
+
+
+class LocalGroup(NamedTuple):
+    """A group of this machine, with the audit trail's names for its known members, by user id."""
+
+    gid: int
+    members: dict[int, str]
+
+
+def find_group(group: str) -> LocalGroup | None:
+    """Look up a group by its name or number. This blocks. A number needs no entry, as is common in containers."""
+    try:
+        entry = grp.getgrgid(int(group)) if group.isdecimal() else grp.getgrnam(group)
+    except KeyError:
+        return LocalGroup(int(group), {}) if group.isdecimal() else None
+    members = {}
+    for name in (entry.gr_name, *entry.gr_mem):  # The entry omits a user's own group, which has the user's name.
+        with suppress(KeyError):
+            uid = pwd.getpwnam(name).pw_uid
+            members[uid] = _name_of(uid)
+    return LocalGroup(entry.gr_gid, members)
 
 
 class NotPermitted(Exception):  # noqa: N818 - an outcome, not a failure
@@ -42,8 +74,7 @@ def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | 
     """Return the user who opened a connection, or None if the certificate is revoked."""
     if tls is not None:
         return tls.user(info("ssl_object"), is_converted=node.is_converted)
-    uid = peer_user_id(info("socket"))
-    return ApiUser(f"local:{_LOCAL_USERS.get(uid, uid)}", OPERATOR)
+    return ApiUser(local_user(peer_user_id(info("socket"))), OPERATOR)
 
 
 def caller_of(request: web.Request) -> ApiConnection:
@@ -73,6 +104,8 @@ def check_role(request: web.Request, node_id: str, needed: str) -> None:
     """
     user = caller_of(request).user
     if ROLES.index(user.role) < ROLES.index(needed):
+        if user.name.startswith(_LOCAL):
+            raise NotPermitted(f"this needs the role {needed}, but a socket for workers gives the role {user.role}")
         raise NotPermitted(f"this needs a certificate with the role {needed}, but {user.name} has the role {user.role}")
     if user.role == needed == GATEWAY and user.node_id != node_id:
         raise NotPermitted(f"{user.name} may only manage the sessions of {user.node_id}, but this is {node_id}")

@@ -3,9 +3,10 @@
 The API runs on the node's own event loop, so no request may block the loop for long. Access depends on the type of
 endpoint:
 
-- A Unix socket can be opened only by the user that runs the node.
+- A Unix socket in `api` can be opened only by the user that runs the node.
 - A TCP port serves only callers with a client certificate from the cluster's CA. The certificate's role determines what
   the caller may do.
+- The additional Unix sockets for workers give the role `gateway` (`worker_sockets.py`).
 - A TCP port without TLS is deprecated. `raftstore/compat/api.py` defines what its callers may do.
 
 Requests from web pages are refused on all endpoints.
@@ -20,6 +21,7 @@ import asyncio
 import logging
 import resource
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
@@ -33,18 +35,19 @@ from raftstore.store.admin import openapi
 from raftstore.store.admin.answers import Handler, invalid, outcomes
 from raftstore.store.admin.audit_files import AuditFileHandlers
 from raftstore.store.admin.audit_stream import AuditStream
-from raftstore.store.admin.callers import ApiConnection, ConnectionSlots
+from raftstore.store.admin.callers import ApiConnection, ConnectionSlots, ExtraInfo
 from raftstore.store.admin.cluster import ClusterHandlers, TableHandlers
 from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.store.admin.nodes import FaultHandlers, HealthHandlers, NodeHandlers
 from raftstore.store.admin.roles import identify
 from raftstore.store.admin.sessions import SessionHandlers
+from raftstore.store.admin.worker_sockets import GroupSocket, WorkerSocket
 from raftstore.store.admin.workers import WorkerHandlers
 from raftstore.store.node.listing import Turns
-from raftstore.store.transport.counters import Notices
+from raftstore.store.transport.counters import LinkEvent, Notices
 from raftstore.store.transport.interfaces import AcceptLimits
 from raftstore.store.transport.listener import Listener
-from raftstore.store.transport.tls import TlsContexts
+from raftstore.store.transport.tls import ApiUser, TlsContexts
 from raftstore.system.log_queue import LOG_QUEUE
 
 if TYPE_CHECKING:
@@ -99,7 +102,8 @@ class AdminServer:
         bind = endpoint.path or endpoint.address
         assert bind is not None
         # Active callers may use a quarter of the file descriptors, and callers that have not sent a request yet may use
-        # half. A quarter always remains for the log and the peer connections.
+        # half. The sockets for workers take their share from that half. A quarter always remains for the log and the
+        # peer connections.
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if descriptors == resource.RLIM_INFINITY:
             descriptors = DESCRIPTORS_MAX
@@ -119,14 +123,16 @@ class AdminServer:
         self._stranger_notices = Notices(log)
         user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls, node=node)
         self._slots = ConnectionSlots(slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc)
+        self._worker_sockets = self._sockets_for_workers(descriptors // 16)
+        strangers_max = descriptors // 2 - len(self._worker_sockets) * (descriptors // 8)
         self._listener = Listener(
             "the API",
             "api",
             bind,
             partial(ApiConnection, self._slots),
             tls=None if self._tls is None else self._tls.server,
-            limits=replace(limits, strangers_max=min(descriptors // 2, limits.strangers_max)),
-            count=lambda event: self._metrics.strangers.labels(event).inc(),
+            limits=replace(limits, strangers_max=min(strangers_max, limits.strangers_max)),
+            count=self._count_stranger,
             notices=Notices(log),
             stranger_notices=self._stranger_notices,
             wait_for_address=wait_for_address,
@@ -167,10 +173,42 @@ class AdminServer:
             max_field_size=REQUEST_HEAD_BYTES_MAX,
         )
 
+    def _sockets_for_workers(self, share: int) -> list[WorkerSocket]:
+        """Each has its own slots, so that it cannot crowd out `api`. `share` bounds those, and also its strangers."""
+        config = self._node.config
+        node = config.node(self._node.node_id)
+        slots_max = min(config.limits.api_connections_max, share)
+        limits = replace(LOCAL_LIMITS, strangers_max=min(LOCAL_LIMITS.strangers_max, share))
+
+        def make_slots(user_of: Callable[[ExtraInfo], ApiUser]) -> ConnectionSlots:
+            return ConnectionSlots(slots_max, slots_max, user_of, self._serve, self._metrics.refused.inc)
+
+        sockets: list[WorkerSocket] = []
+        if node.local_socket is not None:
+            sockets.append(WorkerSocket(node.id, node.local_socket, make_slots, limits, self._count_stranger))
+        if node.group_socket is not None:
+            sockets.append(
+                GroupSocket(
+                    node.id,
+                    node.group_socket,
+                    make_slots,
+                    limits,
+                    self._count_stranger,
+                    group=config.worker_group,
+                    on_problem=self._node._note_group_problem,
+                )
+            )
+        return sockets
+
     async def start(self) -> None:
-        """Open the endpoint and start serving. Raises TransportError if the endpoint cannot be opened."""
+        """Open the endpoint and start serving. Raises TransportError if the endpoint cannot be opened.
+
+        A socket for workers that cannot be opened is only logged.
+        """
         await self._runner.setup()
         await self._listener.start()
+        for socket in self._worker_sockets:
+            await socket.start()
         self._poll_revocations()
 
     async def stop(self) -> None:
@@ -179,7 +217,8 @@ class AdminServer:
         self._workers.stop()
         if self._timer is not None:
             self._timer.cancel()
-        await self._listener.close()
+        for listener in (*self._worker_sockets, self._listener):
+            await listener.close()
         await self._runner.cleanup()
         self._audit_files.close()
 
@@ -198,6 +237,9 @@ class AdminServer:
         assert self._runner.server is not None
         return self._runner.server()
 
+    def _count_stranger(self, event: LinkEvent) -> None:
+        self._metrics.strangers.labels(event).inc()
+
     def _poll_revocations(self) -> None:
         if self._tls is not None:
             if self._access_state != (seen := (self._tls.look_again(), self._node.is_converted)):
@@ -212,8 +254,9 @@ class AdminServer:
         """Measure the request for `/metrics`."""
         begun_ns = time.monotonic_ns()
         response = await handler(request)
-        if request.protocol in self._slots.checks:
-            response.force_close()  # this health check has no slot, so it gets only one response
+        all_slots = (self._slots, *(socket.slots for socket in self._worker_sockets))
+        if any(slots.is_single_use(request.protocol) for slots in all_slots):
+            response.force_close()
         resource = request.match_info.route.resource
         route = "none" if resource is None else resource.canonical
         self._metrics.requests.labels(route, str(response.status)).inc()

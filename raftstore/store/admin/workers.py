@@ -14,9 +14,12 @@ from raftstore.store.admin.routes import ApiAnswer, Handlers, route
 from raftstore.store.node.workers.link import WorkerLink
 from raftstore.store.node.workers.wire import WORKER_PATH, WORKER_PROTOCOL
 from raftstore.store.transport.certs import GATEWAY
+from raftstore.system.platform import peer_process_id
 
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
+
+HELLO_TIMEOUT_S = 30.0  # how long an upgraded connection may go without `hello`. After that it is closed.
 
 _UPGRADE = {"Connection": "Upgrade", "Upgrade": WORKER_PROTOCOL}
 
@@ -52,13 +55,16 @@ class WorkerHandlers(Handlers):
             refusal.headers["Upgrade"] = WORKER_PROTOCOL
             return refusal
         caller = caller_of(request)
-        link = WorkerLink(asked(self._node, request))
+        link = WorkerLink(asked(self._node, request), pid=peer_process_id(request.get_extra_info("socket")))
         response = web.StreamResponse(status=101, headers=_UPGRADE)
         response.force_close()
         caller.upgrade(link)
         self._links.add(link)
         try:
             await response.prepare(request)
+            await asyncio.wait({caller.left}, timeout=HELLO_TIMEOUT_S)
+            if not link.has_greeted:
+                link.hang_up(f"there was no hello within {HELLO_TIMEOUT_S:g} s")
             await asyncio.wait({caller.left})
         finally:
             self._links.remove(link)

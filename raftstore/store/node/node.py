@@ -118,6 +118,7 @@ class Node(SessionOps):
         self._server_class = _import_server() if api else None
         self._wait_for_address = wait_for_address
         self._server: AdminServer | None = None
+        self._group_problem: str | None = None
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
         self._requests = self._runtime.requests
         self._bridge: Bridge  # set by `start`
@@ -180,6 +181,10 @@ class Node(SessionOps):
         self._server = server_class(self, wait_for_address=self._wait_for_address)
         self._runtime.stop_api = self._server.stop
         await self._server.start()
+
+    def _note_group_problem(self, problem: str | None) -> None:
+        """Record for the status why the API cannot admit `worker_group`, or None if it can."""
+        self._group_problem = problem
 
     def asked_by(self, name: str) -> Self:
         """Return a view of this running node that attributes each change to `name` in the audit trail.
@@ -442,6 +447,8 @@ class Node(SessionOps):
         """Return this node's view of itself and the cluster, as plain JSON types."""
         why_not_serving = self._runtime.gateway.why_not_serving()
         of_node = self._call(lambda runtime: status.node_status(runtime, why_not_serving))
+        if self.config.node(self.node_id).group_socket is not None:
+            of_node["worker_group_problem"] = self._group_problem
         return {**of_node, **self._runtime.gateway.status()}
 
     def explain(self, session_id: str) -> Explanation:

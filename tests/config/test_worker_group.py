@@ -1,0 +1,58 @@
+"""`worker_group`, and the paths of the sockets for workers."""
+
+from pathlib import Path
+
+import pytest
+
+from raftstore.config import ClusterConfig
+from raftstore.errors import ConfigError
+from tests.config.scenes import config, problem_of, three_nodes
+from tests.support.fake_cluster import cli
+
+
+def nodes(*tables):
+    return [{"id": f"vpn-{i}", "peer": f"h:{i}", **table} for i, table in enumerate(tables, 1)]
+
+
+@pytest.mark.parametrize(
+    ("group", "table", "path"),
+    [
+        ("", {}, "run/vpn-1.sock"),
+        ("", {"api": "unix:api.sock"}, "api.sock"),
+        ("", {"api": "tcp:h:9"}, "run/vpn-1.sock"),
+        ("www-data", {}, "run-workers/vpn-1.sock"),
+        ("33", {"api": "tcp:h:9"}, "run-workers/vpn-1.sock"),
+        ("www-data", {"role": "witness"}, "run/vpn-1.sock"),
+    ],
+)
+def test_each_node_names_its_socket_for_workers(group, table, path):
+    assert config(worker_group=group, node=nodes(table, {})).nodes[0].worker_socket == Path("/etc/raftstore", path)
+
+
+def test_a_socket_for_workers_never_takes_the_path_of_an_api():
+    node = config(node=nodes({"api": "tcp:h:9"}, {"api": "unix:run/vpn-1.sock"})).nodes[0]
+    assert node.local_socket is None
+    with pytest.raises(ConfigError, match="another node's api"):
+        _ = node.worker_socket
+    clash = {"worker_group": "app", "node": nodes({"api": "unix:run-workers/vpn-1.sock"})}
+    assert "is the api of a node" in problem_of(three_nodes() | clash)
+
+
+@pytest.mark.parametrize("group", [33, True, ["app"], "app,web", "app web", "app:app", "-1", "app\n", "4294967295"])
+def test_anything_but_one_group_is_refused(group):
+    assert "one group in quotes" in problem_of(three_nodes() | {"worker_group": group})
+
+
+def test_the_key_is_no_setting_of_a_node_or_of_the_cluster_map():
+    assert "belongs at the top" in problem_of(three_nodes() | {"node": nodes({"worker_group": "app"})})
+    assert config(worker_group="app").settings() == config().settings()
+    with pytest.raises(ConfigError, match=r"Change it in cluster\.conf"):
+        config().check_settings({"worker_group": "app"})
+
+
+def test_init_writes_the_key_only_when_asked(tmp_path):
+    """Release 0.4.0 refuses it."""
+    assert cli("init", str(tmp_path / "plain")).exit_code == 0
+    assert "worker_group" not in (tmp_path / "plain/cluster.conf").read_text()
+    assert cli("init", str(tmp_path / "asked"), "--worker-group", "app", "--timing", "busy").exit_code == 0
+    assert ClusterConfig.load(tmp_path / "asked/cluster.conf").worker_group == "app"
