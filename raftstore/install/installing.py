@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import grp
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -222,7 +223,7 @@ class _Plan:
     def _unit_file(self, writable: list[Path]) -> WantedFile:
         path = self._machine.unit_path
         needed = places.needed_directories(self._node)
-        wanted = WantedFile(path, unit_text(self._machine, self._options, writable, needed))
+        wanted = WantedFile(path, unit_text(self._machine, self._options, writable, needed, self._worker_group()))
         own = path.with_name(f"{self._service.name}.service")  # systemd prefers it to the template.
         if os.path.lexists(own):
             raise _foreign_unit(own)
@@ -233,6 +234,20 @@ class _Plan:
             raise _foreign_unit(path)
         self.notes.append(f"{path} was edited on this machine, so it is kept.")
         return WantedFile(path, installed)
+
+    def _worker_group(self) -> str:
+        """Return the group that the service must join, if any. systemd would not start it with an unknown one."""
+        group = self._config.worker_group
+        if self._node.group_socket is None:
+            return ""
+        try:
+            return (grp.getgrgid(int(group)) if group.isdecimal() else grp.getgrnam(group)).gr_name
+        except KeyError:
+            self.notes.append(
+                f"This machine has no group {group}, which worker_group names, so its workers cannot connect. Create "
+                "it, and run this again."
+            )
+            return ""
 
     def _new_record(self, *, has_new_settings: bool, has_new_key: bool) -> InstallRecord:
         bundle = self._bundle

@@ -131,10 +131,13 @@ class Service:
         return f", and `{command}` says why."
 
 
-def unit_text(machine: Machine, options: RunOptions, writable: Iterable[Path], needed: Iterable[Path]) -> bytes:
+def unit_text(
+    machine: Machine, options: RunOptions, writable: Iterable[Path], needed: Iterable[Path], group: str = ""
+) -> bytes:
     """Return the unit that runs the node with this machine's Python. Raises InstallError if systemd could not.
 
-    The node starts only after the file systems of the `needed` directories are mounted.
+    The node starts only after the file systems of the `needed` directories are mounted. It becomes a member of
+    `group`, because a process without CAP_CHOWN can give its socket only to a group that it is in.
     """
     _check_programs(machine, options)
     arguments = " ".join(_quoted(word.replace("$", "$$")) for word in options.words())
@@ -149,6 +152,8 @@ def unit_text(machine: Machine, options: RunOptions, writable: Iterable[Path], n
         lines.append(f"ExecStart={command}" if line.startswith("ExecStart=") else line)
         if line.startswith("ReadWritePaths="):  # With the dash, a directory in /run may be missing after a boot.
             lines += [f"ReadWritePaths={_quoted(f'-{path}')}" for path in writable]
+        if line.startswith("CapabilityBoundingSet=") and group:
+            lines.append(f"SupplementaryGroups={_quoted(group)}")
     return _signed("".join(f"\n{line}" for line in lines).encode() + b"\n")
 
 

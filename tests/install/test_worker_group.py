@@ -1,0 +1,29 @@
+"""What `install` does for `worker_group`."""
+
+import grp
+import os
+
+import pytest
+
+from tests.install.scratch_machine import Desk
+
+GROUP = grp.getgrgid(os.getegid())
+
+
+def settings_of(host):
+    return {line for line in host.unit().splitlines() if not line.startswith("#")}
+
+
+@pytest.mark.parametrize("group", [GROUP.gr_name, str(GROUP.gr_gid)])
+def test_the_unit_gains_the_group_and_nothing_else(desk, host, group):
+    host.install(desk.bundle())
+    before = settings_of(host)
+    desk.path.write_text(f'worker_group = "{group}"\n{desk.path.read_text()}')
+    host.install(desk.bundle())
+    assert settings_of(host) ^ before == {f"SupplementaryGroups={GROUP.gr_name}"}
+
+
+def test_an_unknown_group_is_left_out_because_the_node_would_not_start(tmp_path, host):
+    installed = host.install(Desk(tmp_path / "desk", worker_group="no-such-group").bundle())
+    assert "SupplementaryGroups" not in host.unit()
+    assert any("has no group no-such-group" in note for note in installed.notes)
