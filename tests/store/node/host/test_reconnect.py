@@ -36,6 +36,17 @@ async def test_random_nonces_work_in_any_order_and_a_move_starts_no_new_life():
             assert handle.session.created_at_ms == first.session.created_at_ms
 
 
+async def test_the_version_serves_as_the_counter_of_a_protocol_that_has_none():
+    async with servers() as (first, second, _):
+        previous = await first.login()
+        for server in (first, first, second, first):
+            session = await server.host.get("alice")
+            handle = await server.reconnect(counter=session.state_version)
+            assert handle and not previous
+            previous = handle
+        assert await refusal_of(second.reconnect(counter=session.state_version)) is Reason.REPLAY_DETECTED
+
+
 @pytest.mark.parametrize("proof", [{"counter": 5}, {"token": b"ticket"}], ids=["counter", "token"])
 @both_hosts
 async def test_a_replay_evicts_no_client(proof, is_worker):
