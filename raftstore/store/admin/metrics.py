@@ -219,6 +219,7 @@ def describe_metrics() -> list[Metric]:
         "release": "0",
         "cluster_id": "0",
         "peers": [],
+        "worker_group_problem": None,
         "fitness": "healthy",
         "doctor": [],
         "probed": {},
