@@ -18,9 +18,10 @@ from raftstore.store.node.host import arrivals, writes
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.callbacks import HostCallbacks
 from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.releases import Releases
-from raftstore.store.node.workers import deadline
+from raftstore.store.node.workers import deadline, worker
 from raftstore.store.node.workers.deadline import Deadline
 from raftstore.store.node.workers.worker import RemoteWorker
 
@@ -61,8 +62,8 @@ async def _only_asks(self: Any, handle: Any) -> None:
 
 def _loses_all(original: Any) -> Any:
     def lose(self: Any) -> None:
-        for worker in list(self.bindings.workers):
-            original(worker)
+        for one in list(self.bindings.workers):
+            original(one)
 
     return lose
 
@@ -93,6 +94,20 @@ def _ignores_a_lost_handle(original: Any) -> Any:
     return lambda self, number, value, problem: original(
         self, number, None if self.find(number) is None else value, problem
     )
+
+
+def _announces_at_once(self: Any, handle: Any) -> None:
+    self._dispatcher.notify(self._call_on_arrival, handle)
+
+
+def _in_one_step(handles: Any, step: Any, then: Any) -> None:
+    for handle in handles:
+        step(handle)
+    then()
+
+
+def _renews_regardless(original: Any) -> Any:
+    return lambda self: original(self) or self._deadline.grant()
 
 
 WORKER_MUTANTS: dict[str, Defect] = {
@@ -126,7 +141,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
     ),
     "deadline-without-the-events": Defect(
         "Rule 2: a node grants deadlines without reporting the handles that have ended.",
-        "handles",
+        "workers",
         attribute(RemoteWorker, "note_ended", lambda _: lambda self, handle: None),
     ),
     "closed-connection-is-a-release": Defect(
@@ -182,5 +197,22 @@ WORKER_MUTANTS: dict[str, Defect] = {
         "A last value stays in memory until its session is moved or bound again.",
         "handle_writes",
         attribute(Unreleased, "_save_soon", lambda _: lambda self, entry: None),
+    ),
+}
+OVERLOAD_MUTANTS: dict[str, Defect] = {
+    "arrivals-not-paced": Defect(
+        "A worker starts `on_arrival` for each session as soon as it reads the event.",
+        "overload",
+        attribute(HostCallbacks, "announce", lambda _: _announces_at_once),
+    ),
+    "worker-lost-in-one-step": Defect(
+        "A node goes through all handles of a lost worker in one step of its event loop.",
+        "overload",
+        attribute(worker, "run_in_slices", lambda _: _in_one_step),
+    ),
+    "deadline-amid-the-slices": Defect(
+        "Rule 2: a node grants a deadline while it is still ending the worker's handles in slices.",
+        "workers",
+        attribute(RemoteWorker, "renew", _renews_regardless),
     ),
 }

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -89,6 +90,7 @@ class Server(ABC):
         self.troubled_until = 0  # when this server's last fault ends
         self.last_values: dict[SessionHandle, int] = {}  # when `on_release` returned one, until it is due
         self.failed_releases: set[str] = set()  # the sessions whose release it has ever vetoed
+        self.arrivals: Counter[str] = Counter()  # how often `on_arrival` has got each session
         self._world = world
         self._poll_everywhere = poll_everywhere
         self._rng = Random(f"host:{world.plan.seed}:{name}")
@@ -119,6 +121,10 @@ class Server(ABC):
         """Whether it has been able to call `on_arrival` at all times since then, as far as its node was."""
         return self.options.has_on_arrival
 
+    def die(self) -> None:
+        """End the server's process."""
+        self.loop.die()
+
     def live_handles(self) -> list[SessionHandle]:
         return [one.handle for one in self._asked if one.is_live]
 
@@ -138,7 +144,14 @@ class Server(ABC):
 
     def _arrived(self, handle: SessionHandle) -> None:
         self._world.reached["host arrival"] += 1
+        self.arrivals[handle.session_id] += 1
+        self._spend_on_callback()
         self.serve(handle)
+
+    def _spend_on_callback(self) -> None:
+        host = self._world.plan.host
+        if host is not None and host.costs is not None:
+            self.loop.spend(host.costs.callback_ms * MS)
 
     def _watch(self, handle: SessionHandle) -> Watched:
         """Track a handle. `on_release` may deliver it before the call that opened it returns, or instead of that."""
@@ -190,6 +203,7 @@ class Server(ABC):
         """Remove the session from the data path. This occasionally fails or times out."""
         watched, rng, began = self._watch(handle), self._rng, self._world.scheduler.now
         self.poll()
+        self._spend_on_callback()
         entry = self._record("handle_release", watched, outcome=None, until=None, value=None)
         chance = 1.0 if self._world.is_ending else rng.random()
         if self.bad_releases and not self._world.is_ending:

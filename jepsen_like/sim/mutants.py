@@ -21,7 +21,7 @@ from jepsen_like.sim.defects_restore import RESTORE_MUTANTS
 from jepsen_like.sim.defects_service import SERVICE_MUTANTS
 from jepsen_like.sim.defects_short_lease import SHORT_LEASE_MUTANTS
 from jepsen_like.sim.defects_storage import STORAGE_MUTANTS
-from jepsen_like.sim.defects_workers import WORKER_MUTANTS
+from jepsen_like.sim.defects_workers import OVERLOAD_MUTANTS, WORKER_MUTANTS
 from raftstore.config.tables import SHARED
 
 SUBJECTS: dict[str, dict[str, Defect]] = {
@@ -31,6 +31,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The rules of `attach`": ATTACH_MUTANTS,
     "`SessionHost`": HOST_MUTANTS,
     "Workers": WORKER_MUTANTS,
+    "Workers under overload": OVERLOAD_MUTANTS,
     "Gateways": GATEWAY_MUTANTS,
     "Service and hooks": SERVICE_MUTANTS,
     "The modes `floating` and `balanced`": MODE_MUTANTS,

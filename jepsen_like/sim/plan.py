@@ -106,6 +106,14 @@ class Moment(NamedTuple):
     salt: int
 
 
+class Costs(NamedTuple):
+    """How long work blocks the event loop that does it."""
+
+    handle_ms: int  # for a node to open a handle, and again to end it
+    call_ms: int  # for a node to start a worker's call
+    callback_ms: int  # for each `on_arrival` and `on_release`
+
+
 class HostSettings(NamedTuple):
     """How the servers of a run set up their `SessionHost` or `WorkerHost`."""
 
@@ -114,6 +122,7 @@ class HostSettings(NamedTuple):
     has_on_arrival: bool = False
     workers: int = 0  # worker processes per node; with 0, the server runs in the node's process
     is_varied: bool = False  # whether each server draws its own options, and overlaps and repeats its calls
+    costs: Costs | None = None  # set in a run of `overload.py`; otherwise work takes no time
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ from random import Random
 from typing import NamedTuple
 
 from jepsen_like.sim.plan import RESTORE, UPGRADE, HostSettings, Moment, Plan
+from jepsen_like.sim.plan_overload import with_overload
 from raftstore.members import LEVEL_MAX
 from raftstore.ops import HANDLES_LEVEL
 
@@ -21,6 +22,7 @@ WORKER_FAULT_EVERY_MS = 2_500
 WORKERS_DRAINED = 0.4  # the share of seeds with workers that also get WORKER_DRAINS drains
 WORKER_DRAINS = 3
 FIRST_FAULT_MS = 2_000
+OVERLOAD = "overload"
 
 
 class Extra(NamedTuple):
@@ -88,11 +90,14 @@ EXTRAS = {
     "old-level": Extra(0.1, _can_be_upgraded, _with_old_level),
     "host": Extra(0.3, _can_host, _with_host),
     "workers": Extra(0.12, _can_host, _with_workers),
+    OVERLOAD: Extra(0.15, lambda plan: plan.host is not None and plan.host.workers > 0, with_overload),
 }
 
 
 def with_extras(plan: Plan, names: Collection[str] | None) -> Plan:
     """Add the named extras, or the seed's choice if `names` is None. Extras that do not fit the plan are skipped."""
+    if names is not None and OVERLOAD in names:
+        names = {*names, "workers"}
     for name, extra in EXTRAS.items():
         rng = Random(f"extra:{name}:{plan.seed}")
         is_drawn = rng.random() < extra.share

@@ -25,7 +25,7 @@ UPGRADED = 0.15  # the share that starts at the last protocol level without hand
 
 def with_varied_hosts(plan: Plan) -> Plan:
     """Return the plan with the choices that apply only to runs with hosts."""
-    if plan.host is None or Random(f"{STREAM}:{plan.seed}").random() >= VARIED:
+    if plan.host is None or plan.host.costs or Random(f"{STREAM}:{plan.seed}").random() >= VARIED:
         return plan
     plan = replace(plan, host=plan.host._replace(is_varied=True))
     for add in (_with_small_bounds, _with_crowd, _with_upgrade):

@@ -41,6 +41,7 @@ from jepsen_like.sim.mode_floating import FloatingWatch
 from jepsen_like.sim.modes import ModeWatch
 from jepsen_like.sim.mutants import MUTANTS
 from jepsen_like.sim.operators import Operators
+from jepsen_like.sim.overload import OverloadLoad
 from jepsen_like.sim.plan import Plan, draw
 from jepsen_like.sim.plan_extras import with_extras
 from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
@@ -83,6 +84,8 @@ def _watched_clients(world: World) -> SimLoad:
 
 def _callers(world: World) -> SimLoad:
     """Create the callers of a run without gateways."""
+    if world.plan.host is not None and world.plan.host.costs:
+        return OverloadLoad(world)
     if world.plan.host is not None:
         return WorkerLoad(world) if world.plan.host.workers else HostLoad(world)
     return RecipeLoad(world) if world.plan.follows_recipe else SimLoad(world)
@@ -247,6 +250,7 @@ class Simulation:
     def _check_bounds(self, process: Process) -> None:
         core, limits = process.core, self.world.config.limits
         reserve = proposals.UPKEEP_OPS_MAX if "limits.pending_ops_max" in self.world.plan.bounds else 0
+        reserve += self.world.plan.keys  # A node never refuses its own detaches, and has one for each session at most.
         queues = (
             ("pending ops", len(core.proposals), limits.pending_ops_max + reserve + 8),
             ("forwarded groups", len(core.leader.forwarded), 64),

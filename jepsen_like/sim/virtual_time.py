@@ -28,13 +28,14 @@ class Spinning(Exception):  # noqa: N818 - names what happened
 class Life:
     """The lifetime of one process, as the scheduler sees it."""
 
-    __slots__ = ("is_cut_off", "is_dead", "paused_until", "stalled_until", "watch")
+    __slots__ = ("busy_until", "is_cut_off", "is_dead", "paused_until", "stalled_until", "watch")
 
     def __init__(self) -> None:
         self.is_dead = False
         self.is_cut_off = False  # the process keeps running, but can no longer reach its disk or the network
         self.paused_until = 0  # nothing in the process runs until this time
         self.stalled_until = 0  # its event loop is blocked until this time, but its threads keep running
+        self.busy_until = 0  # the same, but because of its own work and not of a fault
         self.watch: Callable[[], None] = _nothing  # called after each event of this process
 
     @property
@@ -104,8 +105,8 @@ class Scheduler:
                 if life.is_dead:
                     continue
                 held = life.paused_until
-                if event.on_loop and life.stalled_until > held:
-                    held = life.stalled_until
+                if event.on_loop and (life.stalled_until > when or life.busy_until > when):
+                    held = max(held, life.stalled_until, life.busy_until)
                 if held > when:
                     heapq.heappush(heap, (held, number, event))
                     continue
@@ -163,9 +164,14 @@ class SimLoop:
     The loop provides what asyncio and the node need, but has no support for files, sockets or signals. Work for other
     threads (`run_in_executor`) runs slightly later as a separate event, and takes as long as its disk operations.
     `rate` is the number of nanoseconds that pass on the process's clock per million nanoseconds of world time.
+
+    A loop that is not the main one has a thread of its own, and keeps running while the main one is blocked.
     """
 
-    def __init__(self, scheduler: Scheduler, life: Life, on_error: Callable[[str], None]) -> None:
+    def __init__(
+        self, scheduler: Scheduler, life: Life, on_error: Callable[[str], None], *, is_main: bool = True
+    ) -> None:
+        self.is_main = is_main
         self._scheduler = scheduler
         self._on_error = on_error
         self.life = life
@@ -205,7 +211,11 @@ class SimLoop:
     def _plan(self, when: int, callback: Callable[..., Any], args: tuple[Any, ...], context: Context | None) -> Any:
         """Run the callback in its own context, as asyncio does. Otherwise all tasks would share context variables."""
         context = copy_context() if context is None else context
-        return self._scheduler.at(when, self.run, context.run, callback, *args, life=self.life, on_loop=True)
+        return self._scheduler.at(when, self.run, context.run, callback, *args, life=self.life, on_loop=self.is_main)
+
+    def spend(self, cost_ns: int) -> None:
+        """Charge CPU time to the step that is running on the main loop. It delays all following steps."""
+        self.life.busy_until = max(self.life.busy_until, self._scheduler.now) + cost_ns
 
     def time(self) -> float:
         return self.clock() / 1e9

@@ -45,14 +45,17 @@ class WorkerLoad(HostLoad):
         """Start another worker on this process's machine. Without `options`, the plan determines them."""
         workers = self._workers.setdefault(process.node_id, [])
         name = f"{process.node_id}/worker-{len(workers) + 1}"
-        workers.append(WorkerProgram(self.world, process, name, self._poll, self.watch.lapsed, options))
+        workers.append(WorkerProgram(self.world, process, name, self._poll, self._lapsed, options))
         self._servers.append(workers[-1])
         return workers[-1]
+
+    def _lapsed(self, worker: WorkerProgram) -> None:
+        self.watch.lapsed(worker)
 
     def _node_ended(self, process: Process) -> None:
         if self.world.is_over:
             for server in self._servers:
-                server.loop.die()
+                server.die()
             return
         for worker in self.workers_of(process):
             if worker.process is process and worker.socket is not None:

@@ -1,6 +1,7 @@
 """A server in a worker process, using the production code for both ends of the worker protocol.
 
 A worker has its own lifetime, event loop and clock. It outlives its node's processes and connects to each new one.
+A varied or overloaded worker has a second loop for its connection, like `WorkerHost`. Any other has only one.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from jepsen_like.sim.worker_socket import SocketEnd, join
 from jepsen_like.sim.world import World
 from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
 from raftstore.client.worker.worker import WorkerClient
+from raftstore.store.node.bridge import Bridge
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.workers.link import WorkerLink
 from raftstore.store.node.workers.wire import Message
@@ -35,6 +37,12 @@ def _is_overrun(plan: Plan, end: SocketEnd) -> bool:
     return bound is not None and max(end.most_unread, end.peer.most_unread) > bound
 
 
+def _new_loop(world: World, name: str, life: Life, clock: SimClock, *, is_main: bool) -> SimLoop:
+    loop = SimLoop(world.scheduler, life, lambda text: world.violation("exception", f"{name}: {text}"), is_main=is_main)
+    loop.rate, loop.clock = clock.rate, clock.now_ns
+    return loop
+
+
 class _SimHost(WorkerHost):
     def __init__(self, worker: WorkerClient) -> None:
         self._worker = worker
@@ -48,10 +56,26 @@ class _SimLink(WorkerLink):
 
     def _deadline(self, _request: Message) -> Message:
         answer = super()._deadline(_request)
+        if answer["valid_ms"]:
+            self._check_events_came_first()
         self._refusals = 0 if answer["valid_ms"] else self._refusals + 1
         if self._refusals > PROMPT_REFUSALS:
             cast("SocketEnd", self.transport).peer.hold(REFUSAL_DELAY_NS)
         return answer
+
+    def _start(self, request: Message, number: int | None, received_ns: int) -> None:
+        host = self._process.world.plan.host
+        if host is not None and host.costs is not None:
+            self._process.loop.spend(host.costs.call_ms * MS)
+        super()._start(request, number, received_ns)
+
+    def _check_events_came_first(self) -> None:
+        """Check that the deadline just granted covers no handle that has ended, or whose session has left the list."""
+        process = self._process
+        for handle in self._worker._handles.values():
+            if not handle.is_told and (handle.reason is not None or handle.session_id not in process.runtime.owned):
+                detail = f"{process.name} granted a deadline before the release event of {handle.session_id}"
+                process.world.violation("workers", detail)
 
     def broken(self, problem: str) -> None:
         is_overrun = _is_overrun(self._process.world.plan, cast("SocketEnd", self.transport))
@@ -76,9 +100,13 @@ class WorkerProgram(Server):
     ) -> None:
         rng, bound = Random(f"worker:{world.plan.seed}:{name}"), world.plan.drift_ppm
         self.clock = SimClock(world.scheduler, rng.randrange(10**12), rng.choice((-bound, 0, bound)))
-        loop = SimLoop(world.scheduler, Life(), lambda text: world.violation("exception", f"{name}: {text}"))
-        loop.rate, loop.clock, loop.life.watch = self.clock.rate, self.clock.now_ns, self.poll
+        life = Life()
+        life.watch = self.poll
+        loop = _new_loop(world, name, life, self.clock, is_main=True)
         super().__init__(world, process, name, loop, poll_everywhere, options)
+        assert world.plan.host is not None
+        has_thread = world.plan.host.is_varied or world.plan.host.costs is not None
+        self._connection_loop = _new_loop(world, name, life, self.clock, is_main=False) if has_thread else loop
         self.socket: SocketEnd | None = None
         self.stopped_at = 0  # when it was last paused or killed
         self.is_stopping = False
@@ -87,7 +115,9 @@ class WorkerProgram(Server):
         self._until_ns = 0  # its current deadline, as last observed
         self._covered: list[Watched] = []  # the handles received since its last lapse
         self._opened_at: dict[str, int] = {}  # when it last received a handle, by session
-        self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, Options(**self._host_arguments()))
+        bridge = Bridge(cast("asyncio.AbstractEventLoop", self._connection_loop), None, lambda: None)
+        arguments = Options(**self._host_arguments())
+        self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, arguments, lambda: bridge)
         loop.run(self._worker.begin)
 
     @property
@@ -132,7 +162,7 @@ class WorkerProgram(Server):
             raise ConnectionRefusedError("the node is not running")
         links: list[_SimLink] = []
         process.loop.run(lambda: links.append(_SimLink(process, self.name)))
-        self.process, self.socket = process, SocketEnd(scheduler, self.loop, protocol)
+        self.process, self.socket = process, SocketEnd(scheduler, self._connection_loop, protocol)
         join(self.socket, SocketEnd(scheduler, process.loop, links[0]))
 
     # --- recording -------------------------------------------------------------------------------------------
@@ -188,8 +218,12 @@ class WorkerProgram(Server):
         if self.socket is not None:
             self.socket.abort()
         self.stopped_at = self._trouble(0)
-        self.loop.die()
+        self.die()
         self.poll()
+
+    def die(self) -> None:
+        super().die()
+        self._connection_loop.die()
 
     def _trouble(self, lasts_ns: int) -> int:
         until = self._world.scheduler.now + lasts_ns

@@ -58,7 +58,8 @@ class SocketEnd(asyncio.Transport):
         if self.is_open:
             self._unread.append((self._scheduler.now, piece))
             self._last_read_at = max(self._last_read_at, self._scheduler.now + self.lag_ns) + LATENCY_NS
-            self._scheduler.at(self._last_read_at, self._loop.run, self._read, life=self._loop.life, on_loop=True)
+            loop = self._loop
+            self._scheduler.at(self._last_read_at, loop.run, self._read, life=loop.life, on_loop=loop.is_main)
 
     def _read(self) -> None:
         _, piece = self._unread.popleft()

@@ -47,6 +47,7 @@ TABLES = (
     defects_service.SERVICE_MUTANTS,
     defects_short_lease.SHORT_LEASE_MUTANTS,
     defects_storage.STORAGE_MUTANTS,
+    defects_workers.OVERLOAD_MUTANTS,
     defects_workers.WORKER_MUTANTS,
 )
 

@@ -10,6 +10,7 @@ from jepsen_like.sim.script import Schedule
 
 TWO_LIVE = "are both live"
 WORDS = {
+    "deadline-without-the-events": "before the release event",
     "release-not-confirmed": "had not released it",
     "failed-release-costs-all-sessions": "whose deadline had not passed",
     "lost-worker-costs-the-others": "whose deadline had not passed",
