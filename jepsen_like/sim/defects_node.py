@@ -382,7 +382,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "given-up-still-owned": Defect(
         "A node still acts for a session that it is giving up.",
         "gives_up",
-        attribute(lease.Owned, "begin_giving_up", lambda _: lambda self, session_id: None),
+        attribute(lease.Owned, "begin_giving_up", lambda _: lambda self, session_id, reason="": None),
     ),
     "fenced-callback-missing": Defect(
         "The gateway is not notified that it must stop acting.",
