@@ -194,7 +194,7 @@ class Status(GatewayStatus):
     sessions_owned: int  #: How many sessions this node may act for.
     sessions_unserved: NotRequired[int]  #: How many are bound here but not served. Not in older releases.
     workers_connected: NotRequired[int]  #: How many worker processes are connected. Not in older releases.
-    worker_group_problem: NotRequired[str | None]  #: Why `worker_group` is not admitted, or None. Only with that key.
+    worker_group_problem: NotRequired[str | None]  #: Why `worker_group` is refused, or None. Not in older releases.
     sessions_total: int  #: How many sessions the cluster has, including tombstones.
     sessions_ended: int  #: How many of them are tombstones: sessions that have ended and are still remembered.
     sessions_max: int  #: The limit for `sessions_total`.

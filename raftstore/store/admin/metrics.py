@@ -111,7 +111,7 @@ def _identity(status: Status) -> Iterator[Metric]:
 
 def _worker_group(status: Status) -> Iterator[Metric]:
     if "worker_group_problem" in status:
-        text = "1 if the workers' group cannot open its socket, otherwise 0. Only with worker_group"
+        text = "1 if this node cannot admit its worker_group, otherwise 0"
         is_refused = status["worker_group_problem"] is not None
         yield GaugeMetricFamily("raftstore_worker_group_refused", text, value=float(is_refused))
 

@@ -447,8 +447,7 @@ class Node(SessionOps):
         """Return this node's view of itself and the cluster, as plain JSON types."""
         why_not_serving = self._runtime.gateway.why_not_serving()
         of_node = self._call(lambda runtime: status.node_status(runtime, why_not_serving))
-        if self.config.node(self.node_id).group_socket is not None:
-            of_node["worker_group_problem"] = self._group_problem
+        of_node["worker_group_problem"] = self._group_problem
         return {**of_node, **self._runtime.gateway.status()}
 
     def explain(self, session_id: str) -> Explanation:

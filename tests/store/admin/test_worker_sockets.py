@@ -88,7 +88,7 @@ async def test_a_node_with_a_tcp_api_accepts_workers():
         async with WorkerHost(path) as host:
             assert await host.login("alice", binding=PHONE, timeout_ms=30_000)
         assert not path_in(node, "run-workers").parent.exists()
-        assert "worker_group_problem" not in node.status()
+        assert node.status()["worker_group_problem"] is None
         await node.stop()
         assert not path.exists()
 
