@@ -214,7 +214,7 @@ class ApiMetrics(Collector):
 
 def describe_metrics() -> list[Metric]:
     """Return every metric with its type and help text, for the manual. The values are placeholders."""
-    status = {
+    status: dict[str, object] = {
         **{key: 0 for key, *_ in _GAUGES},
         "release": "0",
         "cluster_id": "0",
