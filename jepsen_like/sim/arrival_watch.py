@@ -18,8 +18,10 @@ from raftstore.ops import HANDLES_LEVEL
 from raftstore.store.ownership import SessionRecord
 
 OFFER_MAX_NS = 1_000 * MS
-CLIENT_MAY_STAY = (  # For these reasons a session loses its binding although its client may still be connected.
-    *("WORKER_LOST", "LEASE_LAPSED", "FAILOVER", "AUTOMATIC_FAILOVER"),
+# For these reasons a session loses its binding although its client may still be connected. FAILOVER is left out: a
+# login or reconnect that times out halfway leaves it behind, and that client retries from its new address.
+CLIENT_MAY_STAY = (
+    *("WORKER_LOST", "LEASE_LAPSED", "AUTOMATIC_FAILOVER"),
     *("FREEZE_TIMEOUT", "RESUME_TIMEOUT", "OWNER_RESTARTED", "MOVE_REFUSED"),
 )
 
