@@ -59,7 +59,8 @@ class ArrivalWatch:
         if cluster_map is None or cluster_map.level < HANDLES_LEVEL or not self._nodes.is_good_since(process, since):
             return False
         has_taker = any(server.takes_arrivals_since(since) for server in self._servers_at(process))
-        return has_taker and bool(process.runtime.bindings.arrivals._offered.is_idle)
+        arrivals = process.runtime.bindings.arrivals
+        return has_taker and arrivals._offered.is_idle and not arrivals._refused
 
     def _waiting_at(self, process: Process) -> list[SessionRecord]:
         records = filter(None, map(process.core.replica.machine.sessions.get, self._session_ids))

@@ -12,6 +12,7 @@ OPTIONS = {
     "short-stalls": Options(extras=("short-stalls",)),
     "host-stalls": Options(extras=("short-stalls", "host"), varies_hosts=False),
     "workers": Options(extras=("workers",), varies_hosts=False),
+    "varied-workers": Options(extras=("workers",)),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -28,6 +29,7 @@ SEEDS = {
     "short-stalls": (41928918,),
     "host-stalls": (196273622,),
     "workers": (570024, 570083, 570105, 571000, 612310151),
+    "varied-workers": (602, 640000017),
     "old-level": (920028,),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,

@@ -26,6 +26,8 @@ log = logging.getLogger("raftstore.node")
 
 SESSION_CALLS_MAX = 16  # How many logins and reconnects may be in progress for one session. More get OVERLOADED.
 
+_PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST)  # refusals that concern the node, not the session
+
 
 class HandleHolder(ABC):
     """Any event loop may await `login`, `get` and `reconnect`. All other methods run on the node's loop."""
@@ -161,7 +163,9 @@ class HandleHolder(ABC):
             handle = await TakeUp(self, session_id).run(self.bindings.writes.default_timeout_ms())
         except NothingToTakeUp:
             return
-        except RaftstoreError as problem:  # It is offered again when the lease is back, or its freeze has timed out.
+        except RaftstoreError as problem:
             log.info("%s could not adopt session %s: %s", self.node.node_id, session_id, problem)
+            if isinstance(problem, OutcomeUnknown) or (isinstance(problem, Unavailable) and problem.reason in _PASSING):
+                self.bindings.arrivals.offer_later(session_id)
             return
         self.announce(handle)

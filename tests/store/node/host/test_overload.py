@@ -258,3 +258,19 @@ async def test_a_host_whose_loop_has_ended_disconnects():
         with pytest.raises(Unavailable, match="event loop has stopped"):
             await host.get("alice")
         await host.stop()
+
+
+async def test_an_arrival_that_the_node_refuses_is_offered_again(monkeypatch):
+    refusals, commit = [Unavailable(Reason.OVERLOADED, "for a moment")], Binder._commit
+
+    async def refuse_once(self, request):
+        if refusals:
+            raise refusals.pop()
+        return await commit(self, request)
+
+    settings = {"sessions": {"freeze_timeout_ms": 600_000}}  # The end of the freeze would cause another offer.
+    async with servers(settings=settings, reaches_clients=True) as (first, second, _):
+        await first.login()
+        monkeypatch.setattr(Binder, "_commit", refuse_once)
+        await first.node.migrate("alice", expected_version=1, to=second.id)
+        assert await second.arrival() and not refusals
