@@ -39,13 +39,18 @@ class WorkerWatch:
         for session_id in owned.lacking(bindings._live.keys()):
             handle = bindings._live[session_id]
             # After a gap in the lease the handles end in slices. Until then their worker must get no new deadline.
-            has_had_gap = bindings.is_fencing and not handle.worker._deadline.may_run
+            has_had_gap = bindings.is_fencing and not self._has_deadline(process, handle.worker.requests.asked_by)
             has_lease = owned.own_until_ns > process.loop.clock() and not has_had_gap
             has_ttl = handle.session.expires_at_ms > process.core.cluster_clock.now_ms()
             if handle.reason is None and has_lease and has_ttl:
                 self._world.violation(
                     "workers", f"{session_id} has left the list of {process.name}, but its handle lives"
                 )
+
+    def _has_deadline(self, process: Process, name: str) -> bool:
+        """Ask the worker itself, because the node also counts a deadline that it has then withheld."""
+        now = self._world.scheduler.now
+        return any(one.name == name and one.deadline_at > now for one in self._workers_of(process))
 
     def lapsed(self, worker: WorkerProgram) -> None:
         """Check that the worker had a reason to lose its deadline."""
