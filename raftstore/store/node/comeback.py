@@ -50,7 +50,9 @@ class Comeback:
             return
         is_back = self._gaps_seen is not None
         self._gaps_seen = gaps
-        if is_back and self._is_heard():
+        if not is_back:
+            self._node.bindings.arrivals.offer_all()  # Only now is this node's copy of the sessions up to date.
+        elif self._is_heard():
             self.cancel()
             self._task = asyncio.get_running_loop().create_task(self._name_all())
 

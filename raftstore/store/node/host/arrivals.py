@@ -46,7 +46,7 @@ class Arrivals:
         if len(self._takers) == 1:
             self._runtime.dispatcher.take_up = self._bindings.offer
             if self._runtime.is_open:
-                self._runtime.post(self._offer_all)
+                self._runtime.post(self.offer_all)
 
     def remove_taker(self, holder: HandleHolder) -> None:
         """Stop giving arrivals to this holder."""
@@ -122,8 +122,10 @@ class Arrivals:
         else:
             self._bindings.offer(handle.session_id)  # A taker may have been added in the meantime.
 
-    def _offer_all(self) -> None:
-        """Offer the sessions that arrived while there was no taker."""
+    def offer_all(self) -> None:
+        """Offer the sessions that began to wait while there was no taker, or before this process started."""
+        if not self._takers:
+            return
 
         async def scan() -> None:
             async for record in living_sessions(self._runtime, self._runtime.node_id):
