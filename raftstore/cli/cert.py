@@ -219,8 +219,9 @@ def _issuer(target: Target, names: Sequence[str], ca_key: Path | None) -> Issued
 def rotate_ca(target: Target) -> None:
     """Replace the certificate authority (CA) without downtime.
 
-    Run this on the machine with ca.key, follow its instructions, and repeat until it reports that the old CA is gone.
-    It moves to the next step only if all nodes answer and have the files that the step needs.
+    Run this in the operator's directory, follow its instructions, and repeat until it reports that the old CA is gone.
+    It moves to the next step only if all nodes answer and have the files that the step needs. The old ca.key is not
+    needed.
 
     The command creates the new CA. To use your own, first put it next to ca.pem as ca-new.pem and ca-new.key.
 

@@ -23,6 +23,7 @@ from raftstore.manage.bundles.writing import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
 from raftstore.manage.wireguard.single_lan import describe_lan_table, table_for_lan
+from raftstore.store.transport.pem import certificates_in
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 from raftstore.system.wording import counted
@@ -191,7 +192,10 @@ def init(
         progress=print_progress,
         worker_group=worker_group or "",
     )
-    click.echo(f"{directory / CONFIG_NAME}: {counted(nodes, 'node')}, cluster {cluster}, strategy {strategy}")
+    about_strategy = f", strategy {strategy}" if made.config.wireguard is None else ""  # Gateways have only one.
+    click.echo(f"{directory / CONFIG_NAME}: {counted(nodes, 'node')}, cluster {cluster}{about_strategy}")
+    expiry = certificates_in(made.config.ca_path)[0].not_valid_after_utc
+    click.echo(f"  The certificates expire on {expiry:%Y-%m-%d}. `raftstore status` warns 30 days before.")
     if lan is not None:
         for line in describe_lan_table(table, given):
             click.echo(f"  {line}")

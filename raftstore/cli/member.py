@@ -16,6 +16,7 @@ from raftstore.config.pasted_addresses import read_address, read_public_address
 from raftstore.manage.cluster_map import member_in
 from raftstore.manage.members import membership
 from raftstore.members import ROLES, VOTER, ClusterMap, Member, map_as_dict
+from raftstore.system.shell import shell_command
 from raftstore.system.wording import sessions_wait, stop_vpn_first
 
 
@@ -124,7 +125,7 @@ def remove(target: Target, member_id: str, lost: bool, force: bool) -> None:
         "If its service is still running, stop it with `raftstore uninstall` on its machine.",
         _failover_hint(member_id, removed.sessions_left),
     )
-    _show(target, removed.cluster_map, news)
+    _show(target, removed.cluster_map, news, _revocation_hint(member_id))
 
 
 @member.command()
@@ -147,9 +148,11 @@ def replace(target: Target, old: str, member_id: str, address: str, lost: bool, 
         membership.replace_member(target, old, member_id, address, lost=lost, progress=print_progress, force=force)
     )
     news = _joined(
-        f"{member_id} has taken the place of {old}.", removed.file_note, _failover_hint(old, removed.sessions_left)
+        f"{member_id} has taken the place of {old}.",
+        removed.file_note,
+        _failover_hint(old, removed.sessions_left),
     )
-    _show(target, removed.cluster_map, news)
+    _show(target, removed.cluster_map, news, _revocation_hint(old))
 
 
 @member.command()
@@ -219,6 +222,15 @@ def _failover_hint(node_id: str, sessions: int) -> str:
     if not sessions:
         return ""
     return f"{stop_vpn_first(node_id)} {sessions_wait(sessions)} for a new owner: raftstore failover --from {node_id}"
+
+
+def _revocation_hint(node_id: str) -> str:
+    """A removed node's certificate can still read the API, and impersonate a later node with the same id."""
+    revocation = shell_command("raftstore cert revoke", node_id)
+    return (
+        f"The certificate of {node_id} stays valid for years. Revoke it, and then give the file `revoked` to "
+        f"everyone who runs commands: {revocation}"
+    )
 
 
 def _joined(*sentences: str) -> str:

@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 from raftstore.cli.exits import OUTPUT
+from raftstore.cli.operator_copy import reminding_of_copy
 from raftstore.cli.paths import LOCAL_CONFIG, SYSTEM_CONFIG, TypedPath, check_was_found, default_config
 from raftstore.compat.config import PLAIN_API, PLAIN_TCP
 from raftstore.compat.notices import print_once
@@ -118,7 +119,9 @@ def common_options(*options: Option) -> Callable[[Callable[..., None]], Callable
             common = {field.name: arguments.pop(field.name) for field in fields(Target) if field.name in arguments}
             if click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.COMMANDLINE:
                 common["status_timeout_s"] = common.get("timeout_s")
-            function(Target(**common), **arguments)
+            target = Target(**common)
+            with reminding_of_copy(target.config_path):
+                function(target, **arguments)
 
         command: Callable[..., None] = functools.wraps(function)(run)
         for option in reversed((config_option, *options)):

@@ -442,7 +442,7 @@ groups:
           description: 'Unauthenticated hosts are connecting, or a certificate is wrong. See the log for details.'
       - alert: RaftstoreCertificateEnds
         expr: 'raftstore_certificate_end_timestamp_seconds - time() < 30 * 86400 unless raftstore_certificate_renew_timestamp_seconds > time()'
-        labels: { severity: ticket }
+        labels: { severity: ticket, cause: certificate_due }
         annotations:
           summary: 'The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
           description: 'Renew it with `raftstore cert renew`. `raftstore status` says if its CA is due instead.'

@@ -19,7 +19,8 @@ class Condition(IntEnum):
     NO_QUORUM = 3
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
-    """There is a majority, but a node, gateway or link has a problem, clients get no answers, or sessions wait."""
+    """There is a majority, but a node, gateway or link has a problem, clients get no answers, sessions wait, or a
+    certificate is due."""
 
 
 class Cause(StrEnum):
@@ -69,6 +70,8 @@ class Cause(StrEnum):
     """A node without a gateway does not act for sessions that are bound there."""
     WORKER_GROUP_REFUSED = auto()
     """A node cannot admit the group that `worker_group` names, so its workers cannot connect."""
+    CERTIFICATE_DUE = auto()
+    """The certificate of a node, or its CA, is due for renewal."""
 
 
 _ERRORS = {Cause.TWO_CLUSTERS, Cause.TWO_HOLDERS, Cause.NO_NODE_ANSWERS, Cause.HISTORIES_DIFFER}

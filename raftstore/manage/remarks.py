@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import UTC, datetime
 from itertools import islice
 
 from raftstore.manage.events import about_events
@@ -18,6 +16,7 @@ from raftstore.manage.verdict import (
     about_absent_since_restore,
     about_unserved,
     at_removed_nodes,
+    due_certificates,
     may_drop_packets,
     not_rejoined,
     verdict,
@@ -35,13 +34,11 @@ from raftstore.manage.views import (
 )
 from raftstore.status import Status
 from raftstore.system.durations import format_duration
-from raftstore.system.shell import shell_command
 from raftstore.system.wording import counted
 
 CAPACITY_WARNING_SHARE = (
     0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
 )
-CERTIFICATE_SOON_MS = 30 * 86_400_000  # for nodes of earlier releases, which do not report when a renewal is due
 UNRELEASED_SHOWN = 3  # the most sessions or problems listed for each node
 DISPUTE = re.compile(r"the probe from \S+ to (?P<target>\S+) fails at the step [^:]+")  # the start of such a warning
 MOVE_ADVICE = re.compile(r"; if clients are cut off, run `raftstore wireguard move [^`]*--to (?P<to>[^`]+)`$")
@@ -62,7 +59,8 @@ def remarks(views: Views) -> list[str]:
         notes.append(_first(statuses, lambda status: status.get("not_ready")))
     notes.append(_first(statuses, _about_capacity))  # All nodes replicate the same sessions.
     notes.append(_first(statuses, _about_awaited_gateways))
-    notes += [str(removed) for removed in at_removed_nodes(views) if removed.sentence != worst.sentence]
+    lesser = (*at_removed_nodes(views), *due_certificates(views))
+    notes += [str(problem) for problem in lesser if problem.sentence != worst.sentence]
     notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]
     notes += [f"{difference}." for difference in about_differences(answers(views))]
     notes += [note for note in remarks_on_machines(answers(views)) if not _repeats_verdict(note, worst.sentence)]
@@ -148,7 +146,6 @@ def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
         yield f"{name} keeps session {kept['session_id']}, because its program did not release it: {kept['problem']}"
     yield from _about_refused_sessions(name, status)
-    yield from _about_certificate(name, status)
     drain = status.get("drain")
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
         empty_in = format_duration(drain["empty_in_ms"])
@@ -194,20 +191,6 @@ def _about_disputes(statuses: Mapping[str, Status]) -> Iterator[str]:
 
 def _has_own_warning(status: Status) -> bool:
     return any(not DISPUTE.match(warning) for warning in status.get("warnings", []))
-
-
-def _about_certificate(name: str, status: Status) -> Iterator[str]:
-    """Warn when the node's certificate or its CA is due for renewal."""
-    end_ms = status.get("certificate_end_ms")
-    if not end_ms:
-        return
-    now_ms = time.time() * 1_000
-    if (authority_ms := status.get("authority_renew_ms")) and authority_ms <= now_ms:
-        yield f"The CA of {name} expires soon. Replace it: raftstore cert rotate-ca."
-    elif (status.get("certificate_renew_ms") or end_ms - CERTIFICATE_SOON_MS) <= now_ms:
-        end = f"{datetime.fromtimestamp(end_ms / 1_000, UTC):%Y-%m-%d %H:%M} UTC"
-        renewal = shell_command("raftstore cert renew", name)
-        yield f"The certificate of {name} is valid until {end}. Renew it: {renewal}."
 
 
 def _about_awaited_gateways(status: Status) -> str:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from typing import NamedTuple
 
 from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
+from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.links import about_missing_links
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
@@ -43,6 +45,8 @@ from raftstore.system.wording import counted, sessions_wait, stop_vpn_first
 
 # Clients can be connected to a gateway that fails these steps of the probe, and still reach nothing.
 STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
+CERTIFICATE_SOON_MS = 30 * 86_400_000  # for nodes of earlier releases, which do not report when a renewal is due
+ROTATE_CA = "raftstore cert rotate-ca"
 JUST_STARTED = "the gateway has just started"  # the start of the reason that such a gateway gives
 STILL_STARTING = "The gateways are still starting, so the VPN may not be up yet. Check again in a few seconds"
 
@@ -119,14 +123,46 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
         has_gateway = "clients" in status  # It rebinds its clients automatically, or has disconnected them on purpose.
         if not has_gateway and (unserved := about_unserved(name, status)):
             yield Problem(Cause.SESSIONS_UNSERVED, unserved)
+    yield from due_certificates(views)
 
 
 def _expired_certificates(views: Views) -> Iterator[Problem]:
-    if expired := [name for name, view in views.items() if _certificate_has_expired(view)]:
+    expired = [name for name, view in views.items() if _certificate_has_expired(view)]
+    if any(_is_authority_due(status) for name, status in answers(views).items() if name in expired):
+        yield Problem(Cause.CERTIFICATE_EXPIRED, "Certificates have expired, and their CA is due too", ROTATE_CA)
+    elif expired:
         sentence = (
             "Certificates have expired. Run this on the machine with ca.key, and copy the new files to their nodes"
         )
         yield Problem(Cause.CERTIFICATE_EXPIRED, sentence, shell_command("raftstore cert renew", *expired))
+
+
+def due_certificates(views: Views) -> Iterator[Problem]:
+    """Yield a problem for the CAs that must be replaced soon, and one for the other nodes' certificates."""
+    statuses = answers(views)
+    ends_ms = {
+        name: end_ms
+        for name, status in statuses.items()
+        if (end_ms := status.get("certificate_end_ms"))
+        and (status.get("certificate_renew_ms") or end_ms - CERTIFICATE_SOON_MS) <= time.time() * 1_000
+    }
+    if with_due_ca := [name for name in ends_ms if _is_authority_due(statuses[name])]:
+        yield Problem(
+            Cause.CERTIFICATE_DUE, f"The CA of {' and '.join(with_due_ca)} expires soon. Replace it", ROTATE_CA
+        )
+    if names := [name for name in ends_ms if name not in with_due_ca]:
+        end = datetime.fromtimestamp(min(ends_ms[name] for name in names) / 1_000, UTC)
+        sentence = (
+            f"The certificate of {' and '.join(names)} is valid until {end:%Y-%m-%d %H:%M} UTC. Run this on the "
+            "machine with ca.key, and install the new bundles"
+        )
+        if len(names) == len(statuses):  # They were issued together with the operator's.
+            names.append(OPERATOR)
+        yield Problem(Cause.CERTIFICATE_DUE, sentence, shell_command("raftstore cert renew", *names))
+
+
+def _is_authority_due(status: Status) -> bool:
+    return 0 < (status.get("authority_renew_ms") or 0) <= time.time() * 1_000
 
 
 def _certificate_has_expired(view: View) -> bool:

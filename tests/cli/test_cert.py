@@ -128,7 +128,7 @@ def test_an_expired_ca_can_be_replaced(cluster: Path, tmp_path: Path) -> None:
     past = datetime.now(UTC) - timedelta(days=3_651)
     create_ca("vpn", now=past).write(tmp_path / "ca.pem", tmp_path / "ca.key", overwrite=True)
     renewed = cli("cert", "renew", "-c", str(cluster), "vpn-1")
-    assert (renewed.exit_code, "Replace it soon: raftstore cert rotate-ca" in renewed.stderr) == (0, True)
+    assert (renewed.exit_code, "are refused. Run: raftstore cert rotate-ca" in renewed.stderr) == (0, True)
     node = ClusterConfig.load(cluster).node("vpn-1")
     files = TlsFiles(tmp_path / "ca.pem", node.cert, node.key)
     with pytest.raises(TransportError, match=r"ca\.pem: this certificate expired .*'raftstore cert rotate-ca'"):

@@ -465,3 +465,9 @@ async def test_a_witness_is_ready_without_a_lease() -> None:
     node: Any = SimpleNamespace(node_id="vpn-3", status=lambda: answers.pop(0))
     await _notify_when_ready(node)
     assert answers == []
+
+
+def test_a_removal_says_how_to_revoke_the_certificate(begun: FakeCluster) -> None:
+    begun.stop("vpn-3")
+    begun.gone.add("vpn-3")
+    assert "raftstore cert revoke vpn-3" in " ".join(begun.run("member", "remove", "vpn-3", "--lost").stdout.split())

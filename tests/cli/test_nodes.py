@@ -15,7 +15,7 @@ import pytest
 
 from raftstore.client import Client, Forbidden
 from raftstore.config import Address, ApiEndpoint, ClusterConfig
-from raftstore.store.transport.certs import issue_node
+from raftstore.store.transport.certs import LEAF_LIFE, issue_node
 from raftstore.store.transport.tls import server_context
 from raftstore.system.times import format_timestamp
 from raftstore.testing.waiting import until
@@ -385,7 +385,7 @@ def test_status_warns_of_a_certificate_when_its_node_says_that_it_is_due(cluster
     cluster.nodes["vpn-3"].extra_status = due | {"authority_renew_ms": now_ms - hour_ms}
     shown = " ".join(cluster.run("status").stdout.split())
     assert [name for name in cluster.nodes if f"cert renew {name}" in shown] == ["vpn-2"]
-    assert "The CA of vpn-3 expires soon. Replace it: raftstore cert rotate-ca." in shown
+    assert "The CA of vpn-3 expires soon. Replace it: raftstore cert rotate-ca" in shown
 
 
 def test_status_shows_the_problems_of_a_link(cluster: FakeCluster) -> None:
@@ -417,7 +417,7 @@ def test_expired_certificates_are_reported(cluster: FakeCluster, tmp_path: Path)
     )
 
     pki = Pki(tmp_path)
-    old = issue_node(pki.ca, "test", "vpn-1", now=datetime.now(UTC) - timedelta(days=731))
+    old = issue_node(pki.ca, "test", "vpn-1", now=datetime.now(UTC) - LEAF_LIFE - timedelta(days=1))
     old.write(tmp_path / "old.pem", tmp_path / "old.key")
     tls = pki.server()
     tls._server = server_context(pki.files("old"))

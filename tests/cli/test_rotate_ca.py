@@ -87,8 +87,11 @@ def machines(cluster: FakeCluster) -> Machines:
     return Machines(cluster)
 
 
-def test_the_nodes_stay_connected_throughout(machines: Machines) -> None:
+@pytest.mark.parametrize("has_old_key", [True, False])
+def test_the_nodes_stay_connected_throughout(machines: Machines, has_old_key: bool) -> None:
     """The command refuses to continue until all nodes have their files. Each step is idempotent."""
+    if not has_old_key:
+        (machines.here / "ca.key").unlink()
     nodes, old = machines.cluster.nodes, short(certificates_in(machines.here / "ca.pem")[0])
     assert machines.type() == (0, "Step 1 of 3")
     code, said = machines.type()
@@ -131,14 +134,6 @@ def test_an_interrupted_step_can_be_rerun(machines: Machines, monkeypatch: pytes
             break
     assert said == "Step 3 of 3" and left[0] < 0
     assert old not in certificates_in(machines.here / "ca.pem")
-    assert not list(machines.here.glob("ca-new*"))
-
-
-def test_a_rotation_does_not_start_without_the_old_key(machines: Machines) -> None:
-    (machines.here / "ca.key").unlink()
-    for _ in range(2):
-        code, said = machines.type()
-        assert code == 1 and "ca.key: no such file" in said
     assert not list(machines.here.glob("ca-new*"))
 
 

@@ -27,11 +27,13 @@ def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progres
     if key is None and os.path.exists(config.ca_path) and not os.path.exists(beside):
         raise TransportError(
             f"{beside}: no such file. Run this on the machine that has it, because only the CA's key "
-            "can issue certificates."
+            "can issue certificates. If it is lost, replace the CA: raftstore cert rotate-ca"
         )
     ca = Issued.read(config.ca_path, key or beside)
     end = ca.certificates[0].not_valid_after_utc
-    if datetime.now(UTC) >= renewal_time(ca.certificates[0]):
+    if datetime.now(UTC) > end:
+        progress(f"The CA expired on {end:%Y-%m-%d}, so its certificates are refused. Run: raftstore cert rotate-ca")
+    elif datetime.now(UTC) >= renewal_time(ca.certificates[0]):
         progress(f"The CA expires on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca")
     return ca
 

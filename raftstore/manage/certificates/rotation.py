@@ -5,11 +5,14 @@ Any step may be interrupted, so the contents of the files determine which one is
 1. `ca.pem` lacks the CA in `ca-new.pem`, which is created if it is missing. That CA is added.
 2. `ca.pem` has it. It issues new certificates, its key becomes `ca.key`, and the other CAs go into `ca-former.pem`.
 3. There is no `ca-new.pem`, and `ca.pem` still has previous CAs. They are removed.
+
+No step signs with the old CA, so a rotation also replaces one whose key is lost.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 from datetime import UTC, datetime
 from typing import Literal
 
@@ -39,8 +42,11 @@ class _Rotation:
         self._new_pem = self._ca_pem.with_name("ca-new.pem")
         self._new_key = self._ca_pem.with_name("ca-new.key")
         self._previous_pem = self._ca_pem.with_name("ca-former.pem")
-        self._trusted = Issued.read(self._ca_pem, self._ca_key).certificates
-        self._signer = self._trusted[0]  # the certificate of ca.key
+        self._has_key = os.path.lexists(self._ca_key)
+        self._trusted = (
+            Issued.read(self._ca_pem, self._ca_key).certificates if self._has_key else certificates_in(self._ca_pem)
+        )
+        self._signer = self._trusted[0]  # the certificate of ca.key, which each step keeps first in ca.pem
         self._previous = certificates_in(self._previous_pem) if self._previous_pem.exists() else []
 
     def next_step(self) -> str:
@@ -72,9 +78,10 @@ class _Rotation:
         whose = "a new CA"
         if has_name_of_our_ca(new.certificates[0]) and not has_name_of_our_ca(self._signer):
             whose = "a new CA, which raftstore created and which is not signed by your own CA,"
+        here = "" if self._has_key else f" here. {self._ca_key} is missing, so this directory will get the new CA's key"
         return (
             f"Step 1 of 3: {self._ca_pem} contains {whose} alongside the old one. Copy it to all nodes, and to "
-            "everyone who uses the API. Then run this command again."
+            f"everyone who uses the API. Then run this command again{here}."
         )
 
     def _change_over(self, new: Issued) -> str:

@@ -39,7 +39,8 @@ from raftstore.system.atomic_files import write_atomically
 from raftstore.system.text_files import expanded
 
 CA_LIFE = timedelta(days=3_650)
-LEAF_LIFE = timedelta(days=730)
+LEAF_LIFE = timedelta(days=3_650)  # for nodes and the operator, without whom the cluster stops. None outlasts its CA.
+CLIENT_LIFE = timedelta(days=730)  # for other people and programs
 BACKDATE = timedelta(days=2)  # New certificates are backdated, for nodes whose clock is a day behind.
 ROLES = READ, GATEWAY, OPERATOR = ("read", "gateway", "operator")  # Each includes the permissions of those before it.
 NODE_URI = re.compile(r"raftstore://([A-Za-z0-9._-]{1,64})/([a-z0-9-]{1,32})\Z")
@@ -133,6 +134,11 @@ class _Issuer(NamedTuple):
     cert: x509.Certificate | None = None  # None for a new CA, which signs itself
     intermediates: Sequence[x509.Certificate] = ()  # The holder presents them to peers that trust only the root.
 
+    def limited(self, life: timedelta, now: datetime) -> timedelta:
+        """Shorten a new certificate's life to that of this CA. An expired CA sets no limit, as it may be renewed."""
+        left = life if self.cert is None else self.cert.not_valid_after_utc - now
+        return min(life, left) if left > timedelta(0) else life
+
     def identifier(self) -> x509.AuthorityKeyIdentifier:
         """Prefer the key id in the CA's certificate: OpenSSL matches on it, and other tools derive it differently."""
         stated = None if self.cert is None else extension_of(self.cert, x509.SubjectKeyIdentifier)
@@ -172,7 +178,7 @@ def issue_node(
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(cluster, node_id))]
     names += [_host_name(host) for host in hosts]
     usage = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
-    return _leaf(ca, node_id, names, usage, now)
+    return _leaf(ca, node_id, names, usage, LEAF_LIFE, now)
 
 
 def issue_client(ca: Issued, cluster: str, name: str, role: str, node_id: str | None = None) -> Issued:
@@ -181,7 +187,8 @@ def issue_client(ca: Issued, cluster: str, name: str, role: str, node_id: str | 
     The role GATEWAY needs the id of the node whose sessions the holder may manage.
     """
     uri = x509.UniformResourceIdentifier(client_uri(cluster, name, role, node_id))
-    return _leaf(ca, name, [uri], (ExtendedKeyUsageOID.CLIENT_AUTH,))
+    life = LEAF_LIFE if (name, role) == (OPERATOR, OPERATOR) else CLIENT_LIFE
+    return _leaf(ca, name, [uri], (ExtendedKeyUsageOID.CLIENT_AUTH,), life)
 
 
 def _leaf(
@@ -189,16 +196,20 @@ def _leaf(
     common_name: str,
     names: Sequence[x509.GeneralName],
     usage: Iterable[x509.ObjectIdentifier],
+    life: timedelta,
     now: datetime | None = None,
 ) -> Issued:
+    issuer = _load_ca(ca)
+    now = now or datetime.now(UTC)
+    life = issuer.limited(life, now)
     before = ca.revoked.get(common_name, 0)
-    if before >= ((now or datetime.now(UTC)) + LEAF_LIFE).timestamp():
+    if before >= (now + life).timestamp():
         raise TransportError(
             f"{common_name}: all certificates with this name are revoked (delete its line in the list)"
         )
     purpose = x509.ExtendedKeyUsage(usage)
     holder = x509.SubjectAlternativeName(names)
-    return _issue(_load_ca(ca), common_name, LEAF_LIFE, now, purpose, holder, not_before=before)
+    return _issue(issuer, common_name, life, now, purpose, holder, not_before=before)
 
 
 def _load_ca(ca: Issued) -> _Issuer:

@@ -77,7 +77,7 @@ def test_no_peer_gets_in_without_our_certificate_or_with_older_tls(run: Run, pki
         older = context(pki.node("a"))
         assert older is not None
         older.maximum_version = ssl.TLSVersion.TLSv1_2
-        past = datetime.now(UTC) - timedelta(days=900)
+        past = datetime.now(UTC) - timedelta(days=3_700)
         expired = context(pki.put("expired", issue_node(pki.ca, CLUSTER, "a", now=past)))
         foreign = context(Pki(tmp_path / "foreign").node("a"))
         client = context(pki.put("operator", issue_client(pki.ca, CLUSTER, "operator", OPERATOR)))

@@ -52,7 +52,7 @@ def test_keys_are_private_and_never_overwritten(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == ["ca.key", "ca.pem"]
 
 
-def test_a_node_certificate_names_one_node_for_two_years() -> None:
+def test_a_node_certificate_names_one_node_for_ten_years() -> None:
     """Links and API rely on these names and dates."""
     now = datetime(2030, 1, 1, tzinfo=UTC)
     ca = create_ca(CLUSTER, now=now)
@@ -62,7 +62,7 @@ def test_a_node_certificate_names_one_node_for_two_years() -> None:
     assert names.get_values_for_type(x509.UniformResourceIdentifier) == [f"raftstore://{CLUSTER}/vpn-1"]
     assert names.get_values_for_type(x509.DNSName) == ["vpn-1.example.net"]
     assert [str(ip) for ip in names.get_values_for_type(x509.IPAddress)] == ["10.0.0.1", "::1"]
-    assert cert.not_valid_after_utc == now + timedelta(days=730)
+    assert cert.not_valid_after_utc == now + timedelta(days=3_650)
     assert cert.not_valid_before_utc < now - timedelta(days=1)
     assert not cert.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
 
@@ -101,9 +101,8 @@ def test_each_unusable_file_is_named_with_its_remedy(pki: Pki, tmp_path: Path) -
     assert "not signed by" in problem(TlsFiles(foreign.files("x").ca, good.cert, good.key))
     client = pki.put("operator", issue_client(pki.ca, CLUSTER, "operator", OPERATOR))
     assert "names raftstore-client://test/operator" in problem(client)
-    assert re.search(
-        r"vpn-1\.pem: this certificate expired on 20\d\d-", problem(good, now=datetime.now(UTC) + timedelta(days=800))
-    )
+    expired = pki.put("old", issue_node(pki.ca, CLUSTER, "vpn-1", now=datetime.now(UTC) - timedelta(days=3_651)))
+    assert re.search(r"old\.pem: this certificate expired on 20\d\d-", problem(expired))
     assert "set this machine's clock" in problem(good, now=datetime.now(UTC) - timedelta(days=9))
     key = load_key(Path(good.key).read_bytes(), None)
     bad.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret")))
@@ -117,9 +116,9 @@ def test_a_clock_set_back_by_a_day_accepts_a_certificate_made_today(pki: Pki) ->
 
 def test_a_certificate_near_expiry_is_reported(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
     """A month before a certificate expires, the log asks for a new one."""
-    check_files(pki.node("vpn-1"), CLUSTER, "vpn-1", now=datetime.now(UTC) + timedelta(days=690))
+    check_files(pki.node("vpn-1"), CLUSTER, "vpn-1", now=datetime.now(UTC) + timedelta(days=3_610))
     assert caplog.text == ""
-    check_files(pki.node("vpn-1"), CLUSTER, "vpn-1", now=datetime.now(UTC) + timedelta(days=710))
+    check_files(pki.node("vpn-1"), CLUSTER, "vpn-1", now=datetime.now(UTC) + timedelta(days=3_630))
     assert "vpn-1.pem: this certificate expires on" in caplog.text
 
 
@@ -375,7 +374,7 @@ def test_the_log_warns_once_a_day_that_a_certificate_expires(
     pki: Pki, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Warnings start 30 days before expiry, so that a node that runs for years causes no surprise."""
-    past = datetime.now(UTC) - timedelta(days=701)
+    past = datetime.now(UTC) - timedelta(days=3_621)
     contexts = TlsContexts(pki.put("old", issue_node(pki.ca, CLUSTER, "vpn-1", now=past)), CLUSTER, "vpn-1")
     began = time.time()
     for hours in range(50):
@@ -383,4 +382,4 @@ def test_the_log_warns_once_a_day_that_a_certificate_expires(
         contexts.look_again()
         contexts.look_again()
     assert [message.partition(": ")[2][:27] for message in caplog.messages] == ["this certificate expires on"] * 3
-    assert contexts.checked.end.date() == (past + timedelta(days=730)).date()
+    assert contexts.checked.end.date() == (past + timedelta(days=3_650)).date()
