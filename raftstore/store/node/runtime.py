@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,7 +23,6 @@ from weakref import WeakSet
 from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
-from raftstore.status import SecurityEvent
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import LegacyMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
@@ -39,6 +37,7 @@ from raftstore.store.node.comeback import Comeback
 from raftstore.store.node.dispatch import Dispatcher
 from raftstore.store.node.drain import Drain, StickyDrain
 from raftstore.store.node.environment import Environment
+from raftstore.store.node.event_log import EventLog
 from raftstore.store.node.fetch import Freezes
 from raftstore.store.node.first_start import begin_if_marked
 from raftstore.store.node.hand_over import hand_over
@@ -69,7 +68,6 @@ _UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER
 
 log = logging.getLogger("raftstore.node")
 
-SECURITY_EVENTS_MAX = 256  # how many the status shows. The log has all of them.
 STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take
 FILE_THREADS_MAX = 2  # for opening and closing files; the second cleans up after an open that hangs
 
@@ -87,9 +85,7 @@ class Runtime(Admission):
         self.clock = clock
         self.requests = Requests(config, self.current_map)
         self.listings = Listings(lambda: self.machine)
-        self.security_events: deque[SecurityEvent] = deque(maxlen=SECURITY_EVENTS_MAX)
-        self.last_event_ms: dict[str, int] = {}  # the Unix time of the last event of each kind
-        self.last_fenced_ms: int | None = None  # and of the last unwanted loss of a session
+        self.event_log = EventLog(clock)
         self.failed: tuple[str, str] | None = None
         self.answers_ready: Callable[[], None] = lambda: None  # sends the queued answers to the callers
         self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
@@ -411,7 +407,7 @@ class Runtime(Admission):
             is_unwanted = reason in _UNWANTED_LOSSES
             if is_unwanted:
                 self.counters["fenced_sessions"] += len(lost)
-                self.last_fenced_ms = self.clock.wall_ms()
+                self.event_log.note_fenced()
             level = logging.WARNING if is_unwanted else logging.INFO
             log.log(level, "%s may no longer act for %s: %s", self.node_id, counted(len(lost), "session"), reason)
             self.dispatcher.fenced(lost, reason)
@@ -529,8 +525,7 @@ class Runtime(Admission):
     def report(self, kind: str, detail: str) -> None:
         """Report an unusual event to the operator, in the log, the status and the metrics."""
         self.counters[f"event:{kind}"] += 1
-        self.last_event_ms[kind] = wall_ms = self.clock.wall_ms()
-        self.security_events.append({"kind": kind, "detail": detail, "wall_ms": wall_ms})
+        self.event_log.add(kind, detail)
         log.warning("%s: %s: %s", self.node_id, kind, detail)
 
     def failed_for_good(self, reason: str, detail: str) -> None:

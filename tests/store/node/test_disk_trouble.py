@@ -57,7 +57,7 @@ def events_of(world: World, node_id: str) -> list[str]:
     """The disk events that this node reported to its operator."""
     process = world.machines[node_id].process
     assert process is not None and process.runtime is not None
-    return [event["kind"] for event in process.runtime.security_events if event["kind"].startswith("DISK_")]
+    return [event["kind"] for event in process.runtime.event_log.newest() if event["kind"].startswith("DISK_")]
 
 
 @pytest.mark.plain

@@ -195,7 +195,7 @@ async def test_a_disk_that_fails_during_a_stop_is_reported_and_does_not_block_it
     runtime.core.close("stopped")  # From now on only the stop itself writes anything.
     disk.fails = True
     await node.stop()
-    assert "STORAGE_FAILED" in [event["kind"] for event in runtime.security_events]
+    assert "STORAGE_FAILED" in [event["kind"] for event in runtime.event_log.newest()]
     disk.fails = False
     async with LocalNode(node.config, "vpn-1", insecure=True) as again:
         assert (await again.get("s")).state_version == 1
