@@ -23,6 +23,7 @@ from raftstore.cli.target import (
 from raftstore.compat.config import digest_of
 from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.config.clashes import clashes_in
 from raftstore.config.timings import SHORTHAND, expand_shorthand, timing_of
 from raftstore.config.wireguard import doubt_about_mtu
 from raftstore.errors import ConfigError, TransportError
@@ -186,5 +187,7 @@ def _show(
         remarks.append(f"Revoked in the cluster map: {', '.join(in_cluster)}.")
     if config.wireguard is not None and (doubt := doubt_about_mtu(config.wireguard.mtu)):
         print_progress(f"raftstore: {config.source}: wireguard.mtu: {doubt}")
+    for clash in clashes_in(config.wireguard, config.nodes):
+        print_progress(f"raftstore: {config.source}: {clash}")
     body = {**about, "digest": digest_of(config), "nodes": nodes, "revoked": revoked, "revoked_by_cluster": in_cluster}
     show(output, body, table_of_one(about.items()), table, *remarks)

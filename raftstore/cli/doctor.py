@@ -25,12 +25,13 @@ COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.PROBLEM: "red
 @click.option("--no-gate", is_flag=True, help="The gateway runs with --no-gate, so it needs no eBPF.")
 @gate_option("The node runs with --hook and this --gate. Repeat it for each device.")
 @click.option("--replacing", metavar="FILE", help="The configuration of a WireGuard server that is still running here.")
+@click.option("--scan", is_flag=True, help="Also look for other machines in the clients' range, by ARP.")
 @common_options(
     node_option("The node to check. [default: detected from this machine's addresses]"),
     output_option,
     timeout_option(TIMEOUT_S),
 )
-def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: str | None) -> None:
+def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: str | None, scan: bool) -> None:
     """Check whether this machine can run its node, before or after it starts. Nothing is changed.
 
     This checks names and addresses, certificates, the disk, the clock, and the ports of all nodes. For a gateway it
@@ -41,6 +42,9 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: st
 
     With --replacing, it checks the machine as it will be after that server has stopped: without its device, its port,
     its firewall rules and the virtual IP. Nothing in the file is executed.
+
+    --scan sends fewer than ten ARP packets a second, so it takes 20 seconds for a /26. It covers the first 256
+    addresses.
 
     The exit status is 1 if there is a problem, and 2 if cluster.conf is unusable. Otherwise it is 0, even with
     warnings.
@@ -60,6 +64,7 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: st
         has_gate=not no_gate,
         timeout_s=target.timeout_s,
         replacing=None if replacing is None else file_or_stdin(replacing),
+        scan=scan,
     )
     show(target.output, report.as_dict(), *check_lines(report.checks), _summary(report))
     if report.has_problems:

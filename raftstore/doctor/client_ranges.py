@@ -18,7 +18,6 @@ from raftstore.wireguard.kernel.surroundings import Topology
 NAME = "routes"
 PROBED_MAX = 256  # Only this many client addresses are probed on the LAN. Clients get the lowest ones first.
 NAMED_MAX = 8  # how many of those in use a warning lists
-NOT_REPEATED = "nothing, because a running gateway does not keep scanning its LAN"
 
 
 def check_ranges_are_free(config: ClusterConfig, settings: WireguardTable, names: ResolvedNames) -> Iterator[Check]:

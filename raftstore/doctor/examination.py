@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import IO
 
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.config.clashes import clashes_in
 from raftstore.doctor import reserve
 from raftstore.doctor.certificates import check_certificates
-from raftstore.doctor.client_ranges import NOT_REPEATED, check_lan_hosts, check_ranges_are_free
+from raftstore.doctor.client_ranges import check_lan_hosts, check_ranges_are_free
 from raftstore.doctor.clock import check_clock
 from raftstore.doctor.disk import check_disk
 from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
@@ -34,6 +35,7 @@ from raftstore.wireguard.server_files.model import Server
 from raftstore.wireguard.server_files.reading import read_server_file
 
 TIMEOUT_S = 10.0
+SCAN_TIMEOUT_S = 120.0
 NAMES_SHARE = 0.3  # DNS gets at most this share of the time, because all other checks wait for it.
 
 
@@ -46,6 +48,7 @@ def examine(
     needs_others: bool = True,
     timeout_s: float = TIMEOUT_S,
     replacing: Path | IO[bytes] | None = None,
+    scan: bool = False,
 ) -> Report:
     """Examine this machine for the node `node_id`, or for the nodes of `config` that it seems to be.
 
@@ -56,6 +59,8 @@ def examine(
 
     `replacing` is the file of a plain WireGuard server that still runs here. The machine is then checked as it will be
     once that server has stopped and the virtual IP has been removed from its interface.
+
+    `scan` also looks for other machines in the clients' range. That is slow on purpose, and adds up to 80 seconds.
     """
     require_node_platform()
     server = None if replacing is None else read_server_file(replacing)
@@ -64,7 +69,10 @@ def examine(
     end_s = time.monotonic() + timeout_s
     own: tuple[NodeConfig, ...] = () if node_id is None else (config.node(node_id),)
     names = ResolvedNames(config, timeout_s * NAMES_SHARE)
-    checks: list[Check] = []
+    checks = [
+        Check("address", Verdict.WARNING, f"{clash.key}: {clash.problem}", clash.remedy)
+        for clash in clashes_in(config.wireguard, config.nodes)
+    ]
     if not own:
         own, how_found = _find_own_nodes(config, names)
         checks.append(how_found)
@@ -82,6 +90,9 @@ def examine(
         replacing=server,
     )
     checks += run_jobs(jobs, left_s, timeout_s)
+    if scan and config.wireguard is not None and any(node.role != WITNESS for node in own):
+        # It runs alone, because the other checks cause ARP packets too.
+        checks += run_jobs([Job("address", partial(check_lan_hosts, config.wireguard))], SCAN_TIMEOUT_S, SCAN_TIMEOUT_S)
     return Report(tuple(node.id for node in own), tuple(checks))
 
 
@@ -173,7 +184,6 @@ def _gateway_jobs(
         old = None if replacing is None else OldServer(replacing, config.wireguard, gateway.id)
         yield from wireguard_jobs(config.wireguard, gateway.id, has_gate=has_gate, old=old)
         yield Job("routes", partial(check_ranges_are_free, config, config.wireguard, names), notified=True)
-        yield Job("address", partial(check_lan_hosts, config.wireguard), NOT_REPEATED)
     elif gated_devices and has_gate:
         yield from hook_jobs([node.id for node in own], gated_devices)
 

@@ -15,7 +15,8 @@ NAME = "reserve"
 SHOWN_BY = "the stalls of the node's loop"
 REMEDY = (
     "Install the current systemd unit and restart the node. Without systemd, start it with "
-    "`nice -n -15 choom -n -900 -- raftstore run ...`. A container needs CAP_SYS_NICE and CAP_SYS_RESOURCE for that."
+    "`nice -n -15 choom -n -900 -- raftstore run ...`. A container needs CAP_SYS_NICE and CAP_SYS_RESOURCE for that. "
+    "`nice` counts only within one cgroup, so also raise the container's CPU weight, as with `--cpu-shares 8192`."
 )
 _LOCKS = Path("/proc/locks")
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftstore.config import Address, ClusterConfig, WireguardTable
+from raftstore.config.clashes import clashes_in
 from raftstore.config.tables import AUTO
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS, Timing
 from raftstore.errors import ConfigError
@@ -91,6 +92,10 @@ def create_cluster(
     if timing is not None:
         config = _config_of(plan | {"timing": timing.keys}, directory)
     config.check_founding()
+    for clash in clashes_in(config.wireguard, config.nodes):
+        if not clash.may_be_meant:
+            raise ConfigError(str(clash))
+        progress(f"Warning: {clash}")
     for existing in (
         path for ending in (CONFIG_NAME, "*.pem", "*.key", f"*{ENDING}") for path in directory.glob(ending)
     ):

@@ -18,6 +18,9 @@ from tests.doctor.rig import STATE, examined, problems, saying
 
 pytestmark = pytest.mark.slow
 
+ARP_INSPECTION = """table arp switch { chain port {
+    type filter hook input priority 0; limit rate over 10/second burst 5 packets counter
+}; }"""
 # It has the tunnel address 10.20.128.1, and answers for its client 10.20.128.2 by proxy ARP.
 OTHER_GATEWAY = """
 echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore
@@ -175,17 +178,20 @@ def test_machines_in_the_clients_range_are_named_but_not_the_clients_of_another_
         lan.run("sh", "-ec", OTHER_GATEWAY)
         host.run("ping", "-c", "1", "-w", "30", "10.20.0.3")
         host.run("sh", "-c", "ping -c 1 -w 1 10.20.128.2; ip neigh show 10.20.128.2 | grep lladdr")
-        assert saying(examined(host, config), "no other machine on eth1").verdict is Verdict.OK
+        config = replace(config, wireguard=replace(config.wireguard, clients=("10.20.128.0/28",)))
+        assert saying(examined(host, config, scan=True), "no other machine on eth1").verdict is Verdict.OK
 
-        lan.ip(*(f"address add 10.20.128.{number}/16 dev lan" for number in (3, 254)))
-        report = examined(host, config)
-        assert saying(report, "use 10.20.128.3, 10.20.128.254 in the clients' range").verdict is Verdict.WARNING
+        lan.ip(*(f"address add 10.20.128.{number}/16 dev lan" for number in (3, 14)))
+        assert not [check for check in examined(host, config).checks if "other machines on eth1" in check.detail]
+        lan.run("nft", "-f", "-", text=ARP_INSPECTION)
+        report = examined(host, config, scan=True)
+        assert "packets 0 " in lan.run("nft", "list", "ruleset")
+        assert saying(report, "use 10.20.128.3, 10.20.128.14 in the clients' range").verdict is Verdict.WARNING
         assert not problems(report), report
 
         routed = replace(config, wireguard=replace(config.wireguard, clients=("10.8.0.0/24",)))
         lan.ip("address add 10.8.0.3/24 dev lan")
-        assert not [
-            check for check in examined(host, routed).checks if "on eth1" in check.detail and check.name == "address"
-        ]
+        checks = examined(host, routed, scan=True).checks
+        assert not [check for check in checks if "on eth1" in check.detail and check.name == "address"]
     finally:
         lan.kill()

@@ -9,7 +9,6 @@ import pytest
 
 from jepsen_like.tunnel.user import udp
 from raftstore.doctor import Check, Verdict, examination, examine, watch
-from raftstore.doctor.client_ranges import NOT_REPEATED
 from raftstore.doctor.host_names import ResolvedNames
 from raftstore.doctor.jobs import Job
 from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT
@@ -25,7 +24,6 @@ SHOWN_BY = {
     "the gateway's firewall check": "tests/wireguard/kernel/test_firewalls.py",
     "the stalls of the node's loop": "tests/manage/test_remarks.py",
     "the gateway's return path check": "tests/wireguard/test_restoring.py",
-    NOT_REPEATED: "tests/doctor/test_gateway_machine.py",  # Only `doctor` and `install` report this.
     OWN_PORT: "tests/wireguard/test_health_port.py",
     OTHER_PORT: "tests/doctor/test_watch.py",
 }

@@ -6,6 +6,7 @@ from ipaddress import ip_interface
 import pytest
 
 from raftstore.config import ClusterConfig, WireguardTable
+from raftstore.config.clashes import clashes_in
 from raftstore.doctor import Verdict, examine
 from raftstore.install import InstallError, read_bundle
 from raftstore.manage.bundles import write_bundle
@@ -93,11 +94,38 @@ def test_nothing_is_derived_without_a_lan(tmp_path):
         ((*LAN, "--clients", "10.0.0.0/25"), "contains 10.0.0.1"),
         (("--lan", "10.0.0.0/24", *OTHER_HOSTS, *AROUND_THE_ROUTER), "10.0.0.1, which is usually the LAN's router"),
         ((*LAN, "--from", "wg0.conf"), "either --lan"),
+        ((*LAN, "--address", "10.0.0.2"), "10.0.0.2 is the address of node vpn-2"),
+        ((*LAN, "--address", "10.0.0.9"), "10.0.0.9 is the address of node witness"),
+        ((*LAN, "--address", "10.0.0.255"), "the broadcast address"),
+        ((*LAN, "--witness", "10.0.0.2"), "witness is on the machine of vpn-2"),
+        ((*LAN, "--health-port", "7400"), "the peer port of vpn-1"),
+        ((*LAN, "--health-port", "7500"), "the api port of vpn-1"),
+        ((*LAN, "--health-address", "10.0.0.10"), "is the virtual IP"),
+        ((*LAN, "--tunnel-address", "10.0.0.1"), "10.0.0.1 is the address of node vpn-1"),
     ],
 )
 def test_a_mistake_is_reported_and_nothing_is_written(tmp_path, options, message):
     result = cli("init", str(tmp_path / "gw"), *options)
     assert (result.exit_code, message in result.stderr, (tmp_path / "gw").exists()) == (2, True, False), result.stderr
+
+
+@pytest.mark.parametrize(("server", "is_doubted"), [("10.0.0.130", True), ("10.0.0.129", False), ("10.0.0.53", False)])
+def test_a_dns_server_among_the_clients_gets_a_warning(tmp_path, server, is_doubted):
+    result = cli("init", str(tmp_path), *LAN, "--dns", server)
+    assert (result.exit_code, "gets all DNS queries" in result.stderr) == (0, is_doubted)
+
+
+def test_an_existing_file_with_a_clash_loads_with_a_warning(tmp_path):
+    init(tmp_path, *LAN)
+    path = tmp_path / "cluster.conf"
+    path.write_text(path.read_text().replace('address = "10.0.0.10"', 'address = "10.0.0.9"'))
+    assert ClusterConfig.load(path).wireguard.address == "10.0.0.9"
+    assert "the address of node witness" in " ".join(str(clash) for clash in clashes_of(path))
+
+
+def clashes_of(path):
+    config = ClusterConfig.load(path)
+    return clashes_in(config.wireguard, config.nodes)
 
 
 def test_install_writes_the_interface_and_later_bundles_still_update_the_file(tmp_path, bundle, host):

@@ -13,6 +13,7 @@ from raftstore.errors import InvalidArgument
 from raftstore.wireguard.kernel.state import covers
 
 _RANGE_ADDRESSES_MIN = 4  # A smaller range has no address to spare for the gateways.
+_HOME_NETWORKS = (ip_network("192.168.0.0/24"), ip_network("192.168.1.0/24"))  # the defaults of most home routers
 
 
 def table_for_lan(lan: str, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -28,6 +29,9 @@ def table_for_lan(lan: str, given: Mapping[str, Any]) -> dict[str, Any]:
         raise InvalidArgument("lan", f"{lan} is a single address. Add the prefix length, as in 10.0.0.0/24.")
     if address not in subnet:
         raise InvalidArgument("address", f"{address} is outside the LAN {subnet}. Use a free address in that LAN.")
+    if subnet.version == 4 and subnet.num_addresses >= _RANGE_ADDRESSES_MIN and address in (subnet[0], subnet[-1]):
+        what = "network" if address == subnet[0] else "broadcast"
+        raise InvalidArgument("address", f"{address} is the {what} address of {subnet}. Use a free host address.")
     router = subnet[1]
     for clients in map(ip_network, given["clients"]):
         if clients.num_addresses == 1:
@@ -62,6 +66,8 @@ def describe_lan_table(table: Mapping[str, Any], given: Mapping[str, Any]) -> It
     if "endpoint" not in given:
         yield f"Clients connect to {table['address']}. If they come through a router with NAT, set --endpoint."
     subnet = ip_network(table["networks"][0])
+    if any(subnet.version == home.version and subnet.overlaps(home) for home in _HOME_NETWORKS):
+        yield f"Many homes use addresses of {subnet} too. A client in such a home may not reach this LAN."
     for clients in map(ip_network, table["clients"]):
         if covers(subnet, clients):
             yield f"Keep {clients} and {ip_address(table['address'])} out of the LAN's DHCP pool."

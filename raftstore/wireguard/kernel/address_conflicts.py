@@ -23,7 +23,7 @@ FORGET_AFTER_S = 8.0  # A conflict is over when the machine has not claimed the 
 CONFLICTS_MAX = 4  # how many are remembered
 QUESTIONS = 2  # probes sent by `check_address_conflicts`, because one may get lost
 ANSWER_S = 0.25  # how long it waits after each probe
-PROBE_GAP_S = 0.001  # between the probes for different addresses, because switches limit bursts of broadcasts
+PROBE_GAP_S = 0.15  # between the probes of a scan. With ARP inspection, a switch may shut a port above 15 a second.
 
 
 class AddressConflicts:
