@@ -114,6 +114,8 @@ class TrafficStatus(TypedDict):
     is_answering: bool  #: Whether it has sent data to some client in the last 10 s.
     unanswered_clients: int  #: How many clients have been sending for at least 8 s without a reply.
     silent_clients: int  #: How many other clients were active recently and ignore handshakes. They may be offline.
+    without_reply: NotRequired[list[str]]  #: Some unanswered clients that have a tunnel. Not in older releases.
+    without_handshake: NotRequired[list[str]]  #: Some that complete no handshake. Not in older releases.
 
 
 class GateClosures(TypedDict):

@@ -8,7 +8,7 @@ The rule `raftstore:clients_unanswered` in `deploy/alerts.yml` makes the same de
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from raftstore.manage.takeover import STEP_NAMES
 from raftstore.manage.views import GONE, Views, answers, rows
@@ -18,10 +18,11 @@ from raftstore.system.wording import counted
 SEVERAL_CLIENTS = 2  # This many unanswered clients are an outage even if probes pass. One may talk to a dead host.
 MANY_SILENT_CLIENTS = 10  # This many rarely leave together. A gateway warns at the same number.
 INBOUND_STEPS = ("handshake", "tunnel", "virtual_ip")
-COUNTING_MS = 15_000  # A new holder of the virtual IP needs up to this long to count its unanswered clients.
+NAMED_MAX = 3  # how many clients of each kind a message names
 WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path"
 IF_ONLINE = "Silent clients may simply be offline. If they are not, check the network path to the gateways"
-CHECK_AGAIN = f"Check again in {COUNTING_MS // 1_000} seconds"
+CHECK_HANDSHAKES = "Compare their preshared keys, and check whether a filter drops the gateways' responses"
+CHECK_FILTERS = "With proxy ARP, also check for address filters in the switch or the hypervisor"
 
 
 def about_traffic(views: Views) -> str:
@@ -45,15 +46,12 @@ def about_unanswered_clients(views: Views) -> str:
     suspect = next(_suspects_for_requests(statuses), "")
     if sending >= SEVERAL_CLIENTS or suspect:
         who = counted(sending, "client sends requests and gets", "clients send requests and get")
-        return _join(f"{who} no answer from any gateway", suspect, trials, WHAT_TO_CHECK)
+        return _join(f"{who} no answer from any gateway", suspect, trials, *_what_to_check(statuses))
 
     silent = sum(map(_silent_at, statuses.values()))
     suspect = next(_suspects_for_silence(statuses), "")
     if silent >= MANY_SILENT_CLIENTS or suspect:
         return _join(_about_silence(silent), suspect, trials, IF_ONLINE)
-
-    if any(map(_has_just_inherited_outage, statuses.values())):
-        return _join("The virtual IP has just moved, and no client has been answered yet", trials, CHECK_AGAIN)
     return ""
 
 
@@ -81,12 +79,27 @@ def _silent_at(status: Status) -> int:
     return status["traffic"].get("silent_clients", 0) if "traffic" in status else 0
 
 
-def _has_just_inherited_outage(status: Status) -> bool:
-    """Without this, each move in a round of trials would seem to end the outage for some seconds."""
-    if "address" not in status:
-        return False
-    address = status["address"]
-    return bool(address.get("tried")) and address.get("held_ms", COUNTING_MS) < COUNTING_MS
+def _what_to_check(statuses: Mapping[str, Status]) -> Iterator[str]:
+    """The two kinds of unanswered client have different causes. An earlier release does not name them."""
+    traffic = [status["traffic"] for status in statuses.values() if "traffic" in status]
+    without_handshake = _some(name for each in traffic for name in each.get("without_handshake", []))
+    without_reply = _some(name for each in traffic for name in each.get("without_reply", []))
+    if without_handshake:
+        yield f"No handshake completes for {without_handshake}. {CHECK_HANDSHAKES}"
+    if without_reply:
+        yield f"No reply reaches {without_reply}"
+    if without_reply or not without_handshake:
+        yield WHAT_TO_CHECK
+    if without_reply and not any(map(_masquerades, statuses.values())):
+        yield CHECK_FILTERS
+
+
+def _some(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names)[:NAMED_MAX])
+
+
+def _masquerades(status: Status) -> bool:
+    return status.get("settings", {}).get("masquerade") == "true"
 
 
 def _suspects_for_requests(statuses: Mapping[str, Status]) -> Iterator[str]:

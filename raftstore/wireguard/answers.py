@@ -96,7 +96,8 @@ class AnswerWatch:
         }
         sending = [session_id for session_id, client in self._clients.items() if client.is_sending_in_vain(now_ns)]
         silent = [session_id for session_id, client in self._clients.items() if client.ignores_handshakes(now_ns)]
-        self.traffic = Traffic(now_ns, answered_ns, sending).with_silent(silent)
+        stuck = [session_id for session_id in sending if self._clients[session_id].is_stuck]
+        self.traffic = Traffic(now_ns, answered_ns, sending, stuck=stuck).with_silent(silent)
 
     def _note_growth(self, session_id: str, before: Peer | None, peer: Peer, now_ns: int) -> bool:
         """Return whether the client was answered since the last reading."""

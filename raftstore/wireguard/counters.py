@@ -2,7 +2,7 @@
 
 WireGuard counts only authenticated packets. A data packet is a multiple of 16 bytes, unless it fills the tunnel's MTU,
 and a handshake initiation is 148 bytes. The remainder of a counter's growth therefore reveals an initiation, even among
-data. This holds for both kernel WireGuard and `wireguard-go`.
+data, as long as that growth is too small for a full-size packet. This holds for kernel WireGuard and `wireguard-go`.
 
 A client that gets no reply sends an initiation every 5 s, and keeps sending data for as long as its keys are valid. If
 it completes no handshake in that time, the gateway's packets are not reaching it. It is *stuck*, and does not count as
@@ -18,6 +18,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from raftstore.config.tables import IPV6_MTU_MIN
 from raftstore.gateway.evidence import HEARD_NS, STUCK_CLIENTS
 from raftstore.wireguard.kernel.device import Peer
 
@@ -25,7 +26,8 @@ INITIATION_BYTES = 148
 PADDING_BYTES = 16
 SUSPECT_NS = 15 * 10**9  # how long to poll every second after a remainder without a handshake
 STUCK_INITIATIONS = 3  # Packet loss rarely breaks two handshakes in a row.
-INITIATIONS_APART_NS = 3 * 10**9  # Anything that looks like initiations but is more frequent is MTU-sized data.
+INITIATIONS_APART_NS = 3 * 10**9  # Anything that looks like initiations but is more frequent is unpadded data.
+DATA_OVERHEAD_BYTES = 32
 
 
 class Senders(NamedTuple):
@@ -48,14 +50,14 @@ class _Sender:
     def is_stuck(self) -> bool:
         return self.initiations >= STUCK_INITIATIONS
 
-    def note(self, count: int, now_ns: int, *, has_handshake: bool) -> None:
-        """Record `count` received bytes."""
+    def note(self, count: int, now_ns: int, *, has_handshake: bool, may_be_full: bool) -> None:
+        """Record `count` received bytes. If they may include a full-size packet, their remainder proves nothing."""
         self.sent_ns = now_ns
         rest = count % PADDING_BYTES
         if rest or has_handshake:
             self.suspect_until_ns = 0 if has_handshake else now_ns + SUSPECT_NS
         is_spaced = not self.initiations or now_ns >= self.initiated_ns + INITIATIONS_APART_NS
-        has_initiation = count >= INITIATION_BYTES and rest == INITIATION_BYTES % PADDING_BYTES
+        has_initiation = count >= INITIATION_BYTES and not may_be_full and rest == INITIATION_BYTES % PADDING_BYTES
         if has_initiation and is_spaced and not has_handshake:
             self.initiations += 1
             self.initiated_ns = now_ns
@@ -64,9 +66,10 @@ class _Sender:
 
 
 class CounterWatch:
-    """Compares each poll of the peers with the previous one."""
+    """Compares each poll of the peers with the previous one. `mtu` is that of the clients' files, or 0."""
 
-    def __init__(self) -> None:
+    def __init__(self, mtu: int = 0) -> None:
+        self._full_bytes = min(mtu or IPV6_MTU_MIN, IPV6_MTU_MIN) + DATA_OVERHEAD_BYTES  # Phones choose the least.
         self._peers: Mapping[str, Peer] = {}
         self._senders: dict[str, _Sender] = {}
         self.needs_each_second = False  # whether all senders may be stuck
@@ -87,7 +90,7 @@ class CounterWatch:
             if count := _growth(before, peer):
                 has_handshake = peer.last_handshake not in (0, before and before.last_handshake)
                 sender = senders.setdefault(session_id, _Sender())
-                sender.note(count, now_ns, has_handshake=has_handshake)
+                sender.note(count, now_ns, has_handshake=has_handshake, may_be_full=count >= self._full_bytes)
                 is_heard |= peer.last_handshake > 0 and count != INITIATION_BYTES and not sender.is_stuck
         are_suspect = all(now_ns < sender.suspect_until_ns for sender in senders.values())
         self.needs_each_second = len(senders) >= STUCK_CLIENTS and are_suspect

@@ -43,6 +43,7 @@ from raftstore.wireguard.egress import EGRESS, EGRESS_EVERY_S, EgressCheck
 from raftstore.wireguard.entry_guard import FOLLOW_EVERY_S, EntryGuard
 from raftstore.wireguard.expirer import EXPIRE_EVERY_S, Expirer
 from raftstore.wireguard.firewall_watch import FirewallWatch
+from raftstore.wireguard.first_day import FIRST_DAY_AFTER_MS, first_day_warnings
 from raftstore.wireguard.handshake_loop import HandshakeLoop
 from raftstore.wireguard.health_address import PING_EVERY_S, PINGS, HealthAddress
 from raftstore.wireguard.kernel.changes import ASK_EVERY_S, KernelChanges
@@ -56,6 +57,7 @@ from raftstore.wireguard.modes.floating_path import FloatingPath
 from raftstore.wireguard.modes.sides import side_of
 from raftstore.wireguard.other_gateways import MembershipWatch, reported_addresses
 from raftstore.wireguard.probe.mutual import MutualProbes, ProbeContext
+from raftstore.wireguard.refresher import REFRESH_EVERY_S, refresh_addresses
 from raftstore.wireguard.restorer import Restorer
 from raftstore.wireguard.warm_clients import WarmClients
 
@@ -107,7 +109,8 @@ class WireguardGateway(Gateway, DataPath):
         self._endpoints = FixedEndpoints()
         self._of_direct_clients: list[str] = []  # warnings
         self._dialler = Dialler(settings.address)
-        self._counters = CounterWatch()
+        self._has_had_client = False  # whether the session of any client here has had a real endpoint
+        self._counters = CounterWatch(settings.mtu)
         self._answers = AnswerWatch(self._counters.initiations)
         self._sweeps = 0  # the peer watch's sweep count when the counters were last compared
         self._egress = EgressCheck(settings, lambda: self.clients, self._engine.sessions.get)
@@ -147,6 +150,11 @@ class WireguardGateway(Gateway, DataPath):
         address = self._engine.mode.status().get("address")
         return address is not None and address["state"] == "announced"
 
+    def _is_settled_holder(self) -> bool:
+        """Return whether it has held the virtual IP for long enough to have all sessions, with their endpoints."""
+        address = self._engine.mode.status().get("address")
+        return address is not None and address.get("held_ms", 0) >= FIRST_DAY_AFTER_MS
+
     def _do(self, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
         call = asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
         call.add_done_callback(self._note_done)
@@ -166,6 +174,8 @@ class WireguardGateway(Gateway, DataPath):
         self._loops.repeat("the review of its clients", self._guard.watch, ASK_EVERY_S)
         self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
         self._loops.repeat("the expiry of clients", self._expirer.expire, EXPIRE_EVERY_S)
+        if not self._settings.masquerade:
+            self._loops.repeat("the announcement of its clients", self._refresh_addresses, REFRESH_EVERY_S)
         if self._settings.probe:
             self._loops.repeat("the probes", self._probes.run, COMPARE_S)
         if self._settings.health_address:
@@ -225,6 +235,15 @@ class WireguardGateway(Gateway, DataPath):
         """Repeat the gratuitous ARP, which may get lost, unless that would delay thousands of arriving clients."""
         if not self._adding.is_busy or len(self._peers) <= AT_ONCE:
             self._thread.submit(self._path.announce, peers)
+
+    async def _refresh_addresses(self) -> None:
+        await refresh_addresses(
+            self._served_addresses(), self.node.owns, partial(self._do, self._path.announce_address)
+        )
+
+    def _served_addresses(self) -> Iterator[tuple[str, str]]:
+        for session_id, peers in list(self._peers.items()):
+            yield from [(session_id, address) for peer in peers.values() for address in sorted(peer.addresses)]
 
     async def release(self, session_id: str) -> None:
         """Remove the client's peers and addresses."""
@@ -336,8 +355,10 @@ class WireguardGateway(Gateway, DataPath):
                 client.notes["last_handshake"] = peer.last_handshake
                 client.notes["received_bytes"] = peer.received_bytes
                 client.notes["sent_bytes"] = peer.sent_bytes
+        counts = self._count(served)
+        self._has_had_client |= counts["connected"] + counts["idle"] > 0
         self._status = {
-            "client_counts": self._count(served),
+            "client_counts": counts,
             "routers": self._guard.routers(),
             **self._comparison.status,
             **self._probes.status,
@@ -466,6 +487,8 @@ class WireguardGateway(Gateway, DataPath):
         findings = (*self._firewall.findings, *self._path.findings())
         warnings = [str(finding) for finding in findings if finding.severity is Impact.WARNS]
         warnings += self._probes.disputes
+        if not (self._has_had_client or self._path.has_announce_program) and self._is_settled_holder():
+            warnings += first_day_warnings(self._probes.status.get("probed", {}), self._settings.address)
         warnings += self._of_direct_clients
         warnings += self._expirer.warnings()
         return warnings + self._dialler.warnings() + self._guard.warnings() + self._comparison.warnings

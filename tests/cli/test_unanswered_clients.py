@@ -9,6 +9,8 @@ from tests.support.fake_node import first_map
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
 UNMEASURED = {"clients": {}, "fitness": "healthy", "trouble": None, "probed": PASSING}
 WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path."
+HANDSHAKES = "Compare their preshared keys, and check whether a filter drops the gateways' responses."
+FILTERS = "With proxy ARP, also check for address filters in the switch or the hypervisor."
 IF_ONLINE = "Silent clients may simply be offline. If they are not, check the network path to the gateways."
 TROUBLE = "the probe from vpn-1 fails at the step forwarding; type iptables -P FORWARD ACCEPT"
 DOUBTFUL = {"fitness": "doubtful", "trouble": TROUBLE, "warnings": [f"it goes on, although {TROUBLE}"]}
@@ -122,14 +124,29 @@ def test_the_verdict_names_a_closed_step(cluster):
     )
 
 
+def test_a_move_after_clients_have_left_raises_no_alarm(cluster):
+    arrange(cluster, gateway(), gateway() | holding(tried=["vpn-1"], held_ms=3_000))
+    assert causes_of(cluster) == []
+
+
 @pytest.mark.parametrize(
-    ("tried", "is_answering", "causes"),
-    [(["vpn-1"], False, ["clients_unanswered"]), (["vpn-1"], True, []), ([], False, [])],
-    ids=["a trial", "a successful trial", "an ordinary move"],
+    ("named", "masquerade", "advice"),
+    [
+        ({"without_handshake": ["alice", "bob"]}, "false", f"No handshake completes for alice, bob. {HANDSHAKES}"),
+        ({"without_reply": ["alice", "bob"]}, "true", f"No reply reaches alice, bob. {WHAT_TO_CHECK}"),
+        (
+            {"without_handshake": ["alice"], "without_reply": ["bob"]},
+            "false",
+            f"No handshake completes for alice. {HANDSHAKES} No reply reaches bob. {WHAT_TO_CHECK} {FILTERS}",
+        ),
+    ],
 )
-def test_an_outage_lasts_while_the_next_holder_starts_to_count(cluster, tried, is_answering, causes):
-    arrange(cluster, gateway(), gateway(is_answering=is_answering) | holding(tried=tried, held_ms=3_000))
-    assert causes_of(cluster) == causes
+def test_the_verdict_names_each_kind_of_unanswered_client_with_its_advice(cluster, named, masquerade, advice):
+    settings = {"settings": {"masquerade": masquerade}}
+    first = gateway(2) | settings
+    first["traffic"] |= named
+    arrange(cluster, first, gateway() | settings)
+    assert lines_of(cluster)[-1] == f"2 clients send requests and get no answer from any gateway. {advice}"
 
 
 def test_a_trial_is_only_a_remark_when_the_clients_have_stopped_asking(cluster):

@@ -88,3 +88,11 @@ def test_data_for_a_client_that_completes_no_handshake_is_not_an_answer():
     answered, asking = watch([(PING, PING)] * 15 + stuck)
     assert answered == list(range(1, 16))
     assert asking == list(range(25, 36))
+
+
+@pytest.mark.parametrize("every_s", [1, 4, 10])
+@pytest.mark.parametrize("mtu", [1_284, 1_380, 1_420, 1_436])
+def test_an_upload_of_full_size_packets_is_answered_at_any_mtu(mtu, every_s):
+    packets = next(count for count in (1, 3) if count * (mtu + 32) % 16 == INITIATION % 16)
+    growths = [(packets * (mtu + 32) * (second % every_s == 0) + PING, PING) for second in range(60)]
+    assert watch(growths) == (list(range(1, 61)), [])

@@ -63,9 +63,11 @@ def test_two_unanswered_clients_are_an_outage_and_one_with_passing_probes_is_not
 
             crowd = Crowd(net, 2, ())
             await until(lambda: site.change_clients(crowd.entries), within_s=WAIT_S, forgiven=(RaftstoreError,))
-            await until_status("the drop is taken for intended", lambda h: forwarding(h) == {"closed"} and not h.causes)
+            health = await until_status("the first day's fault shows", lambda h: "address filters" in str(h.remarks))
+            assert forwarding(health) <= {"closed", "unknown"} and health.causes == ["gateway_warns"]
 
             await asyncio.to_thread(crowd.connect, setup.endpoint)
+            await until_status("the drop is taken for intended", lambda h: forwarding(h) == {"closed"} and not h.causes)
             askers = [stack.enter_context(asker) for asker in crowd.sockets()]
             asking = tasks.create_task(keep_asking(askers, stack.enter_context(udp(net.inside, INSIDE[0]))))
             health = await until_status("the outage shows", lambda h: h.verdict.sentence.startswith("2 clients send"))

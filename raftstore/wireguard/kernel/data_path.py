@@ -273,6 +273,13 @@ class KernelPath:
         if peers and self._numbers:
             self.addresses.announce(self.addresses.own_among(addresses_of(peers)))
 
+    def announce_address(self, address: str) -> bool:
+        """Send a gratuitous ARP for one client address, if this machine answers for it. Returns whether it does."""
+        is_claimed = bool(self._numbers and self.addresses.own_among([address]))
+        if is_claimed:
+            self.addresses.announce([address])
+        return is_claimed
+
     def dial(self, peers: list[Peer]) -> None:
         """Initiate handshakes with these peers at their endpoints, unless they have since left or answered.
 

@@ -197,15 +197,16 @@ def test_a_takeover_prefers_a_gateway_that_passes(network):
     assert net.holder_and_standby()[0] == other
 
 
-def test_a_step_that_fails_everywhere_raises_no_alarm_until_it_has_worked(network):
+def test_a_step_that_fails_everywhere_is_no_fault_of_a_gateway_until_it_has_worked(network):
     net = network()
     for name in net.machines:
         firewall(net, name, "forward", 'meta mark 0 oifname "eth0" drop')
     net.start(**KEYS)
     for name in net.machines:
         net.wait_for_steps(name, handshake="passes", tunnel="passes", forwarding="closed")
-    net.wait(lambda: net.command("status").exit_code == 0)
-    assert net.alarms() == []
+    net.wait(lambda: "no client has connected yet" in net.command("status").output)
+    assert net.command("status").exit_code == 6 and all("address filters" in alarm for alarm in net.alarms())
+    assert {net.told(name)["fitness"] for name in net.machines} == {"healthy"}
 
     firewall(net, "vpn-1", "forward")
     wait_for_alarm(net, "vpn-2", "forwarding")
