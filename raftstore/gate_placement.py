@@ -217,12 +217,15 @@ def _selector(place: Place, handle: str) -> tuple[str, ...]:
     return "dev", place.device, place.direction, "prio", "1", "handle", handle, "protocol", "all", "bpf"
 
 
+_QDISCS = re.compile(r"(?m)(?:^qdisc .*\n(?:[ \t].*\n|\n)*)+")  # Some, such as mqprio, continue on indented lines.
+
+
 def _filters_of(hooks: list[Hook]) -> dict[Hook, str]:
     """Return the output of `tc filter show` for each hook, or nothing if a device is missing."""
     # One `tc` call covers all hooks. Each device's qdiscs are printed before its filters, and act as separators.
     questions = (f"qdisc show dev {device}\nfilter show dev {device} {direction}\n" for device, direction in hooks)
     try:
-        _, *answers = re.split(r"(?m)(?:^qdisc .*\n)+", run("tc", "-batch", "-", text="".join(questions)))
+        _, *answers = _QDISCS.split(run("tc", "-batch", "-", text="".join(questions)))
     except CommandError:
         return {}
     return dict(zip(hooks, answers, strict=True)) if len(answers) == len(hooks) else {}

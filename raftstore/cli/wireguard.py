@@ -12,11 +12,10 @@ import click
 from raftstore.cli.empty_values import MayBeEmpty
 from raftstore.cli.help import TaskGroup
 from raftstore.cli.output import console, print_progress, show
-from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Option, Target, api_command, file_or_stdin
 from raftstore.cli.wireguard_files import export, import_
 from raftstore.cli.wireguard_key import rotate_key
-from raftstore.cli.wireguard_output import client_output
+from raftstore.cli.wireguard_output import ClientFilePath, client_output
 from raftstore.cli.wireguard_probe import probe
 from raftstore.cli.wireguard_settings import client_settings
 from raftstore.cli.wireguard_table import client_table
@@ -67,7 +66,7 @@ def _client_options(removable: type[click.Option]) -> Option:
         click.option(
             "--file",
             "path",
-            type=TypedPath(path_type=Path, readable=False),
+            type=ClientFilePath(path_type=Path, readable=False),
             metavar="FILE",
             help="Write the configuration to a new file that only its owner can read.",
         ),

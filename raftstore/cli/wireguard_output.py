@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -14,12 +15,27 @@ import click
 
 from raftstore.cli.exits import ERROR
 from raftstore.cli.output import print_progress, show
+from raftstore.cli.paths import TypedPath
 from raftstore.system.disk import OsDisk
 from raftstore.system.platform import sync_file
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.clients.client_file import qr_code
 
 WHITE, BLACK = 231, 232  # from the 256-color palette, because a terminal's theme may redefine the first 16
+_WG_QUICK_NAME = re.compile(r"[A-Za-z0-9_=+.-]{1,15}\.conf")  # The name becomes that of a network device.
+
+
+class ClientFilePath(TypedPath):
+    """The type of `--file`. A mistake here would put the only copy of a private key where no one looks for it."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Refuse a directory, and an option that has taken the place of an empty variable."""
+        text = str(value)
+        if text.endswith("/"):
+            self.fail(f"{text} names a directory. Add a file name, as in {text}alice.conf.", param, ctx)
+        if text.startswith("--"):
+            self.fail(f"{text} looks like an option, so the file name is missing.", param, ctx)
+        return super().convert(value, param, ctx)
 
 
 class ClientOutput:
@@ -49,6 +65,11 @@ class ClientOutput:
             _print_qr_code(result["configuration"])
         saved = result | {"configuration": None, "file": str(path)}
         show(self._output, saved, f"Wrote the configuration of {result['client']} to {path}.")
+        if not _WG_QUICK_NAME.fullmatch(path.name):
+            print_progress(
+                "wg-quick and the Android app refuse that file name. For them, rename it to NAME.conf, where NAME has "
+                "at most 15 letters, digits and signs of _=+.-"
+            )
 
     def _print(self, result: dict[str, Any]) -> None:
         if self._qr and self._output != "json":

@@ -191,7 +191,8 @@ def check_bpffs(bpffs: str) -> None:
     about = ctypes.create_string_buffer(256)
     if _LIBC.statfs(os.fsencode(bpffs), about) or int.from_bytes(about.raw[:4], "little") != _BPF_FS_MAGIC:
         raise GateError(
-            f"{bpffs} is not a bpffs; run `mount -t bpf bpf {quoted(bpffs)}`, which needs a kernel with BPF"
+            f"{bpffs} is not a bpffs; run `mount -t bpf bpf {quoted(bpffs)}` on the host, which needs a kernel "
+            "with BPF. A container must share that mount, because the gate's links would end with one of its own"
         )
 
 
@@ -322,7 +323,9 @@ def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) 
     if code == errno.ENOENT:
         raise FileNotFoundError
     if code in (errno.EPERM, errno.EACCES):
-        advice = "run it as root outside of user namespaces, or with CAP_BPF and CAP_NET_ADMIN and a bpffs of its own"
+        advice = (
+            "run it as root outside of user namespaces, or with CAP_BPF and CAP_NET_ADMIN and write access to the bpffs"
+        )
         raise BpfDeniedError(f"this process is not allowed to use BPF; {advice}{locked_memory_advice()}")
     refusal = _RefusedError(f"the kernel refuses eBPF ({os.strerror(code)}); it must be Linux 5.8 or later, with BPF")
     refusal.code = code

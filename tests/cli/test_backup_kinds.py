@@ -214,3 +214,16 @@ def test_a_terminal_is_refused(command):
         os.close(ours)
         os.close(terminal)
     assert refused.returncode == 2 and b"is a terminal" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(b"", b"Saved 0 sessions.\n"), (b"Welcome!\n", b""), (b"Welcome!\n" * 500, bytes(4_000))],
+    ids=["a report", "a banner", "both and padding"],
+)
+def test_a_backup_with_other_bytes_around_it_comes_with_the_command_that_cuts_it_out(before, after) -> None:
+    result = inspect(before + BACKUP + after)
+    assert result.exit_code == 1 and "not intact" not in result.stderr
+    command = result.stderr.partition("To cut it out: ")[2].strip().replace("FILE", "monday.packed")
+    subprocess.run(["sh", "-c", command], check=True)
+    assert Path("backup.snap").read_bytes() == BACKUP

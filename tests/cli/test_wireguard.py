@@ -631,3 +631,16 @@ def test_a_move_to_the_holder_makes_it_the_home(gateways, monkeypatch, home, is_
     monkeypatch.setattr(holder, "status", lambda: status() | {"address": ANNOUNCED | {"epoch": 1, "home": home}})
     assert gateways.run("wireguard", "move", "--address", "--to", "vpn-1").exit_code == 0
     assert any(call[0] == "set_value" for call in holder.calls) is is_reset
+
+
+@pytest.mark.parametrize(("name", "message"), [("clients/", "names a directory"), ("--qr", "looks like an option")])
+def test_a_file_name_that_is_a_mistake_adds_no_client(gateways, tmp_path, monkeypatch, name, message):
+    monkeypatch.chdir(tmp_path)
+    result = gateways.run("wireguard", "add", "alice", "--file", name)
+    assert (result.exit_code, message in result.stderr, entries(gateways)) == (2, True, {})
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("alice-macbook.conf", False), ("alice-macbook-air.conf", True)])
+def test_a_file_name_that_wg_quick_refuses_gets_a_warning(gateways, tmp_path, name, is_refused):
+    result = gateways.run("wireguard", "add", "alice", "--file", str(tmp_path / name))
+    assert (result.exit_code, "wg-quick" in result.stderr) == (0, is_refused)

@@ -140,3 +140,8 @@ def test_doctor_distinguishes_a_gateway_from_another_program(machine):
         assert checked()[0] is Verdict.PROBLEM
     machine.open()
     assert checked() == (Verdict.OK, "answers")
+
+
+def test_head_gets_the_status_of_get_without_a_body(machine):
+    machine.open().node = node_with(True)
+    assert machine.ask(READYZ.replace(b"GET", b"HEAD")) == (200, b"")

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO
 
 from raftstore.errors import CorruptionError
+from raftstore.manage.backup.surplus import about_surplus
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
 from raftstore.store.storage.snapshot_format import MAGIC, has_trailer
 from raftstore.store.storage.values import REMEDY
@@ -135,6 +136,8 @@ def _refuse_other_kind(file: ReadOnlyFile, source: str) -> None:
     if not head:
         raise CorruptionError(f"{source}: the file is empty")
     kind = kind_of(head)
+    if kind in (None, TEXT, BACKUP) and (surplus := about_surplus(file)):
+        raise DamagedBackupError(f"{source}: {surplus}")
     is_remnant = kind is TEXT and (MAGIC.startswith(head[: len(MAGIC)]) or has_trailer(file))
     if kind is not None and kind is not BACKUP and not is_remnant:
         raise DamagedBackupError(f"{source}: {mismatch(kind, BACKUP, source)}")

@@ -138,7 +138,9 @@ async def set_wireguard_client(
     if expires_at is not None:
         progress(about_expiry(name, expires_at))
     if is_interrupted:
-        progress(f"The gateways serve {name} again within timing.lease_ttl_ms.")
+        settings = {} if applied is None else dict(applied.settings)
+        lease_ms = settings.get("timing.lease_ttl_ms", cluster.config.timing.lease_ttl_ms)
+        progress(f"The gateways serve {name} again within {int(lease_ms) / 1_000:g} s.")
     entry = all_clients.pop(name)
     if keeps_file:
         return ChangedWireguardClient(name, entry.addresses, entry.key, None)

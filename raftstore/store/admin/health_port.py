@@ -29,7 +29,7 @@ PROBE_TIMEOUT_S = 3.0  # A connection to `health_port` is closed after this time
 BODIES = {HTTPStatus.OK: "ok\n", HTTPStatus.SERVICE_UNAVAILABLE: "not ok\n"}
 
 _LIVEZ = b"/livez"
-_REQUEST = re.compile(rb"GET (/livez|/readyz)(\?\S*)? HTTP/1\.[01]\r?\n")
+_REQUEST = re.compile(rb"(?:GET|HEAD) (/livez|/readyz)(\?\S*)? HTTP/1\.[01]\r?\n")
 _END_OF_HEAD = re.compile(rb"\n\r?\n")
 
 log = logging.getLogger("raftstore.admin")
@@ -111,6 +111,8 @@ class _HealthConnection(Accepted):
     def _answer(self, status: HTTPStatus) -> None:
         body = BODIES.get(status, "this port answers only GET /livez and GET /readyz\n")
         fields = f"Content-Type: text/plain\r\nContent-Length: {len(body)}\r\nConnection: close"
+        if self._head.startswith(b"HEAD "):
+            body = ""
         self._transport.write(f"HTTP/1.1 {status.value} {status.phrase}\r\n{fields}\r\n\r\n{body}".encode())
         self._transport.close()
 

@@ -30,6 +30,7 @@ from raftstore.system.disk import ReadOnlyFile
 FORMAT_VERSION = 1
 MAGIC = b"RSTSNAP\x01"
 TRAILER_MAGIC = b"RSTSEND\x01"
+TRAILER_MAGIC_AT = 4  # its offset in the trailer
 SUFFIX = ".snap"
 OWN_SUFFIX = ".own.tmp"  # appended to the name while the file is being written
 PEER_SUFFIX = ".peer.tmp"  # appended to the name while the file is being received

@@ -14,7 +14,7 @@ from raftstore.wireguard.server_files.model import ServerPeer
 DATE_CHARS_MAX = 64  # Longer text in a file is not an expiry date.
 DATE_ADVICE = "write it like 2027-03-31T18:00:00Z"
 
-_COMMENT = re.compile(r"# ?raftstore (expires|expired)\b(.*)")
+_COMMENT = re.compile(r"#\s*raftstore\s+(expires|expired)\b(.*)", re.IGNORECASE)
 _DAY = re.compile(r"\d{4}-\d\d-\d\d")
 
 
@@ -43,6 +43,6 @@ def read_date_comment(peer: ServerPeer, comments: Iterable[str]) -> None:
     """Set the peer's date from its comments. A peer with a corrupt date is skipped, or it would never expire."""
     for comment in filter(None, map(_COMMENT.fullmatch, comments)):
         peer.expires_at = read_date(comment[2].strip())
-        peer.has_expired = peer.is_disabled and comment[1] == "expired"
+        peer.has_expired = peer.is_disabled and comment[1].lower() == "expired"
         if peer.expires_at is None:
             peer.problem = f"the expiry date in its comment cannot be read; {DATE_ADVICE}"

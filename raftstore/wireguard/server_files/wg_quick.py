@@ -32,6 +32,7 @@ _NOT_TAKEN_OVER = {  # the values that mean the default, and the advice for any 
 _BETWEEN_COMMANDS = re.compile(r"(?<!\\);|&&|\|\|")
 _DEVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,14}")
 _WORDS = re.compile(r"(?:[A-Z][a-z]{2,11}){1,4}")  # matches names such as ListenPort, but not fragments of a key
+_AMNEZIA_KEY = re.compile(r"Jc|Jmin|Jmax|[SH][1-4]|I[1-5]", re.IGNORECASE)
 _OWN_PROXY_HOOK = re.compile(r"printf 'neigh \w+ proxy %s dev \S+' [0-9a-f:. ]+\| ip -force -batch - \|\| true")
 _KEY_FILE = re.compile(r"\bwg set .*\bprivate-key (/[\w%./-]+)")
 _PRESHARED_KEY = re.compile(r"\bpeer (\S+)(?= )(?:(?!\bpeer ).)* preshared-key ")
@@ -172,6 +173,8 @@ class _WgQuickReader:
                 self.android_setting = setting
             case name if name in PEER_KEYS:
                 raise setting.wrong("this belongs to a peer. Is a [Peer] line missing above it?")
+            case name if _AMNEZIA_KEY.fullmatch(name):
+                raise setting.wrong("this is a file of AmneziaWG, whose clients cannot connect to plain WireGuard.")
             case _:
                 raise _unknown_key("[Interface]", setting, INTERFACE_KEYS)
 

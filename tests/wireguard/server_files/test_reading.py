@@ -74,6 +74,17 @@ def test_our_own_comment_survives_typographic_quotes():
     assert (found.name, found.label) == ("oak", "Old oak")
 
 
+@pytest.mark.parametrize("start", ["# raftstore expires", "# Raftstore expires", "#  raftstore  Expires"])
+def test_an_expiry_date_is_read_however_its_comment_was_typed(start):
+    [found] = read(INTERFACE + peer(2, f"{start} 2031-03-31T18:00:00Z")).peers
+    assert found.expires_at == 1_932_746_400
+
+
+def test_a_file_of_amneziawg_is_named():
+    with pytest.raises(ConfigError, match="AmneziaWG"):
+        read(INTERFACE + "Jc = 4\n" + peer(2))
+
+
 def test_case_spaces_and_comments_are_ignored_as_in_wg():
     [found] = read(
         f"[interface] # ours\nlistenport=51820 # usual\n[ P EER ]\nPUBLIC KEY={key(2)[:9]} {key(2)[9:]} # a phone\n"
