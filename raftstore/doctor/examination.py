@@ -72,6 +72,7 @@ def examine(
     checks = [
         Check("address", Verdict.WARNING, f"{clash.key}: {clash.problem}", clash.remedy)
         for clash in clashes_in(config.wireguard, config.nodes)
+        if clash.key != "wireguard.tunnel_addresses"  # `check_ranges_are_free` says more about those.
     ]
     if not own:
         own, how_found = _find_own_nodes(config, names)

@@ -372,7 +372,7 @@ def test_status_warns_before_a_certificate_expires(cluster: FakeCluster) -> None
     for name, days in (("vpn-1", 29), ("vpn-2", 31)):
         cluster.nodes[name].extra_status = {"certificate_end_ms": (time.time() + 86_400 * days) * 1_000}
     shown = " ".join(cluster.run("status").stdout.split())
-    assert "Renew it: raftstore cert renew vpn-1." in shown
+    assert "install the new bundles: raftstore cert renew vpn-1" in shown
     assert "renew vpn-2" not in shown
 
 

@@ -185,7 +185,7 @@ def test_machines_in_the_clients_range_are_named_but_not_the_clients_of_another_
         assert not [check for check in examined(host, config).checks if "other machines on eth1" in check.detail]
         lan.run("nft", "-f", "-", text=ARP_INSPECTION)
         report = examined(host, config, scan=True)
-        assert "packets 0 " in lan.run("nft", "list", "ruleset")
+        lan.run("sh", "-c", "nft list ruleset | grep 'counter packets 0 '")  # The switch's limit was never exceeded.
         assert saying(report, "use 10.20.128.3, 10.20.128.14 in the clients' range").verdict is Verdict.WARNING
         assert not problems(report), report
 
