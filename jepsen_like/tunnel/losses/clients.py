@@ -37,6 +37,9 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 SEND_EVERY_S = 0.2
 TCP_EVERY_TURNS = 5
 TCP_TIMEOUT_MS = 35_000  # A connection fails if its data stays unacknowledged for this long.
+MTU = 1_420
+FULL_PAYLOAD_BYTES = MTU - 28  # without the headers of IPv4 and UDP
+UPLOAD_PACKETS = 3  # At this MTU they leave the same remainder in WireGuard's counter as a handshake initiation.
 PAYLOAD_BYTES = 64  # A keepalive has none, so WireGuard's counters can tell the two apart.
 
 Target = tuple[str, int]
@@ -55,6 +58,9 @@ class TrafficPattern:
     wakes_s: float = -math.inf  # since the start of the row
     is_late: bool = False  # whether it connects only when it wakes. Otherwise it sends keepalives until then.
     also_sends_to: Target | None = None  # from the start of the row, awake or not
+    asks_every_s: float = 0  # how often it sends the server one request while it is not awake, or 0 for never
+    uploads_every_s: float = 0  # how often it also sends three full-size packets, or 0 for never
+    leaves_s: float = math.inf  # when its machine is switched off. The server then keeps sending to it.
 
 
 class TunnelClient:
@@ -70,6 +76,8 @@ class TunnelClient:
         self.is_dialing = False  # whether it has started to open its TCP connection
         self.is_connected = False  # whether that connection has ever carried an answer
         self.is_broken = False
+        self.has_left = False
+        self.seen_at: Target | None = None  # where the server sends to reach it
         self._host = host
         self._private_key = new_key()
         self.entry = ClientEntry(public_key(self._private_key), (self.address,), SERVER_PUBLIC_KEY)
@@ -77,11 +85,16 @@ class TunnelClient:
     def configure(self, virtual_ip: str) -> None:
         """Bring the tunnel up. A late client gets no keepalive, so it sends nothing before its first request."""
         make_device(self._host, self.name)
-        self._host.ip(f"address add {self.address} dev {self.name}", f"link set {self.name} mtu 1420 up")
+        self._host.ip(f"address add {self.address} dev {self.name}", f"link set {self.name} mtu {MTU} up")
         peer = ["peer", SERVER_PUBLIC_KEY, "endpoint", f"{virtual_ip}:{PORT}"]
         peer += ["allowed-ips", f"{INNER_RANGE},{CLIENT_RANGE}"]
         peer += ["persistent-keepalive", "off" if self.habit.is_late else str(KEEPALIVE_S)]
         self._host.run("wg", "set", self.name, "private-key", "/dev/stdin", *peer, text=self._private_key)
+
+    def leave(self) -> None:
+        """Stop answering, as a laptop does when it is closed."""
+        self.has_left = True
+        self._host.run("wg", "set", self.name, "peer", SERVER_PUBLIC_KEY, "remove")
 
     def open_socket(self, kind: socket.SocketKind) -> socket.socket:
         """Return a socket in this client's tunnel."""
@@ -90,6 +103,10 @@ class TunnelClient:
         made.bind((self.address, 0))
         made.setblocking(False)
         return made
+
+
+def _is_due(turn: int, every_s: float) -> bool:
+    return every_s > 0 and turn % round(every_s / SEND_EVERY_S) == 0
 
 
 class Conversations:
@@ -101,7 +118,7 @@ class Conversations:
         self._clients = clients
         self._selector = selectors.DefaultSelector()
         self._sockets = contextlib.ExitStack()
-        self._listen(udp(net.inside, *ECHO), self._echo_datagram)
+        self._server = self._listen(udp(net.inside, *ECHO), self._echo_request)
         self._listen(udp(net.inside, *SINK), self._note_answer)
         self._listen(net.inside.inside(lambda: socket.create_server(ECHO)), self._accept)
         for gateway in net.gateways:
@@ -149,9 +166,14 @@ class Conversations:
     def _send(self, client: TunnelClient, turn: int) -> None:
         habit = client.habit
         elapsed_s = time.monotonic() - self.start_s
+        if elapsed_s >= habit.leaves_s:
+            self._send_to_absent(client)
+            return
         is_awake = elapsed_s >= habit.wakes_s
-        if is_awake or not (client.has_tunnel or habit.is_late):
+        if is_awake or not (client.has_tunnel or habit.is_late) or _is_due(turn, habit.asks_every_s):
             self._send_datagram(client, ECHO)
+        for _ in range(UPLOAD_PACKETS if elapsed_s >= 0 and _is_due(turn, habit.uploads_every_s) else 0):
+            self._send_datagram(client, SINK, FULL_PAYLOAD_BYTES)
         if habit.also_sends_to is not None and elapsed_s >= 0:
             self._send_datagram(client, habit.also_sends_to)
         # A SYN that waited for the handshake would give TCP a round-trip time of seconds.
@@ -160,13 +182,19 @@ class Conversations:
         if turn % TCP_EVERY_TURNS == 0 and client.is_dialing and (is_awake or not client.is_connected):
             self._use_stream(client, lambda stream: stream.send(bytes(PAYLOAD_BYTES)))
 
-    def _send_datagram(self, client: TunnelClient, target: Target) -> None:
+    def _send_to_absent(self, client: TunnelClient) -> None:
+        if not client.has_left:
+            client.leave()
+        if client.seen_at is not None:
+            self._server.sendto(bytes(PAYLOAD_BYTES), client.seen_at)
+
+    def _send_datagram(self, client: TunnelClient, target: Target, size: int = PAYLOAD_BYTES) -> None:
         """Send a datagram. Only those for the server are requests, which can be lost."""
         header = _HEADER.pack(client.number, len(client.requests))
         if target in (ECHO, SINK):
             client.requests.append(Request(time.monotonic()))
         with contextlib.suppress(BlockingIOError):
-            self._datagrams[client.number].sendto(header.ljust(PAYLOAD_BYTES), target)
+            self._datagrams[client.number].sendto(header.ljust(size), target)
 
     def _note_answer(self, receiver: socket.socket) -> None:
         """Handle an answer at a client. For one-way traffic, arrival at the server counts instead."""
@@ -209,6 +237,12 @@ class Conversations:
         return False
 
     # --- the server and the resolvers ---------------------------------------------------------------------------------
+    def _echo_request(self, receiver: socket.socket) -> None:
+        with contextlib.suppress(OSError):  # A fault may have removed the return route.
+            payload, sender = receiver.recvfrom(PAYLOAD_BYTES)
+            self._clients[_HEADER.unpack_from(payload)[0]].seen_at = sender
+            receiver.sendto(payload, sender)
+
     def _echo_datagram(self, receiver: socket.socket) -> None:
         with contextlib.suppress(OSError):  # A fault may have removed the return route.
             receiver.sendto(*receiver.recvfrom(PAYLOAD_BYTES))

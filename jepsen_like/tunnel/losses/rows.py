@@ -44,6 +44,10 @@ ONE_CALLS_A_DEAD_HOST = (
     TrafficPattern(wakes_s=45),
     TrafficPattern(wakes_s=45),
 )
+UPLOADING = TrafficPattern(uploads_every_s=10)
+LEAVING = TrafficPattern(leaves_s=1)
+LOGGING = TrafficPattern(wakes_s=110, also_sends_to=SINK)
+LOGGING_AND_ASKING = TrafficPattern(wakes_s=110, also_sends_to=SINK, asks_every_s=20)
 
 USUAL = Layout()
 HEALTH_ADDRESS = Layout(has_health_address=True)
@@ -136,6 +140,14 @@ _ROWS = [
         [], ONE_WAY, watch_s=50),
     Row("dead-host", "One client talks to a dead host, and the others are idle.",
         [], ONE_CALLS_A_DEAD_HOST, watch_s=50),
+
+    # --- no fault at all, with a few clients and with enough for a trial ---
+    *(Row(f"uploads-{count}", f"{count} clients upload full-size packets every 10 s.",
+        [], (UPLOADING,) * count, watch_s=50) for count in (3, 12)),
+    *(Row(f"users-leave-{count}", f"All {count} users leave while the server sends to them.",
+        [], (LEAVING,) * count, watch_s=90) for count in (3, 12)),
+    *(Row(f"one-way-replies-{count}", f"{count} clients send one way, and one gets a reply every 20 s.",
+        [], (LOGGING_AND_ASKING, *(LOGGING,) * (count - 1)), watch_s=115) for count in (3, 12)),
 
     # --- announce programs ---
     Row("announce-slow-off", "Announcing takes 60 s, and the holder loses power.",
