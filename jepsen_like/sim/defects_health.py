@@ -78,7 +78,7 @@ def _blames_itself(original: Any) -> Any:
 def _forgets_the_trials(original: Any) -> Any:
     """Every trial is treated as the first of a round, with no backoff."""
     return lambda situation, memory: original(
-        situation, memory._replace(home="", tried=(), rounds=choice.MoveBackoff())
+        situation, memory._replace(home="", tried=(), rounds=choice.MoveBackoff(), guess=choice.Guess())
     )
 
 
@@ -194,7 +194,10 @@ _OF_FLOATING: dict[str, Defect] = {
     "dispute-begins-a-trial": Defect(
         "A fault of the standby moves the virtual IP, although clients get responses.",
         "needless_move",
-        attribute(choice, "_is_starving", lambda _: lambda situation: situation.fails_probe),
+        several(
+            attribute(choice, "_is_starving", lambda _: lambda situation: situation.fails_probe),
+            attribute(choice, "_calls_for_round", lambda _: lambda situation: situation.fails_probe),
+        ),
     ),
     "nobody-is-tried": Defect(
         "The holder keeps the virtual IP, although its clients get no responses.",

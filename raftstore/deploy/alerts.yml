@@ -161,7 +161,7 @@ groups:
         labels: { severity: page, cause: clients_unanswered }
         annotations:
           summary: 'No gateway of {{ $labels.cluster }} answers any client, and clients seem to be cut off'
-          description: '`raftstore status` says whether the clients are sending or silent, which gateways were tried, and what to check.'
+          description: '`raftstore status` says whether the clients are sending or silent, which gateways were tried, and what to check. If none was, try `raftstore wireguard move`.'
       - alert: RaftstoreAllClientsRefused
         expr: >-
           group by (job, cluster) (raftstore:node and on (job, instance) raftstore_clients{state="refused"} > 0)

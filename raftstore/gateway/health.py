@@ -312,11 +312,13 @@ class DataPathHealth(GatewayHealth):
         """Return what the checks, the probes and the clients say about this gateway."""
         trouble = self.trouble
         fails_way_in = any(fault.is_way_in for fault in self._data_path.faults())
+        probed = self._data_path.status().get("probed", {})  # It lacks the virtual IP while that step is unknown.
         return HealthSummary(
             has_own_fault=trouble is not None and trouble.serves <= Fitness.DOUBTFUL,
             is_forwarding_disputed=self._data_path.is_forwarding_disputed(),
             fails_probe=fails_way_in or self._data_path.is_disputed(),
             traffic=self.traffic(),
+            passes_probes="virtual_ip" in probed and all(result == "passes" for result in probed.values()),
         )
 
     def status(self) -> GatewayStatus:

@@ -46,7 +46,9 @@ def about_unanswered_clients(views: Views) -> str:
     suspect = next(_suspects_for_requests(statuses), "")
     if sending >= SEVERAL_CLIENTS or suspect:
         who = counted(sending, "client sends requests and gets", "clients send requests and get")
-        return _join(f"{who} no answer from any gateway", suspect, trials, *_what_to_check(statuses))
+        return _join(
+            f"{who} no answer from any gateway", suspect, trials, *_what_to_check(statuses), _about_move(statuses)
+        )
 
     silent = sum(map(_silent_at, statuses.values()))
     suspect = next(_suspects_for_silence(statuses), "")
@@ -92,6 +94,17 @@ def _what_to_check(statuses: Mapping[str, Status]) -> Iterator[str]:
         yield WHAT_TO_CHECK
     if without_reply and not any(map(_masquerades, statuses.values())):
         yield CHECK_FILTERS
+
+
+def _about_move(statuses: Mapping[str, Status]) -> str:
+    """Suggest a move if no other gateway has been tried, because a few clients do not start a trial."""
+    addresses = [status["address"] for status in statuses.values() if "address" in status]
+    others = [
+        name for name, status in statuses.items() if "address" not in status and status.get("fitness") == "healthy"
+    ]
+    if not addresses or not others or any(address.get("tried") for address in addresses):
+        return ""
+    return f"To try another gateway, run `raftstore wireguard move --to {others[0]}`"
 
 
 def _some(names: Iterable[str]) -> str:

@@ -124,6 +124,13 @@ def test_the_verdict_names_a_closed_step(cluster):
     )
 
 
+def test_the_verdict_suggests_a_move_unless_another_gateway_has_been_tried(cluster):
+    arrange(cluster, gateway(2) | holding(), gateway())
+    assert lines_of(cluster)[-1].endswith("To try another gateway, run `raftstore wireguard move --to vpn-2`.")
+    cluster.nodes["vpn-1"].extra_status |= holding(tried=["vpn-1", "vpn-2"])
+    assert "wireguard move" not in lines_of(cluster)[-1]
+
+
 def test_a_move_after_clients_have_left_raises_no_alarm(cluster):
     arrange(cluster, gateway(), gateway() | holding(tried=["vpn-1"], held_ms=3_000))
     assert causes_of(cluster) == []

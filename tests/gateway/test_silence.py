@@ -107,7 +107,8 @@ async def test_clients_that_left_before_a_move_are_reported_as_silent_unless_the
         await until(lambda: len(second.engine.health.traffic().asking) == 4)  # They still count toward a trial.
         assert second.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": 0, "silent_clients": 4}
         second.traffic = lambda: Traffic(asking=names[:1])
-        assert second.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": 1, "silent_clients": 3}
+        counts = {"is_answering": False, "unanswered_clients": 1, "silent_clients": 3}
+        assert second.node.status()["traffic"] == counts | {"without_reply": ["c0"]}
 
 
 @both_modes

@@ -2,8 +2,10 @@
 
 Checks and probes cannot detect every fault, and cannot always attribute one. Client traffic is the final test:
 
-- **A trial.** If clients send and get no reply, each other healthy gateway is tried once, provided that several clients
-  are affected or a probe fails. Then the address stays put until a client gets a reply or a check result changes.
+- **A trial.** If clients send and get no reply, each other healthy gateway is tried once, provided that enough clients
+  are affected. The better the probes vouch for the holder, the more it takes. Then the address stays put until a client
+  gets a reply or a check result changes. A round that no probe has called for is a *guess*. One that has helped no one
+  is not repeated for half a day. Otherwise one-way traffic with occasional replies would move the address forever.
 - **The return.** The address goes back to its *home*, where clients were last served, unless its new holder proves
   itself by replying to a client. While the holder's forwarding is disputed, a reply counts only during a trial, because
   a broken gateway may still send replies of its own, for example from a DNS resolver.
@@ -22,7 +24,11 @@ from typing import NamedTuple
 import orjson
 
 CHOICE_LEVEL = 4  # A gateway of an earlier release would neither keep the memory nor return the address.
-SEVERAL_CLIENTS = 2
+SEVERAL_CLIENTS = 2  # start a trial while a probe step is closed or unknown
+MANY_CLIENTS = 10  # start one although every step passes. A few users may go home together, or send one-way traffic.
+STUCK_CLIENTS = 3  # start one in any case if they complete no handshake, because they are known to be online
+GUESS_PAUSE_MS = 12 * 3_600_000  # after a guess that has helped no one, unless a check changes
+HELP_PROVEN_MS = 20_000  # By then the new holder would have counted clients that are still unanswered.
 PROOF_MS = 10_000  # how long a new holder has to reply to a client
 IDLE_TRIAL_MS = 40_000  # how long a trial waits for previously unanswered clients to send again
 QUIET_MS = 8_000  # If any client got a reply within this time, the other clients' problems are their own.
@@ -49,6 +55,14 @@ class MoveBackoff(NamedTuple):
         return MoveBackoff(self.moves + 1 if now_ms < self.last_ms + CALM_MS else 1, now_ms)
 
 
+class Guess(NamedTuple):
+    """The last round of trials that began without a failing probe, until it is known to have helped."""
+
+    at_ms: int = 0  # when it began, or when a gateway on trial first replied. 0 if there is none.
+    checks: int = 0  # a checksum of the check results when it began
+    was_answered: int = 0  # 1 if a gateway on trial has replied, which may be a coincidence
+
+
 class Memory(NamedTuple):
     """The state that each holder passes to the next, as the value of the address's session. Times are cluster time."""
 
@@ -60,11 +74,12 @@ class Memory(NamedTuple):
     home_refused_ms: int = 0  # when the home last failed to announce the address, or 0
     rounds: MoveBackoff = MoveBackoff()
     returns: MoveBackoff = MoveBackoff()
+    guess: Guess = Guess()  # 0.4.0 drops it, which only allows another round.
 
     def encode(self) -> bytes:
         """Return the session's value. A later release may append fields."""
-        *simple, rounds, returns = self
-        return orjson.dumps([*simple, *rounds, *returns])
+        *simple, rounds, returns, guess = self
+        return orjson.dumps([*simple, *rounds, *returns, *(guess if guess.at_ms else ())])
 
     @classmethod
     def decode(cls, value: bytes | None) -> Memory:
@@ -75,19 +90,20 @@ class Memory(NamedTuple):
             return cls()
         match fields:
             case [str(home), str(announcer), list(tried), bool(is_trial), *numbers] if len(numbers) >= _NUMBERS:
-                numbers = numbers[:_NUMBERS]
+                numbers, later = numbers[:_NUMBERS], numbers[_NUMBERS : _NUMBERS + len(Guess._fields)]
+                guess = Guess(*later) if all(type(number) is int for number in later) else Guess()
                 if all(type(name) is str for name in tried) and all(type(number) is int for number in numbers):
                     checks, refused_ms, rounds, round_ms, returns, return_ms = numbers
                     backoffs = MoveBackoff(rounds, round_ms), MoveBackoff(returns, return_ms)
-                    return cls(home, announcer, tuple(tried), is_trial, checks, refused_ms, *backoffs)
+                    return cls(home, announcer, tuple(tried), is_trial, checks, refused_ms, *backoffs, guess)
         return cls()
 
     def after_order(self) -> Memory:
         """Return the memory for a move that an operator has ordered. Its target becomes the home."""
-        return Memory(announcer=self.announcer, rounds=self.rounds)
+        return Memory(announcer=self.announcer, rounds=self.rounds, guess=self.guess)
 
 
-_NUMBERS = 6  # at the end of an encoded memory
+_NUMBERS = 6  # in each encoded memory. Those of a guess may follow.
 
 
 class Situation(NamedTuple):
@@ -104,6 +120,8 @@ class Situation(NamedTuple):
     asking: int  # how many clients keep sending and get no reply
     asking_ms: int = 0  # how long some clients have gone unanswered
     is_move_costly: bool = False  # whether it hears clients whose connections a move would break, as under NAT
+    passes_probes: bool = False  # whether every probe step is measured, and passes
+    stuck: int = 0  # how many of the asking clients repeat their initiations without completing a handshake
 
 
 class NextMove(NamedTuple):
@@ -123,7 +141,8 @@ def choose(situation: Situation, memory: Memory) -> NextMove:
 
     if situation.has_answered and situation.quiet_ms < QUIET_MS:
         home = holder if _can_prove_itself(situation, memory) else memory.home
-        memory = memory._replace(home=home, tried=(), is_trial=False, checks=0)
+        guess = _guess_after_reply(situation, memory)
+        memory = memory._replace(home=home, tried=(), is_trial=False, checks=0, guess=guess)
 
     if _is_starving(situation) and (memory.home == holder or memory.tried or not _may_return(situation, memory)):
         memory = _reopen_if_checks_changed(situation, memory)
@@ -141,6 +160,32 @@ def _is_starving(situation: Situation) -> bool:
     """One client may simply be talking to a dead host."""
     needed = 1 if situation.fails_probe else SEVERAL_CLIENTS
     return situation.quiet_ms >= QUIET_MS and situation.asking >= needed
+
+
+def _calls_for_round(situation: Situation) -> bool:
+    """Return whether enough clients are unanswered to start a round of trials."""
+    if situation.fails_probe:
+        return situation.asking > 0
+    needed = MANY_CLIENTS if situation.passes_probes else SEVERAL_CLIENTS
+    return situation.asking >= needed or situation.stuck >= STUCK_CLIENTS
+
+
+def _guess_after_reply(situation: Situation, memory: Memory) -> Guess:
+    """A guess has helped if a gateway on trial has replied, and its clients have then stopped asking."""
+    guess = memory.guess
+    if guess.at_ms and memory.is_trial:
+        return guess._replace(at_ms=situation.now_ms, was_answered=1)
+    if guess.was_answered and situation.now_ms >= guess.at_ms + HELP_PROVEN_MS:
+        return guess._replace(was_answered=0) if _calls_for_round(situation) else Guess()
+    return guess
+
+
+def _next_guess(situation: Situation, previous: Guess) -> Guess | None:
+    """Return None while the previous guess rules out another. The checksum does not depend on who holds the address."""
+    said = sorted({situation.holder, *situation.healthy}), situation.has_own_fault
+    checks = zlib.crc32(orjson.dumps(said)) & 0xFFFF  # The memory has no room for more.
+    is_recent = previous.at_ms > 0 and 0 <= situation.now_ms - previous.at_ms < GUESS_PAUSE_MS
+    return None if is_recent and previous.checks == checks else Guess(situation.now_ms, checks)
 
 
 def _can_prove_itself(situation: Situation, memory: Memory) -> bool:
@@ -169,11 +214,14 @@ def _next_trial(situation: Situation, memory: Memory) -> NextMove | None:
     if not untried or len(tried) >= TRIED_MAX:
         return None
     if not memory.tried:
+        guess = memory.guess if situation.fails_probe else _next_guess(situation, memory.guess)
+        if guess is None or not _calls_for_round(situation):
+            return None
         if situation.is_move_costly and not situation.fails_probe and situation.asking_ms < COSTLY_WAIT_MS:
             return None
         if not memory.rounds.is_over(situation.now_ms, ROUND_PAUSES_MS):
             return None
-        memory = memory._replace(rounds=memory.rounds.after_move(situation.now_ms))
+        memory = memory._replace(rounds=memory.rounds.after_move(situation.now_ms), guess=guess)
     memory = memory._replace(tried=(*tried, untried[0]), is_trial=True, checks=0)
     return NextMove(memory, untried[0], "its clients get no replies")
 

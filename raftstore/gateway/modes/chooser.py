@@ -103,6 +103,8 @@ class Chooser:
             asking=len(traffic.asking),
             asking_ms=max(0, traffic.read_ns - max(self._nobody_asked_ns, announced_ns)) // 10**6,
             is_move_costly=self._moves_break_connections and is_heard,
+            passes_probes=standing.passes_probes,
+            stuck=len(traffic.stuck),
         )
 
     async def _store(self, session: Session, memory: Memory) -> Session:

@@ -41,6 +41,7 @@ class HealthSummary(NamedTuple):
     is_forwarding_disputed: bool
     fails_probe: bool
     traffic: Traffic | None  # None if the data path does not measure it
+    passes_probes: bool = False
 
 
 @dataclass(frozen=True, slots=True)

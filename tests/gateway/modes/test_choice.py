@@ -195,9 +195,57 @@ def test_one_client_that_talks_to_a_dead_host_moves_nothing():
     assert Run("ab", {}, CLIENTS["one"], servers_answer=lambda now: False).play().moves == []
 
 
-def test_one_way_traffic_with_occasional_answers_causes_fewer_and_fewer_trials():
-    run = Run("ab", {}, CLIENTS["several"], servers_answer=lambda now: now % 30 == 0, end=3_600).play()
-    assert 0 < len([at for at, to in run.moves if to == "b"]) <= 8
+@pytest.mark.parametrize("reply_every_s", [12, 20, 50, 300])
+def test_one_way_traffic_with_occasional_replies_causes_two_rounds_a_day(reply_every_s):
+    """The senders stay unanswered while another client gets its replies, some of which arrive during a trial."""
+    holder, memory, since_s, answered_s, rounds = "a", Memory(), 0, 0, 0
+    for now_s in range(1, 86_400, 2):
+        answered_s = now_s if now_s % reply_every_s < 2 else answered_s
+        situation = STARVING._replace(
+            now_ms=now_s * 1_000,
+            holder=holder,
+            healthy=["b" if holder == "a" else "a"],
+            has_answered=answered_s > since_s,
+            quiet_ms=(now_s - max(answered_s, since_s)) * 1_000,
+            asking=12 if now_s >= since_s + NOTICED_S else 0,
+            passes_probes=True,
+        )
+        memory, to, _ = choose(situation, memory)
+        if to is not None:
+            holder, since_s, rounds = to, now_s, rounds + memory.is_trial
+    assert rounds == 2
+
+
+@pytest.mark.parametrize(
+    ("evidence", "needed"),
+    [({"passes_probes": True}, 10), ({"passes_probes": True, "stuck": 2}, 10), ({}, 2), ({"fails_probe": True}, 1)],
+)
+def test_the_better_the_probes_vouch_for_the_holder_the_more_clients_a_trial_takes(evidence, needed):
+    starting = [choose(STARVING._replace(asking=asking, **evidence), Memory("a")).to for asking in range(12)]
+    assert starting == [None] * needed + ["b"] * (12 - needed)
+
+
+def test_three_clients_that_complete_no_handshake_start_a_trial_although_the_probes_pass():
+    assert choose(STARVING._replace(asking=3, stuck=3, passes_probes=True), Memory("a")).to == "b"
+
+
+@pytest.mark.parametrize(
+    ("change", "to"),
+    [({}, None), ({"fails_probe": True}, "b"), ({"healthy": ["b", "c"]}, "b"), ({"now_ms": 10**8}, "b")],
+)
+def test_a_guess_that_helped_no_one_is_repeated_only_after_a_change_or_half_a_day(change, to):
+    memory = choose(STARVING, Memory("a")).memory
+    memory = choose(STARVING._replace(holder="b", healthy=["a"]), memory).memory
+    memory = choose(STARVING._replace(has_answered=True, quiet_ms=0), memory).memory
+    assert choose(STARVING._replace(now_ms=2 * 10**6)._replace(**change), Memory.decode(memory.encode())).to == to
+
+
+def test_a_guess_that_has_helped_is_forgotten():
+    memory = choose(STARVING, Memory("a")).memory
+    served = STARVING._replace(holder="b", healthy=["a"], has_answered=True, quiet_ms=0, asking=0)
+    for after_ms in (1_000, 1_000 + choice.HELP_PROVEN_MS):
+        memory = choose(served._replace(now_ms=served.now_ms + after_ms), memory).memory
+    assert choose(STARVING._replace(now_ms=2 * 10**6, holder="b", healthy=["a"]), memory).to == "a"
 
 
 def test_a_home_in_a_crash_loop_gets_the_address_back_less_and_less_often():
@@ -252,8 +300,8 @@ def test_the_address_does_not_return_to_a_home_that_has_just_failed_to_announce_
 
 
 def test_the_largest_memory_fits_into_a_session():
-    name, backoff = "n" * ID_CHARS_MAX, MoveBackoff(999, 2**48)
-    memory = Memory(name, name, (name,) * choice.TRIED_MAX, False, 2**32, 2**48, backoff, backoff)
+    name, backoff, guess = "n" * ID_CHARS_MAX, MoveBackoff(999, 2**48), choice.Guess(2**48, 0xFFFF, 1)
+    memory = Memory(name, name, (name,) * choice.TRIED_MAX, False, 2**32, 2**48, backoff, backoff, guess)
     assert len(memory.encode()) <= SESSION_VALUE_BYTES_MAX
     assert Memory.decode(memory.encode()) == memory
     assert Memory.decode(memory.encode()[:-1] + b',"later"]') == memory

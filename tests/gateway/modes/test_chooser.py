@@ -88,7 +88,8 @@ async def test_the_address_rests_at_home_when_no_gateway_answers():
         held_ms = first.node.status()["address"]["held_ms"]
         await until(lambda: first.node.status()["address"]["held_ms"] > held_ms)
         traffic = first.node.status()["traffic"]
-        assert traffic == {"is_answering": False, "unanswered_clients": len(NAMES), "silent_clients": 0}
+        counts = {"is_answering": False, "unanswered_clients": len(NAMES), "silent_clients": 0}
+        assert traffic == counts | {"without_reply": sorted(NAMES)[:3]}
 
 
 async def test_the_address_returns_from_a_successor_that_has_served_no_client():
