@@ -76,7 +76,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.store.node.listing.RECORDS_AT_ONCE": (1, 3),
     "raftstore.store.node.listing.EVENTS_AT_ONCE_MAX": (1, 3),
     "raftstore.store.node.releases.UNRELEASED_SHOWN_MAX": (1,),
-    "raftstore.store.node.runtime.SECURITY_EVENTS_MAX": (1,),
+    "raftstore.store.node.event_log.SECURITY_EVENTS_MAX": (1,),
     "raftstore.store.core.membership.REQUESTS_MAX": (1,),
     "raftstore.store.core.peer_exchange.HAND_OVERS_MAX": (1, 2),
     "raftstore.store.core.proposals.UNKNOWN_OPS_MAX": (2, 8),
