@@ -30,7 +30,7 @@ from raftstore.system.clock import SystemClock
 
 LOGINS_AT_ONCE = 64  # Filling a server must not be a storm itself.
 BACK_OFF_FIRST_S = 0.25  # It doubles after each refusal, and a client waits for 50 to 100 % of it.
-BACK_OFF_MAX_S = 2.0
+BACK_OFF_MAX_S = 8.0
 START_TICK_S = 0.01  # Clients that are due within one tick start together, which saves a timer for each.
 LIFE_HAS_ENDED = (Reason.SESSION_NOT_FOUND, Reason.SESSION_TERMINATED)
 

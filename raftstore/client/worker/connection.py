@@ -25,7 +25,7 @@ from raftstore.store.node.bridge import settle
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import BaseHandle
-from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Message
+from raftstore.store.node.workers.wire import CallCount, Message, too_many_calls
 from raftstore.system.clock import Clock
 from raftstore.types import OpId, Reason
 
@@ -87,7 +87,7 @@ class Connection:
         self._is_stopping = False
         self._problem: RaftstoreError | None = None  # why the last attempt to connect failed
         self._unsent: dict[Call, int] = {}  # calls that wait for the next attempt, and since when
-        self._in_flight = 0
+        self.in_flight = CallCount()
 
     # --- the connection --------------------------------------------------------------------------------------------
     async def run(self) -> None:
@@ -206,8 +206,8 @@ class Connection:
             return Unavailable(Reason.NODE_STOPPING, f"the connection to the node at {self._endpoint} has ended")
         if call.handle is None and self._is_stopping:
             return stopped()
-        if op not in _LEAVES and self._in_flight + len(self._unsent) >= WORKER_CALLS_MAX:
-            return Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls in progress; try again")
+        if op not in _LEAVES and self.in_flight.is_full(op, len(self._unsent)):
+            return too_many_calls()
         if op in _BINDS and self._application.is_stuck():
             return Unavailable(Reason.OVERLOADED, "this host's event loop is blocked or has stopped")
         return None
@@ -227,7 +227,7 @@ class Connection:
 
     def _send(self, link: NodeLink, call: Call) -> None:
         call.link = link
-        self._in_flight += 1
+        self.in_flight.add(call.request["op"])
         link.request(call.request, partial(self._answered, link, call))
 
     def _answered(self, link: NodeLink, call: Call, answer: Message | None) -> None:
@@ -240,7 +240,7 @@ class Connection:
             if call.handle is not None and "session" in answer:  # Here the responses are still in order.
                 call.handle.session = session_from(answer["session"])
             call.finish(answer)
-        self._in_flight -= 1
+        self.in_flight.remove(call.request["op"])
 
     def _bound(self, call: Call, handle: BaseHandle | None) -> None:
         assert call.link is not None

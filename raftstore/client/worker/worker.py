@@ -26,7 +26,7 @@ from raftstore.store.node.bridge import Bridge
 from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, TTL_MS, checked_life, checked_proof
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle, MakeHandle
-from raftstore.store.node.workers.wire import Message, encoded
+from raftstore.store.node.workers.wire import Message, encoded, too_many_calls
 from raftstore.system.clock import Clock
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.types import POLICIES, Binding, Reason, Session
@@ -194,6 +194,9 @@ class WorkerClient:
         ops.SESSION_ID.validate(session_id)
         _TIMEOUT_MS.validate(timeout_ms)
         self._enter()
+        if self._connection.in_flight.is_full("get"):  # A storm's retries would keep the connection's thread busy.
+            await asyncio.sleep(0)
+            raise too_many_calls()
         answer = await self._call(Call({"op": "get", "session_id": session_id, "timeout_ms": timeout_ms}, session_id))
         return session_from(answer["session"])
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
@@ -118,8 +117,7 @@ class Claim(ABC, Generic[T]):
     async def _take(self, session: Session, binding: Binding | None) -> Session:
         """Get the session from another node. Only a takeover binds it in the same step."""
         if lease_left_ms(self._runtime, session.owner):
-            async with self._long_wait():
-                await self._fetch.ask(session, self._left_ms())
+            await self._ask_owner(session)
             return session._replace(state=SessionState.FROZEN)
         if session.policy == "terminate":
             # Below protocol level 4, the machine accepts a failover that arrives before the sweep.
@@ -133,9 +131,8 @@ class Claim(ABC, Generic[T]):
         )
         return await self._propose(step)
 
-    def _long_wait(self) -> AbstractAsyncContextManager[None]:
-        """Return the context for a wait that another node or program can prolong."""
-        return nullcontext()
+    async def _ask_owner(self, session: Session) -> None:
+        await self._fetch.ask(session, self._left_ms())
 
     async def _propose(self, step: Awaitable[Session]) -> Session:
         try:

@@ -97,9 +97,9 @@ def test_no_entry_is_stale():
 
 @pytest.mark.plain
 def test_a_small_bound_reaches_the_modules_that_import_it():
-    name = "raftstore.store.node.workers.wire.WORKER_CALLS_MAX"
-    user = import_module("raftstore.store.node.workers.link")
-    usual = user.WORKER_CALLS_MAX
+    name = "raftstore.store.core.peer_exchange.HAND_OVERS_MAX"
+    user = import_module("raftstore.store.node.runtime")
+    usual = user.HAND_OVERS_MAX
     with small_bounds({name: 3}):
-        assert user.WORKER_CALLS_MAX == 3
-    assert usual == user.WORKER_CALLS_MAX
+        assert user.HAND_OVERS_MAX == 3
+    assert usual == user.HAND_OVERS_MAX

@@ -24,14 +24,15 @@ from raftstore.members import why_level_too_low
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
 from raftstore.store.node.claim import Claim
+from raftstore.store.node.fetch import lease_left_ms
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
-from raftstore.store.node.host.slots import Slot
+from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.writes import is_same_binding, is_transient
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import FROZEN, to_binding, why_stale
 from raftstore.store.ownership.sweep import as_swept
-from raftstore.types import Binding, Reason
+from raftstore.types import Binding, Reason, Session
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.holder import HandleHolder
@@ -95,14 +96,23 @@ class Binder(Claim[BaseHandle]):
             self._slot.give_back()
 
     async def _take_slot(self) -> None:
-        self._holder.calls_in_line += 1
-        try:
-            await self._slot.take(self._left_ms())
-        finally:
-            self._holder.calls_in_line -= 1
+        await self._holder.queue_for(self._slot, self._left_ms(), Rank.BIND)
 
     def _long_wait(self) -> AbstractAsyncContextManager[None]:
+        """Return the context for a wait that another node or program can prolong."""
         return self._slot.lent(self._left_ms)
+
+    async def _ask_owner(self, session: Session) -> None:
+        """A hand-over is work for the owner, whose lease must not wait behind thousands of them."""
+        at_owner = Slot(self._bindings.slots_by_owner[session.owner])
+        async with self._long_wait():
+            try:
+                await self._holder.queue_for(at_owner, self._left_ms(), Rank.BIND)
+                if not lease_left_ms(self._runtime, session.owner):
+                    raise Rejected(Reason.OWNER_STILL_LIVE, session, detail="its owner was lost while the call waited")
+                await super()._ask_owner(session)
+            finally:
+                at_owner.give_back()
 
     async def _sleep(self, attempts: int) -> None:
         sleepers = self._bindings.sleepers

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -50,6 +50,7 @@ class Bindings:
         self.keep_alive = KeepAlive(self)
         self.arrivals = Arrivals(self)
         self.slots = Slots()
+        self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots)  # for the hand-overs that this node requests
         self.sleepers = Sleepers(runtime)
         self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
         self.workers: dict[HandleHolder, None] = {}  # those that are connected, or whose deadline may not have passed

@@ -13,7 +13,7 @@ from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, checked_proof
 from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.handles import BaseHandle
-from raftstore.store.node.host.slots import Slot
+from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient
 from raftstore.store.node.status import peek_session
@@ -42,7 +42,7 @@ class HandleHolder(ABC):
         self._ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
         self.keep_alive_ms = self._ttl_ms if keep_alive else None
         self._calls = 0  # logins and reconnects in progress
-        self.calls_in_line = 0  # those of them that wait for a slot
+        self.calls_in_line = 0  # its calls that wait for a slot
 
     @abstractmethod
     def make_handle(self, session: Session) -> BaseHandle:
@@ -61,6 +61,14 @@ class HandleHolder(ABC):
 
     async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle checks the node directly
         """Return when none of this holder's handles can still be true. The node has already ended them all."""
+
+    async def queue_for(self, slot: Slot, left_ms: int, rank: Rank) -> None:
+        """Let one of this holder's calls wait for a slot. Raises Unavailable if that takes too long."""
+        self.calls_in_line += 1
+        try:
+            await slot.take(left_ms, rank)
+        finally:
+            self.calls_in_line -= 1
 
     async def login(
         self,
@@ -99,7 +107,7 @@ class HandleHolder(ABC):
         slot, sleepers, attempts = Slot(self.bindings.slots), self.bindings.sleepers, 0
         while True:
             try:
-                await slot.take(time.left_ms, is_read=True)
+                await self.queue_for(slot, time.left_ms, Rank.READ)
                 return await self.node.get(session_id, timeout_ms=time.left_ms)
             except Unavailable as refusal:
                 if time.is_over or not is_transient(self._runtime, refusal):

@@ -4,7 +4,8 @@ After a node's death, all its clients reconnect together. Each call's steps cost
 together run in one iteration of the node's loop. With a bounded number of slots, that iteration is bounded too.
 
 A call holds its slot while it reads or commits. It gives the slot back while it waits for anything that can take long:
-a lease, a release, or its session's turn. One slow client therefore delays no other.
+a lease, a release, or its session's turn. One slow client therefore delays no other. The hand-overs that it requests
+from each other node have as many slots of their own, which bounds that node's work too.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from enum import IntEnum
 
 from raftstore.errors import Unavailable
 from raftstore.store.node.bridge import settle
@@ -23,6 +25,14 @@ CALL_WAKES_MAX = 32  # How many of the queued or sleeping ones it lets continue 
 # A call stops waiting for a slot this long before its timeout, or after three quarters of a short one. With less time,
 # it could disconnect a client and then fail.
 SLOT_RESERVE_MS = 1_000
+
+
+class Rank(IntEnum):
+    """The order in which calls get slots. Work that has begun goes first, so that overload wastes none of it."""
+
+    RESUMED = 0  # It may already have disconnected a client.
+    BIND = 1
+    READ = 2  # A reconnect starts with one, so this is where its client waits.
 
 
 def may_queue_ms(left_ms: int) -> int:
@@ -41,18 +51,17 @@ class Slots:
     def __init__(self) -> None:
         self._taken = 0
         # Each future gets True with a slot, or False when its time is up.
-        self._first_line: deque[asyncio.Future[bool]] = deque()
-        self._second_line: deque[asyncio.Future[bool]] = deque()
+        self._lines: list[deque[asyncio.Future[bool]]] = [deque() for _ in Rank]
         self._is_grant_scheduled = False
 
-    async def take(self, within_ms: int, *, goes_first: bool) -> bool:
+    async def take(self, within_ms: int, rank: Rank) -> bool:
         """Return whether the caller has got a slot in time."""
-        if self._taken < CALL_SLOTS_MAX and not self._first_line and (goes_first or not self._second_line):
+        if self._taken < CALL_SLOTS_MAX and not any(self._lines[: rank + 1]):
             self._taken += 1
             return True
         loop = asyncio.get_running_loop()
         granted: asyncio.Future[bool] = loop.create_future()
-        line = self._first_line if goes_first else self._second_line
+        line = self._lines[rank]
         while line and line[0].done():
             line.popleft()
         line.append(granted)
@@ -73,14 +82,14 @@ class Slots:
         self._schedule_grant()
 
     def _schedule_grant(self) -> None:
-        if not self._is_grant_scheduled and self._taken < CALL_SLOTS_MAX and (self._first_line or self._second_line):
+        if not self._is_grant_scheduled and self._taken < CALL_SLOTS_MAX and any(self._lines):
             self._is_grant_scheduled = True
             asyncio.get_running_loop().call_soon(self._grant)
 
     def _grant(self) -> None:
         self._is_grant_scheduled = False
         enough = min(CALL_SLOTS_MAX, self._taken + CALL_WAKES_MAX)
-        while self._taken < enough and (line := self._first_line or self._second_line):
+        while self._taken < enough and (line := next(filter(None, self._lines), None)):
             if not (granted := line.popleft()).done():
                 self._taken += 1
                 granted.set_result(True)
@@ -96,12 +105,9 @@ class Slot:
         self._slots = slots
         self._is_held = False
 
-    async def take(self, left_ms: int, *, is_read: bool = False) -> None:
-        """Wait for a slot. Raises Unavailable if too little of the call's time would be left.
-
-        A read goes first, because it is cheap, and its client would otherwise queue twice for one reconnect.
-        """
-        self._is_held = await self._slots.take(may_queue_ms(left_ms), goes_first=is_read)
+    async def take(self, left_ms: int, rank: Rank) -> None:
+        """Wait for a slot. Raises Unavailable if too little of the call's time would be left."""
+        self._is_held = await self._slots.take(may_queue_ms(left_ms), rank)
         if not self._is_held:
             raise queued_too_long()
 
@@ -113,12 +119,9 @@ class Slot:
 
     @asynccontextmanager
     async def lent(self, left_ms: Callable[[], int]) -> AsyncIterator[None]:
-        """Do without the slot for the duration of the block. An attempt that fails does not get it back.
-
-        Afterwards the call goes first, because it may already have disconnected a client.
-        """
+        """Do without the slot for the duration of the block. An attempt that fails does not get it back."""
         was_held = self._is_held
         self.give_back()
         yield
         if was_held:
-            self._is_held = await self._slots.take(left_ms(), goes_first=True)
+            self._is_held = await self._slots.take(left_ms(), Rank.RESUMED)

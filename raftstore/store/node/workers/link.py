@@ -16,7 +16,15 @@ from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavaila
 from raftstore.store.node.host import slots
 from raftstore.store.node.host.arguments import MAYBE_VALUE
 from raftstore.store.node.workers.queues import RequestQueues
-from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Lines, Message, ProtocolError, decoded, salvaged
+from raftstore.store.node.workers.wire import (
+    CallCount,
+    Lines,
+    Message,
+    ProtocolError,
+    decoded,
+    salvaged,
+    too_many_calls,
+)
 from raftstore.store.node.workers.worker import RemoteWorker, shown
 from raftstore.types import Binding, Reason
 
@@ -65,7 +73,7 @@ class WorkerLink(Lines):
         self.has_greeted = False
         self._pid = pid
         self._queues = RequestQueues(node._runtime.clock, self._is_crowded)
-        self._unanswered = 0
+        self._unanswered = CallCount()
         self._tasks: set[asyncio.Task[None]] = set()
         self._at_once: dict[str, Callable[[Message], Message]] = {
             "hello": self._hello,
@@ -128,18 +136,18 @@ class WorkerLink(Lines):
             self.send({"id": request["id"]})
             return
         self._node._requests.timeout_ms.validate(request.get("timeout_ms"))
-        if not self._is_first_leave(op, number) and self._unanswered >= WORKER_CALLS_MAX:
+        if not self._is_first_leave(op, number) and self._unanswered.is_full(op):
             self._node._runtime.count_refusal(Reason.OVERLOADED)
-            raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls in progress; try again")
-        self._unanswered += 1
+            raise too_many_calls()
+        self._unanswered.add(op)
         start = partial(self._start, request, number, self._node._runtime.clock.now_ns())
         if number is not None:
             self._queues.add_write(number, start)
-        elif op == "get":
-            self._queues.add_read(start)
         else:
             request["timeout_ms"] = request.get("timeout_ms") or self._worker.bindings.writes.default_timeout_ms()
-            self._queues.add_bind(request["timeout_ms"], start, partial(self._refuse_late, request))
+            self._queues.add_new_call(
+                request["timeout_ms"], start, partial(self._refuse_late, request), is_read=op == "get"
+            )
 
     def _is_first_leave(self, op: str, number: int | None) -> bool:
         """The first close and the first logout of a handle are never refused, because it is already false."""
@@ -178,7 +186,7 @@ class WorkerLink(Lines):
         self._respond(request, answer)
 
     def _respond(self, request: Message, answer: Message) -> None:
-        self._unanswered -= 1
+        self._unanswered.remove(request["op"])
         answer["id"] = request["id"]
         self.send(answer)
 

@@ -11,14 +11,22 @@ import heapq
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from raftstore.store.node.host import backlog, slots
 from raftstore.system.clock import Clock
 
 WORKER_STARTS_MAX = 32  # How many of a worker's calls of each kind a node starts in one iteration of its event loop.
-CROWDED_AGAIN_S = 0.01  # how often queued logins and reconnects check whether the node has room for them
+CROWDED_AGAIN_S = 0.01  # how often queued calls check whether the node has room for them
 
 Work = Callable[[], object]
+
+
+class _NewCall(NamedTuple):
+    start_by_ns: int
+    number: int  # keeps the order of calls with the same time
+    start: Work
+    refuse: Work
 
 
 class RequestQueues:
@@ -31,9 +39,9 @@ class RequestQueues:
         self._confirmations: deque[Work] = deque()
         self._writes: deque[Work] = deque()  # those of handles, in the order of their lines
         self._unstarted: Counter[int] = Counter()  # by handle, the writes whose tasks have not run yet
-        self._reads: deque[Work] = deque()
-        self._binds: list[tuple[int, int, Work, Work]] = []  # a heap, by the time at which each must have started
-        self._binds_added = 0
+        self._binds: list[_NewCall] = []  # Both are heaps. Binds go first, for the reason that `Rank` gives.
+        self._reads: list[_NewCall] = []
+        self._new_calls_added = 0
         self._is_scheduled = False
         self._is_polling = False
 
@@ -57,16 +65,12 @@ class RequestQueues:
         if not self._unstarted[handle]:
             del self._unstarted[handle]
 
-    def add_read(self, start: Work) -> None:
-        """Queue a `get`."""
-        self._reads.append(start)
-        self._schedule()
-
-    def add_bind(self, timeout_ms: int, start: Work, refuse: Work) -> None:
-        """Queue a login or a reconnect. It is refused if too little of its timeout is left when its turn comes."""
+    def add_new_call(self, timeout_ms: int, start: Work, refuse: Work, *, is_read: bool) -> None:
+        """Queue a login, a reconnect or a `get`. It is refused if too little of its timeout is left at its turn."""
         start_by_ns = self._clock.now_ns() + slots.may_queue_ms(timeout_ms) * 1_000_000
-        self._binds_added += 1
-        heapq.heappush(self._binds, (start_by_ns, self._binds_added, start, refuse))
+        self._new_calls_added += 1
+        call = _NewCall(start_by_ns, self._new_calls_added, start, refuse)
+        heapq.heappush(self._reads if is_read else self._binds, call)
         self._schedule()
 
     def drop_new_calls(self) -> None:
@@ -81,29 +85,27 @@ class RequestQueues:
 
     def _run_some(self) -> None:
         self._is_scheduled = False
-        shares = (
-            (self._confirmations, backlog.SLICE_HANDLES_MAX),
-            (self._writes, WORKER_STARTS_MAX),
-            (self._reads, WORKER_STARTS_MAX),
-        )
+        shares = ((self._confirmations, backlog.SLICE_HANDLES_MAX), (self._writes, WORKER_STARTS_MAX))
         if any(len(queue) > share for queue, share in shares):
             self._schedule()
         for queue, share in shares:
             for _ in range(min(len(queue), share)):
                 queue.popleft()()
-        if self._binds:
-            self._run_some_binds()
+        if self._binds or self._reads:
+            is_crowded = self._is_crowded()
+            self._run_new_calls(self._binds, may_start=not is_crowded)
+            self._run_new_calls(self._reads, may_start=not is_crowded and not self._binds)
 
-    def _run_some_binds(self) -> None:
-        now_ns, is_crowded = self._clock.now_ns(), self._is_crowded()
-        for _ in range(min(len(self._binds), WORKER_STARTS_MAX)):
-            is_late = self._binds[0][0] < now_ns
-            if is_crowded and not is_late:
+    def _run_new_calls(self, heap: list[_NewCall], *, may_start: bool) -> None:
+        now_ns = self._clock.now_ns()
+        for _ in range(min(len(heap), WORKER_STARTS_MAX)):
+            is_late = heap[0].start_by_ns < now_ns
+            if not may_start and not is_late:
                 self._poll_later()
                 return
-            _, _, start, refuse = heapq.heappop(self._binds)
-            (refuse if is_late else start)()
-        if self._binds:
+            call = heapq.heappop(heap)
+            (call.refuse if is_late else call.start)()
+        if heap:
             self._schedule()
 
     def _poll_later(self) -> None:

@@ -10,7 +10,8 @@ from typing import Any, cast
 
 import orjson
 
-from raftstore.errors import InvalidArgument
+from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.types import Reason
 
 WORKER_PATH = "/v1/worker"
 WORKER_PROTOCOL = "raftstore-worker/1"  # the value of the Upgrade header
@@ -18,13 +19,41 @@ WORKER_PROTOCOL = "raftstore-worker/1"  # the value of the Upgrade header
 WORKER_LINE_BYTES_MAX = 16_384  # A longer request of a worker is refused.
 WORKER_SKIPPED_BYTES_MAX = 1 << 20  # A longer line closes a worker's connection.
 WORKER_UNSENT_BYTES_MAX = 32 << 20  # It is also closed if this much data is queued for a peer that does not read.
-WORKER_CALLS_MAX = 4_096  # concurrent calls per worker; further ones are refused with OVERLOADED
+WORKER_CALLS_MAX = 4_096  # concurrent calls per worker, and as many reads. Further ones are refused with OVERLOADED.
 
 Message = dict[str, Any]
 
 
 class ProtocolError(Exception):
     """The peer has sent something that the protocol does not allow."""
+
+
+class CallCount:
+    """Counts a worker's calls in flight. Any thread may call `is_full`.
+
+    Reads count separately. In a storm they would otherwise take all places, and each reconnect that follows one of them
+    would be refused.
+    """
+
+    def __init__(self) -> None:
+        self._by_is_read = {False: 0, True: 0}
+
+    def add(self, op: str) -> None:
+        """Count a call."""
+        self._by_is_read[op == "get"] += 1
+
+    def remove(self, op: str) -> None:
+        """Stop counting a call."""
+        self._by_is_read[op == "get"] -= 1
+
+    def is_full(self, op: str, unsent: int = 0) -> bool:
+        """Return whether one more call like this would exceed the limit."""
+        return self._by_is_read[op == "get"] + unsent >= WORKER_CALLS_MAX
+
+
+def too_many_calls() -> Unavailable:
+    """Return the error for a call beyond that limit."""
+    return Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls in progress; try again")
 
 
 class Lines(asyncio.Protocol, ABC):

@@ -11,7 +11,7 @@ from raftstore import Reason, SessionState, Unavailable, WorkerHost
 from raftstore.client.worker import application
 from raftstore.store.node.host import backlog, callbacks
 from raftstore.store.node.host.binders import Binder
-from raftstore.store.node.workers import link
+from raftstore.store.node.workers import wire
 from raftstore.store.node.workers.worker import RemoteWorker
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.bare_worker import bare
@@ -75,12 +75,12 @@ class Iterations:
 async def test_the_documented_number_of_calls_is_queued_and_a_deadline_goes_first():
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         with paused(server.node):
-            for number in range(link.WORKER_CALLS_MAX):
+            for number in range(wire.WORKER_CALLS_MAX):
                 worker.tell("login", id=number, binding=address()._asdict(), timeout_ms=PATIENCE_MS)
             worker.tell("deadline", id=0)
-        answers = [await worker.read() for _ in range(link.WORKER_CALLS_MAX + 1)]
+        answers = [await worker.read() for _ in range(wire.WORKER_CALLS_MAX + 1)]
         assert [answer for answer in answers if "error" in answer] == []
-        assert ["valid_ms" in answer for answer in answers].index(True) < link.WORKER_CALLS_MAX / 4
+        assert ["valid_ms" in answer for answer in answers].index(True) < wire.WORKER_CALLS_MAX / 4
 
 
 async def test_a_node_starts_only_a_few_calls_in_each_iteration(monkeypatch):
@@ -107,6 +107,30 @@ async def test_only_a_few_calls_run_at_once_and_waiting_ones_hold_no_slot(is_wor
         assert max(pending) <= 3  # The third is the renewal of the lease.
         may_release.set()
         await asyncio.gather(*waiting)
+
+
+async def test_a_node_asks_an_owner_for_only_a_few_hand_overs_at_once(monkeypatch):
+    monkeypatch.setattr("raftstore.store.node.host.slots.CALL_SLOTS_MAX", 2)
+    may_release = asyncio.Event()
+    async with servers(on_release=lambda handle: may_release.wait()) as (owner, other, _):
+        olds = await logins(owner, 6)
+        moves = [asyncio.create_task(other.reconnect(old.session_id, counter=1)) for old in olds]
+        await until(lambda: sum(not old for old in olds) >= 2)
+        assert await other.login("unrelated")
+        assert sum(not old for old in olds) == 2
+        may_release.set()
+        assert all(await asyncio.gather(*moves))
+
+
+async def test_a_flood_of_reads_leaves_room_for_a_login():
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        with paused(server.node):
+            for number in range(wire.WORKER_CALLS_MAX):
+                worker.tell("get", id=number, session_id="alice")
+            worker.tell("login", id=10_000, session_id="alice", binding=address()._asdict())
+        while (answer := await worker.read()).get("id") != 10_000:
+            pass
+        assert "handle" in answer, answer
 
 
 @both_hosts

@@ -21,7 +21,7 @@ from raftstore import (
 )
 from raftstore.local import LocalNode
 from raftstore.store.node import dispatch
-from raftstore.store.node.workers import link, wire
+from raftstore.store.node.workers import wire
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import Bare, bare, now_ns
 from tests.store.node.host.rig import PATIENCE_MS, SHORT_DEADLINE, Server, address, serve_api, servers, socket_of
@@ -123,16 +123,17 @@ async def test_no_other_caller_binds_a_session_that_a_worker_serves():
 
 
 async def test_calls_beyond_the_bound_are_refused_and_the_deadline_is_not(monkeypatch):
-    monkeypatch.setattr(link, "WORKER_CALLS_MAX", 1)
+    monkeypatch.setattr(wire, "WORKER_CALLS_MAX", 1)
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await worker.login()
         waits = await worker.ask("close", handle=1)
         assert waits["event"] == "release"
-        assert (await worker.ask("get", session_id="alice"))["error"]["reason"] == "OVERLOADED"
+        assert (await worker.ask("save", handle=1, value=""))["error"]["reason"] == "OVERLOADED"
+        assert "session" in await worker.ask("get", session_id="alice")  # Reads count separately.
         assert "valid_ms" in await worker.ask("deadline")
         worker.tell("released", handle=1)
         assert await worker.read() == {"id": 1}
-        assert "session" in await worker.ask("get", session_id="alice")
+        assert "handle" in await worker.ask("login", session_id="bob", binding=address()._asdict())
 
 
 async def test_a_worker_that_does_not_read_loses_its_connection(monkeypatch, caplog):
