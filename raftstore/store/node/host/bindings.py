@@ -20,7 +20,8 @@ from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
 from raftstore.store.node.host.unreleased import Release, Unreleased
 from raftstore.store.node.host.writes import HandleWrites, is_same_binding
-from raftstore.store.ownership import SessionRecord, to_session
+from raftstore.store.node.session_lists import living
+from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
 
@@ -207,6 +208,13 @@ class Bindings:
     def offer(self, session_id: str) -> None:
         """Give a program that has `on_arrival` a handle for a session that is here without one."""
         self.arrivals.offer(session_id)
+
+    def note_detach_over(self, session_id: str) -> None:
+        """Decide again about a session whose detach is done, or has lost a race with a write such as its last value."""
+        self.offer(session_id)
+        record = living(self.runtime, session_id, self.runtime.node_id) if self.is_used else None
+        if record is not None and record.state == ATTACHED:
+            self.runtime.comeback.reconsider(record)
 
     async def stop(self, within_ms: int) -> bool:
         """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished."""

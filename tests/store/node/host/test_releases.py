@@ -45,6 +45,29 @@ async def test_a_last_value_is_saved_when_the_lease_is_back(is_worker):
         await is_in_state(second, SessionState.RECOVERING)
 
 
+async def test_a_detach_that_loses_its_race_with_the_last_value_is_repeated():
+    may_release = asyncio.Event()
+
+    async def on_release(handle):
+        await may_release.wait()
+        return b"last"
+
+    async with servers(1, on_release=on_release) as (server,):
+        await server.login(value=b"first")
+        runtime = server.node._runtime
+        replica = runtime.core.replica
+        replica.detach_again = lambda: None
+        server.node._call(lambda _: lose_all(server))
+        await until(lambda: bool(replica.late))
+        server.node._call(lambda _: runtime.owned.begin_giving_up("alice"))  # The detach is in flight.
+        may_release.set()
+        await has_value(server, b"last")
+        await until(lambda: not runtime.bindings.unreleased.must_release("alice"))
+        server.node._call(lambda _: runtime.owned.end_giving_up("alice"))  # It is rejected, and due for a retry.
+        del replica.detach_again
+        await is_in_state(server, SessionState.RECOVERING)
+
+
 async def test_the_late_value_of_a_stalled_worker_is_saved():
     async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,), bare(server.node) as worker:
         await worker.login()
