@@ -61,7 +61,8 @@ def test_an_operator_writes_bundles(tmp_path):
     hosts = [word for number in "123" for word in ("--host", f"192.0.2.{number}")]
     assert python(IMITATION + COMMAND, "init", "gw", *hosts, cwd=tmp_path).returncode == 0
     (tmp_path / "gw" / "vpn-2.bundle").unlink()
-    assert python(IMITATION + COMMAND, "bundle", cwd=tmp_path / "gw").stderr == ""
+    (only_line,) = python(IMITATION + COMMAND, "bundle", cwd=tmp_path / "gw").stderr.splitlines()
+    assert "update your second copy" in only_line
     assert (tmp_path / "gw" / "vpn-2.bundle").exists()
 
 

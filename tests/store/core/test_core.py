@@ -378,7 +378,9 @@ def test_a_node_stops_owning_a_late_binding_when_it_proposes_the_detach() -> Non
     assert node.do(requests_of(world).create("s", BINDING, None, None, None)).reason is None
     record = node.record("s")
     node.cor.replica.detach(record)
-    assert not node.owns("s")
+    assert node.owns("s") and not node.cor.owned.is_giving_up("s")  # A binding that is being served stays.
+    node.cor.owned.strike("s")
+    node.cor.replica.detach(record)
     assert not node.cor.replica.confirm(record) and not node.owns("s")
     assert world.run_until(lambda: node.record("s").reason == "LATE_COMMIT", 1_000)
 

@@ -10,7 +10,7 @@ async def test_a_node_reports_when_its_certificate_expires() -> None:
         end, status = node.certificates.checked.end, node.status()
         assert status["certificate_end_ms"] == end.timestamp() * 1_000
         assert status["certificate_renew_ms"] == status["certificate_end_ms"] - 30 * 86_400_000
-        assert status["authority_renew_ms"] > status["certificate_end_ms"] and status["link_problems"] == []
+        assert status["authority_renew_ms"] == status["certificate_renew_ms"] and status["link_problems"] == []
         assert status["authorities"] == [status["authority"]]
         assert ("certificate", True, f"expires on {end:%Y-%m-%d}") in node.ready()
 

@@ -142,7 +142,7 @@ def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
         node_id=ME,
         incarnation=incarnation,
         owned=rig.owned,
-        bindings=SimpleNamespace(is_used=False),
+        bindings=SimpleNamespace(arrivals=SimpleNamespace(offer_all=lambda: None), is_used=False),
         machine=rig.replica.machine,
         core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
         dispatcher=SimpleNamespace(
