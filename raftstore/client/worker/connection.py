@@ -168,11 +168,12 @@ class Connection:
         self._is_stopping = True
         self._send_unsent()
         link = self._usable_link()
-        if link is not None:
-            link.request({"op": "leave"}, lambda _: None)
+        left = None if link is None else _ask(link, {"op": "leave"})
         self._held.stop()
         with suppress(TimeoutError):
             async with asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_SILENCE_MAX_S):
+                if left is not None:
+                    await left  # Arrivals that were on their way have been read by then, and are released too.
                 while self._held.is_releasing and not self._application.loop.is_closed():  # noqa: ASYNC110 - bounded
                     await asyncio.sleep(_POLL_S)
                 if link is not None and link.is_connected:

@@ -73,6 +73,7 @@ class RemoteWorker(HandleHolder):
         self._send = send
         self._name = f"a worker of {self.requests.asked_by}" + (f" (process {pid})" if pid else "")
         self._losses = 0  # how many calls of `lose` are still going through their handles
+        self._is_counted_lost = False  # Calls that finish while it is still silent cause no further loss.
         self._wants_arrivals = arrivals
         self._is_connected = True
         self._deadline = Deadline(self._runtime, self.lose)
@@ -132,6 +133,7 @@ class RemoteWorker(HandleHolder):
     def renew(self) -> int:
         """Return a new deadline as a duration in milliseconds, or 0 if any `release` event could not precede it."""
         valid_ms = self._deadline.grant()
+        self._is_counted_lost = False
         is_ending_handles = self.bindings.is_fencing or self._losses  # Read this first: the watchdog may be running.
         self._send_ended()
         if is_ending_handles or self._ended:
@@ -271,7 +273,8 @@ class RemoteWorker(HandleHolder):
             if not self._is_connected and not self._deadline.may_run:
                 self.bindings.workers.pop(self, None)
             if lost and self._runtime.is_open:
-                self.bindings.workers_lost += 1
+                self.bindings.workers_lost += not self._is_counted_lost
+                self._is_counted_lost = True
                 log.warning("%s: %s %s and lost %s", self.node.node_id, self._name, cause, counted(lost, "session"))
 
         self._losses += 1

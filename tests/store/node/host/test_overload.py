@@ -262,6 +262,15 @@ async def test_a_stuck_worker_pins_no_session_and_both_sides_log_why(monkeypatch
     assert f"(process {os.getpid()}) missed its deadline" in caplog.text
 
 
+async def test_one_silence_counts_as_one_loss_even_if_a_call_finishes_during_it():
+    async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,), bare(server.node) as worker:
+        runtime = server.node._runtime
+        for name in ("alice", "bob"):  # This worker never asks for a deadline.
+            worker.tell("login", id=1, session_id=name, binding=address()._asdict())
+            await until(lambda name=name: getattr(runtime.machine.sessions.get(name), "reason", None) == "WORKER_LOST")
+        assert runtime.bindings.workers_lost == 1
+
+
 async def test_a_worker_logs_that_its_node_has_not_answered(caplog):
     async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,):
         handle = await server.login()
