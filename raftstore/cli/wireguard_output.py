@@ -80,12 +80,10 @@ class ClientOutput:
 
 @contextmanager
 def client_output(output: str, *, qr: bool, path: Path | None) -> Iterator[ClientOutput]:
-    """Prepare the output before the client is changed, so that a bad path or a missing library costs no key.
+    """Prepare the output before the client is changed, so that a bad path costs no key.
 
     The file is created with mode 600 and never replaces another one. It is removed if the command fails.
     """
-    if qr:
-        qr_code("")
     if path is None or str(path) == "-":
         yield ClientOutput(output, qr=qr, file=None)
         return

@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import textwrap
 import time
 from collections.abc import Callable, Mapping, Sequence
 
 from rich.table import Table
 
-from raftstore.cli.output import GAP, PIPED_WIDTH, Widths, full_widths, long_table, narrowed, shown
+from raftstore.cli.output import GAP, PIPED_WIDTH, Widths, full_widths, long_table, shown
 from raftstore.manage.wireguard.listing import WireguardClient
 from raftstore.system.durations import format_duration
 from raftstore.system.times import format_time
 from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import printable
 
-FOLDED_WIDTH = 16  # Rather than lose a column, a terminal folds a longer name or label.
-FOLDED = ("CLIENT", "LABEL")
-DISPENSABLE = ("EPOCH", "LAST MOVE", "ENDPOINT", "LAST HANDSHAKE")  # in the order in which they are dropped
+LABEL_WIDTH_MIN = 16  # Rather than lose a column, a terminal folds a longer label.
+# The columns that a narrow terminal loses, in this order. A name is never folded, because people copy it into commands.
+DISPENSABLE = (
+    ("EPOCH",),
+    ("LAST MOVE",),
+    ("ENDPOINT",),
+    ("RECEIVED", "SENT"),
+    ("GATEWAY",),
+    ("EXPIRES",),
+    ("LABEL",),
+    ("ADDRESS",),
+)
 
 
 def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | str]:
@@ -35,34 +45,23 @@ def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | s
     remarks = [f"{each.client} {_problem(each)}" for each in found if each.problem]
     widths = full_widths(cells)
     if left_out := _leave_out(widths, width):
-        remarks.append(f"With `| less -S` you also see {', '.join(left_out)}.")
-    cells = {heading: cells[heading] for heading in widths}
-    return [*long_table(cells, _folded(widths, width)), *remarks]
+        remarks += textwrap.wrap(f"With `| less -S` you also see {', '.join(left_out)}.", width)
+    if "LABEL" in widths:
+        widths["LABEL"] = min(widths["LABEL"], LABEL_WIDTH_MIN + width - _needed(widths))
+    return [*long_table({heading: cells[heading] for heading in widths}, widths), *remarks]
 
 
 def _leave_out(widths: Widths, width: int) -> list[str]:
     """Remove columns until the others fit, and return their headings."""
-    left_out = []
-    for heading in DISPENSABLE:
+    left_out: list[str] = []
+    for headings in DISPENSABLE:
         if _needed(widths) > width:
-            del widths[heading]
-            left_out.append(heading)
+            left_out += [heading for heading in headings if widths.pop(heading, None)]
     return left_out
 
 
-def _folded(widths: Widths, width: int) -> Widths:
-    """Fold names and labels into the room that remains. Addresses are folded only if there is too little."""
-    room = width - GAP * (len(widths) - 1) - sum(full for heading, full in widths.items() if heading not in FOLDED)
-    if room < FOLDED_WIDTH:
-        return narrowed(widths, width)
-    label = widths.get("LABEL", 0)
-    client = min(widths["CLIENT"], max(room - label, room * 2 // 3))
-    narrower = {"CLIENT": client, "LABEL": min(label, room - client)}
-    return {heading: narrower.get(heading, full) for heading, full in widths.items()}
-
-
 def _needed(widths: Widths) -> int:
-    least = (min(full, FOLDED_WIDTH) if heading in FOLDED else full for heading, full in widths.items())
+    least = (min(full, LABEL_WIDTH_MIN) if heading == "LABEL" else full for heading, full in widths.items())
     return sum(least) + GAP * (len(widths) - 1)
 
 

@@ -97,11 +97,15 @@ def round_trip_max_ms(keys: Mapping[str, int]) -> int:
     return min(keys["election_timeout_min_ms"], lease_ms) // ROUND_TRIPS_MIN
 
 
-def slower_timing(keys: Mapping[str, int], *, round_trip_ms: int = 0) -> Timing | None:
-    """Return the fastest timing that allows this round trip, and survives more than these keys of [timing] do."""
+def slower_timing(keys: Mapping[str, int], *, round_trip_ms: int = 0, overrun_ms: int = 0) -> Timing | None:
+    """Return the fastest timing that allows this round trip, and survives more than these keys of [timing] do.
+
+    It also bridges a pause that lasted until `overrun_ms` after a lease of these keys had expired.
+    """
     round_trip_ms = max(round_trip_ms, round_trip_max_ms(keys))
+    pause_ms = _pause_max_ms(keys) + overrun_ms
     for timing in TIMINGS.values():
-        if _pause_max_ms(timing.keys) > _pause_max_ms(keys) and round_trip_max_ms(timing.keys) >= round_trip_ms:
+        if _pause_max_ms(timing.keys) > pause_ms and round_trip_max_ms(timing.keys) >= round_trip_ms:
             return timing
     return None
 

@@ -193,7 +193,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} had to stop acting for sessions'
-          description: 'It was cut off or too slow, so its clients were interrupted. Check its load and its network. If this recurs, choose a slower timing with `raftstore config set timing`.'
+          description: 'It was cut off or too slow, so its clients were interrupted. Check its load and its network. `raftstore status` says whether a slower timing would have helped.'
       - alert: RaftstoreCertificateExpired
         # Prometheus can no longer scrape such a node.
         expr: 'last_over_time(raftstore_certificate_end_timestamp_seconds[1d]) < time() and on (job, instance) up'

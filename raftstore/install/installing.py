@@ -317,11 +317,9 @@ class _Plan:
         status = self._status()
         if status is None or status["role"] != "new":
             return "The node is running. Check the cluster:\n  raftstore status"
-        where = "here" if self._node.api.address is None else "in the directory that `raftstore init` created"
-        return (
+        return (  # A new cluster, a restore and a lost volume look alike from here.
             "The node is running, but is not part of a cluster yet. If it had data before, check that its volume is "
-            f"mounted, and do not bootstrap.\nFor a new cluster, install all nodes, then run this once {where}:\n"
-            "  raftstore bootstrap"
+            "mounted.\nOnce all nodes are installed, this says what to do next:\n  raftstore status"
         )
 
     def _cluster(self) -> Cluster:

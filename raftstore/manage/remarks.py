@@ -23,6 +23,7 @@ from raftstore.manage.verdict import (
 )
 from raftstore.manage.views import (
     NOT_IN_FILE,
+    TimedOut,
     Unanswered,
     View,
     Views,
@@ -35,6 +36,7 @@ from raftstore.manage.views import (
 from raftstore.status import Status
 from raftstore.system.durations import format_duration
 from raftstore.system.wording import counted
+from raftstore.types import Reason
 
 CAPACITY_WARNING_SHARE = (
     0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
@@ -45,34 +47,49 @@ MOVE_ADVICE = re.compile(r"; if clients are cut off, run `raftstore wireguard mo
 
 
 def remarks(views: Views) -> list[str]:
-    """Return all remarks that the verdict does not already cover."""
+    """Return all remarks that the verdict does not already cover.
+
+    Without a majority, only those remain that may explain its loss, or that have nothing to do with it.
+    """
     members = member_ids(views)
-    statuses = answers(views).values()
+    statuses = answers(views)
+    has_majority = any(status["quorum"] for status in statuses.values())
     worst = verdict(views)
     notes = []
     for name, view in views.items():
-        notes.append(_about_service(name, view, is_member=name in members))
-        if not isinstance(view, Unanswered):
+        if has_majority or not isinstance(view, TimedOut):  # Otherwise the verdict names that node.
+            notes.append(_about_service(name, view, is_member=name in members))
+        if has_majority and not isinstance(view, Unanswered):
             notes += _remarks_on_node(name, view)
-    notes += _about_faults(views, members, worst.sentence)
-    if not any(status["quorum"] for status in statuses):  # All nodes would say the same, so use the first.
-        notes.append(_first(statuses, lambda status: status.get("not_ready")))
-    notes.append(_first(statuses, _about_capacity))  # All nodes replicate the same sessions.
-    notes.append(_first(statuses, _about_awaited_gateways))
+    notes += _about_faults(views, members, worst.sentence, has_majority=has_majority)
+    if has_majority:
+        notes.append(_first(statuses.values(), _about_capacity))  # All nodes replicate the same sessions.
+        notes.append(_first(statuses.values(), _about_awaited_gateways))
+    else:  # All nodes would say the same, so use the first.
+        notes.append(_first(statuses.values(), lambda status: _about_missing_majority(status, statuses)))
     lesser = (*at_removed_nodes(views), *due_certificates(views))
     notes += [str(problem) for problem in lesser if problem.sentence != worst.sentence]
     notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]
-    notes += [f"{difference}." for difference in about_differences(answers(views))]
-    notes += [note for note in remarks_on_machines(answers(views)) if not _repeats_verdict(note, worst.sentence)]
-    notes += remarks_on_timing(answers(views))
-    notes += _about_revoked(answers(views))
-    notes += _about_holders(answers(views))
-    if traffic := about_traffic(views):
-        notes.append(f"{traffic}.")
-    notes += _about_levels(views, members)
-    for name, status in answers(views).items():
+    notes += [f"{difference}." for difference in about_differences(statuses)]
+    notes += [note for note in remarks_on_machines(statuses) if not _repeats_verdict(note, worst.sentence)]
+    notes += remarks_on_timing(statuses)
+    notes += _about_revoked(statuses)
+    if has_majority:
+        notes += _about_holders(statuses)
+        if traffic := about_traffic(views):
+            notes.append(f"{traffic}.")
+        notes += _about_levels(views, members)
+    for name, status in statuses.items():
         notes += about_events(name, status)
     return [note for note in notes if note and note.rstrip(".") != worst.sentence]
+
+
+def _about_missing_majority(status: Status, statuses: Mapping[str, Status]) -> str:
+    """Report why this node is not ready, unless it only lacks the nodes that the verdict names."""
+    reason = status.get("not_ready") or ""
+    lost = {peer["node"] for peer in status.get("peers", []) if not peer["connected"]}
+    is_explained = reason.startswith(Reason.NO_QUORUM) and lost and lost.isdisjoint(statuses)
+    return "" if is_explained else reason
 
 
 def _repeats_verdict(note: str, verdict_text: str) -> bool:
@@ -97,10 +114,11 @@ def _about_service(name: str, view: View, *, is_member: bool) -> str:
     return ""
 
 
-def _about_faults(views: Views, members: list[str], verdict_text: str) -> Iterator[str]:
+def _about_faults(views: Views, members: list[str], verdict_text: str, *, has_majority: bool) -> Iterator[str]:
     """Yield each reason for not serving and each warning once, with all the nodes that report it.
 
-    What the verdict already says about a node is left out.
+    What the verdict already says about a node is left out. So are the gateways' warnings if there is no majority,
+    because no packet passes then anyway.
     """
     refusing: dict[str, list[str]] = {}
     warning: dict[str, list[str]] = {}
@@ -112,7 +130,7 @@ def _about_faults(views: Views, members: list[str], verdict_text: str) -> Iterat
             if not _is_in_verdict(str(reason), name, status, verdict_text):
                 refusing.setdefault(str(reason), []).append(name)
         for text in (
-            *status.get("warnings", []),
+            *(status.get("warnings", []) if has_majority else []),
             *status.get("revoked_problems", []),
             *status.get("link_problems", []),
         ):
@@ -121,7 +139,8 @@ def _about_faults(views: Views, members: list[str], verdict_text: str) -> Iterat
     for reporters, singular, plural in ((refusing, "cannot serve now", "cannot serve now"), (warning, "warns", "warn")):
         for text, names in reporters.items():
             yield f"{' and '.join(names)} {singular if len(names) == 1 else plural}: {text}"
-    yield from _about_disputes(statuses)
+    if has_majority:
+        yield from _about_disputes(statuses)
 
 
 def _is_in_verdict(text: str, name: str, status: Status, verdict_text: str) -> bool:

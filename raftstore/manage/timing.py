@@ -16,7 +16,8 @@ Statuses = Mapping[str, Status]
 def remarks_on_timing(statuses: Statuses) -> Iterator[str]:
     """Yield a remark for each gateway whose gate closed recently, and one for the slowest link if it is too slow."""
     for node_id, status in statuses.items():
-        if "gate_closures" in status and status["gate_closures"]["count"]:
+        # Without a majority, the gate is closed whatever the timing is.
+        if "gate_closures" in status and status["gate_closures"]["count"] and status["quorum"]:
             yield f"{_about_closures(node_id, status['gate_closures'])} {_advice_for_closures(status)}"
     if slow_links := list(_slow_links(statuses)):
         yield _about_link(statuses, *max(slow_links))
@@ -31,9 +32,10 @@ def _about_closures(node_id: str, closures: GateClosures) -> str:
 
 
 def _advice_for_closures(status: Status) -> str:
-    slower = slower_timing(status["timing"]) if "timing" in status else None
+    longest_ms = status["gate_closures"]["longest_ms"]
+    slower = slower_timing(status["timing"], overrun_ms=longest_ms) if "timing" in status else None
     if slower is None:
-        return "Look for overloaded CPUs, swapping, stalled disks or packet loss."
+        return "Unless an outage explains that, look for overloaded CPUs, swapping, stalled disks or packet loss."
     return f"If its machine or its network only paused, choose a slower timing: {_command(slower)}"
 
 

@@ -197,19 +197,44 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
         return Problem(Cause.NO_NODE_ANSWERS, sentence + _about_timeouts(views))
     if all(status["role"] == "new" for status in answered.values()):
         sentence = (
-            "The nodes belong to no cluster yet. If they had one, do not bootstrap, and check that their data volumes "
-            "are mounted. For a new cluster, run this once all of them are running"
+            "The nodes belong to no cluster yet. If they had one, do not bootstrap, but mount their data volumes or "
+            "restore a backup. For a new cluster, run this once all of them are running"
         )
         return Problem(Cause.NOT_BOOTSTRAPPED, sentence, "raftstore bootstrap")
     has_gateways = bool(config and config.wireguard) or any("clients" in status for status in answered.values())
     effect = "the VPN is down and the cluster" if has_gateways else "the cluster"
     sentence = f"No node has a majority, so {effect} refuses all changes. {_way_to_majority(views)}"
-    return Problem(Cause.NO_MAJORITY, sentence + _about_timeouts(views))
+    fallback = _about_fallback(views) if config and config.wireguard else ""
+    return Problem(Cause.NO_MAJORITY, sentence + _about_timeouts(views) + fallback)
+
+
+def _about_fallback(views: Views) -> str:
+    """Point to the recipes for a VPN that has lost most of its machines, or return an empty string."""
+    members = member_ids(views)
+    present = {*answers(views), *_linked(views)}
+    missing = [name for name in members if name not in present]
+    if len(missing) <= len(members) // 2:
+        return ""
+    machines = "both" if len(missing) == 2 else "all missing machines"
+    return (
+        '. If you cannot, see "Two machines are down" under "Troubleshooting" in the manual. It applies only once '
+        f"{machines} are known to be powered off, because a machine cannot tell that from being cut off itself"
+    )
+
+
+def _linked(views: Views) -> set[str]:
+    """The nodes to which a node that answers is connected."""
+    peers = (peer for status in answers(views).values() for peer in status.get("peers", []))
+    return {peer["node"] for peer in peers if peer["connected"]}
 
 
 def _about_timeouts(views: Views) -> str:
-    """Return a caveat for a verdict that rests on nodes that may merely be slow, or an empty string."""
-    slow = " and ".join(name for name, view in views.items() if isinstance(view, TimedOut))
+    """Return a caveat for a verdict that rests on nodes that may merely be slow, or an empty string.
+
+    A node that the others have lost too is not merely slow.
+    """
+    suspects = _linked(views) if answers(views) else views
+    slow = " and ".join(name for name, view in views.items() if isinstance(view, TimedOut) and name in suspects)
     return slow and f". {slow} did not answer in time, so rule out a slow network with a longer --timeout"
 
 
@@ -219,7 +244,7 @@ def _way_to_majority(views: Views) -> str:
     best = best_of(views)
     assert best is not None
     voters = best.get("voters") or member_ids(views)
-    linked = {peer["node"] for status in statuses.values() for peer in status.get("peers", []) if peer["connected"]}
+    linked = _linked(views)
     absent = [
         name for name in dict.fromkeys((*member_ids(views), *voters)) if name not in statuses and name not in linked
     ]
@@ -267,6 +292,8 @@ def about_unserved(name: str, status: Status) -> str:
     if not count:
         return ""
     what = f"{name} is not serving {counted(count, 'session')} still bound to it"
+    if "clients" in status:  # A gateway rebinds them by itself.
+        return what
     return f"{what}. Its program or the clients have to attach again, as after an outage"
 
 
@@ -382,12 +409,13 @@ def _about_node(row: Row, views: Views) -> Problem:
         is_unfit = not isinstance(view, Unanswered) and view.get("trouble") is not None
         return Problem(Cause.GATEWAY_UNFIT if is_unfit else Cause.NODE_NOT_READY, why.rstrip("."))
     if lease is None or not lease["sessions"]:
-        return Problem(Cause.NODE_AWAY, f"{_about_working_vpn(views)}{row.node} is gone. Start it again")
+        sentences = (about_working_vpn(views), f"{row.node} is gone", "Start it again")
+        return Problem(Cause.NODE_AWAY, ". ".join(filter(None, sentences)))
     return _needs_failover(lease, "is gone")
 
 
-def _about_working_vpn(views: Views) -> str:
-    """Return an opening sentence if the holder of the virtual IP shows no sign of a fault, or an empty string.
+def about_working_vpn(views: Views) -> str:
+    """Return a sentence if the holder of the virtual IP shows no sign of a fault, or an empty string.
 
     Only answers to clients show that the VPN is up, because there may be no other gateway to probe the holder.
     """
@@ -401,9 +429,9 @@ def _about_working_vpn(views: Views) -> str:
         caveat = ", with no standby" if is_alone else ""
         traffic = status.get("traffic")
         if traffic and traffic["is_answering"]:
-            return f"The VPN is up on {name}{caveat}. "
+            return f"The VPN is up on {name}{caveat}"
         if traffic and not traffic["unanswered_clients"]:
-            return f"{name} is ready for clients{caveat}. "
+            return f"{name} is ready for clients{caveat}"
     return ""
 
 

@@ -486,10 +486,24 @@ def test_the_list_fits_a_terminal_without_wrapping_an_address(gateways, monkeypa
     monkeypatch.setattr(output, "PIPED_WIDTH", width)
     text = gateways.run("wireguard", "list").stdout
     assert max(map(len, text.splitlines())) <= width
-    for whole in ("alice-laptop", "192.168.100.0/24", "vpn-1", "idle", "1023 MiB", "\\x1b[2Jlaptop", "[red]north"):
+    for whole in ("alice-laptop", "192.168.100.0/24", "LAST HANDSHAKE", "idle", "\\x1b[2Jlaptop", "[red]north"):
         assert whole in text
+    assert ("vpn-1" in text) == ("1023 MiB" in text) == (width >= 100)
     assert "\nbob cannot be served: it is damaged\nWith `| less -S` you also see EPOCH" in text
     assert gateways.json("wireguard", "list")["clients"][0]["label"] == label
+
+
+@pytest.mark.parametrize("name", ["accounting-laptop-2", "n" * 48])
+def test_the_list_never_folds_a_name_and_keeps_the_last_handshake(gateways, monkeypatch, name):
+    use_level(gateways, 3)
+    gateways.run("wireguard", "add", name, "--label", "Accounting, second floor")
+    gateways.run("wireguard", "add", "reception-phone", "--expires", "90d")
+    serve(gateways, name)
+    gateways.nodes["vpn-1"].extra_status = {"clients": {name: {"last_handshake": int(time.time()) - 7_200}}}
+    monkeypatch.setattr(output, "PIPED_WIDTH", 80)
+    lines = gateways.run("wireguard", "list").stdout.splitlines()
+    assert any(line.startswith(f"{name} ") and " ago " in line for line in lines)
+    assert max(map(len, lines)) <= 80
 
 
 def test_a_qr_code_has_its_own_colors_and_its_quiet_zone_even_in_a_pipe(gateways, monkeypatch):

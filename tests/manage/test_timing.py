@@ -12,7 +12,7 @@ from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_node import first_map
 
 VOTERS = ["vpn-1", "witness"]
-CLOSURES = {"count": 16, "total_ms": 22_000, "longest_ms": 2_100, "last_ago_ms": 360_000}
+CLOSURES = {"count": 16, "total_ms": 9_000, "longest_ms": 800, "last_ago_ms": 360_000}
 
 
 async def test_a_running_cluster_switches_between_all_timings(running):
@@ -72,7 +72,8 @@ def test_a_stall_limit_in_the_file_that_defeats_the_timing_is_reported(fake):
 
 
 def remarks_of(timing, *peers, **more):
-    return list(remarks_on_timing({"vpn-1": {"voters": VOTERS, "timing": timing.keys, "peers": peers, **more}}))
+    status = {"quorum": True, "voters": VOTERS, "timing": timing.keys, "peers": peers}
+    return list(remarks_on_timing({"vpn-1": status | more}))
 
 
 def link(round_trip_ms, node="witness"):
@@ -81,12 +82,21 @@ def link(round_trip_ms, node="witness"):
 
 def test_closures_are_reported_with_the_next_slower_timing():
     assert remarks_of(DEDICATED, gate_closures=CLOSURES) == [
-        "In the last hour the gate of vpn-1 closed 16 times while it had clients: 22 s in total, 2100 ms at the "
+        "In the last hour the gate of vpn-1 closed 16 times while it had clients: 9000 ms in total, 800 ms at the "
         "longest, and last 6 min ago. If its machine or its network only paused, choose a slower timing: raftstore "
         "config set timing busy"
     ]
     assert "config set" not in remarks_of(DISTANT, gate_closures=CLOSURES)[0]
     assert remarks_of(DEDICATED, gate_closures=CLOSURES | {"count": 0}) == []
+
+
+@pytest.mark.parametrize(
+    ("timing", "closed_ms", "advised"),
+    [(DEDICATED, 1_500, "distant"), (BUSY, 1_000, "distant"), (BUSY, 1_500, None), (DEDICATED, 210_000, None)],
+)
+def test_a_timing_is_advised_only_if_it_would_have_bridged_the_pause(timing, closed_ms, advised):
+    (remark,) = remarks_of(timing, gate_closures=CLOSURES | {"longest_ms": closed_ms})
+    assert (remark.partition("config set timing ")[2] or None) == advised
 
 
 @pytest.mark.parametrize(

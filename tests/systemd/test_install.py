@@ -93,7 +93,7 @@ def installed(tmp_path_factory):
         for machine in site.gateways:
             printed = site.install(machine)
             assert f"{machine.name} of the cluster vpn is installed.\n" in printed
-            assert "that `raftstore init` created:\n  raftstore bootstrap" in printed
+            assert printed.rstrip().endswith("\n  raftstore status") and "raftstore bootstrap" not in printed
         assert "raftstore bootstrap" in machine.attempt("raftstore status").stdout
         assert "Run this where you ran `raftstore init`" in machine.attempt("raftstore bootstrap").stdout
         site.desk.type("raftstore bootstrap")

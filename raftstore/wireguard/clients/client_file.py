@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import io
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_network
 from itertools import chain
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 from raftstore.config import WireguardTable
 from raftstore.config.addresses import Address
 from raftstore.system.programs import CommandError
-from raftstore.system.shell import quoted
 from raftstore.wireguard.clients.entry import ClientEntry, Host, Network
 from raftstore.wireguard.clients.keys import check_key
 from raftstore.wireguard.clients.long_lines import list_lines
+
+if TYPE_CHECKING:
+    import segno
 
 KEEPALIVE_S = 25  # Most NATs drop a mapping that is idle for more than 30 seconds.
 OWN_KEY_PLACEHOLDER = "YOUR-PRIVATE-KEY"  # in the file of a client that supplies its own private key
@@ -147,21 +148,22 @@ def _setting(key: str, value: object) -> Iterable[str]:
 
 
 def qr_code(text: str) -> str:
-    """Render the text as a QR code for the terminal, which the WireGuard mobile apps can scan."""
-    try:
-        import segno
-    except ImportError:
-        raise CommandError(f"the package segno is missing; run `{_pip()} install segno`") from None
+    """Render the text as a QR code for the terminal. Raises CommandError if it is too long."""
     drawn = io.StringIO()
-    try:
-        segno.make(text, error="l", micro=False).terminal(drawn, compact=True)
-    except segno.DataOverflowError:
-        raise CommandError("the configuration is too large for a QR code") from None
+    _encoded(text).terminal(drawn, compact=True)
     return drawn.getvalue()
 
 
-def _pip() -> str:
-    """Return the pip command for this interpreter. The one in PATH may install into a different Python."""
-    pip = Path(sys.prefix, "bin", "pip")
-    is_own = sys.prefix != sys.base_prefix and pip.exists()
-    return quoted(pip) if is_own else f"{quoted(sys.executable)} -m pip"
+def qr_modules(text: str) -> list[list[int]]:
+    """Return the rows of the same QR code, with 1 for dark, and with its quiet zone."""
+    return [list(row) for row in _encoded(text).matrix_iter()]
+
+
+def _encoded(text: str) -> segno.QRCode:
+    """Encode the text for the WireGuard mobile apps."""
+    import segno  # The import is slow, and rarely needed.
+
+    try:
+        return segno.make(text, error="l", micro=False)
+    except segno.DataOverflowError:
+        raise CommandError("the configuration is too large for a QR code") from None

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
 
 from raftstore.errors import InvalidArgument
@@ -76,18 +74,6 @@ def test_the_configuration_fits_into_a_qr_code() -> None:
     lines = qr_code(text).splitlines()
     assert len({len(line) for line in lines}) == 1
     assert len(lines) < 40, "it does not fit into a terminal"
-
-
-def test_a_missing_library_is_named_with_the_pip_of_this_python(monkeypatch, tmp_path) -> None:
-    monkeypatch.setitem(sys.modules, "segno", None)
-    monkeypatch.setattr(sys, "prefix", str(tmp_path))
-    monkeypatch.setattr(sys, "executable", "/opt/vpn/bin/python")
-    with pytest.raises(CommandError, match="run `/opt/vpn/bin/python -m pip install segno`"):
-        qr_code("")
-    (tmp_path / "bin").mkdir()
-    (tmp_path / "bin" / "pip").touch()
-    with pytest.raises(CommandError, match=f"run `{tmp_path}/bin/pip install segno`"):
-        qr_code("")
 
 
 def test_a_command_that_cannot_work_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
