@@ -90,13 +90,13 @@ class Commands(TaskGroup):
         except BrokenPipeError:
             raise  # The reader closed the pipe, as `head` does. click then exits silently.
         except (Failure, RaftstoreError, OSError) as problem:
-            failure = _failure_of(problem)
+            failure = failure_of(problem)
             if ctx.meta.get(OUTPUT) != "json":
                 failure.body = None
             raise failure from None
 
 
-def _failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
+def failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
     """Map an error to the command's message and exit status."""
     match problem:
         case Failure():

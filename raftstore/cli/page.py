@@ -1,7 +1,8 @@
 """`raftstore page` shows the cluster in a browser on this machine.
 
 The browser talks only to this command, on the loopback address. The command queries the nodes with the operator's
-certificate, and only reads. Anyone who has the URL, with its token, can view the page while the command runs.
+certificate, and without --manage it only reads. Anyone who has the URL, with its token, can use the page while the
+command runs.
 """
 
 from __future__ import annotations
@@ -17,19 +18,24 @@ from pathlib import Path
 import click
 from aiohttp import web
 
+from raftstore.cli.exits import UNKNOWN, failure_of
 from raftstore.cli.target import Target, api_command
+from raftstore.errors import RaftstoreError
+from raftstore.manage.wireguard.clients import gateways_of
+from raftstore.page.changes import Changes, Result
 from raftstore.page.server import HOSTS, application
 from raftstore.page.watch import ClusterWatch
 
 
 @click.command()
 @click.option("--port", type=click.IntRange(0, 65535), default=0, show_default="any free port", help="The local port.")
+@click.option("--manage", is_flag=True, help="Let the page change WireGuard clients, and move the virtual IP.")
 @api_command
-def page(target: Target, port: int) -> None:
+def page(target: Target, port: int, manage: bool) -> None:
     """Show the cluster in your browser: who owns what, what has moved, and what is wrong.
 
-    The page is read-only, and is served on this machine only, until you press Ctrl-C. Keep its URL private, because the
-    token in it acts as a password.
+    The page is served on this machine only, until you press Ctrl-C. Keep its URL private, because the token in it acts
+    as a password. It is read-only without --manage, which needs the same files as `raftstore wireguard add`.
 
     To view a cluster remotely, forward the port with ssh and open the URL that the command prints:
 
@@ -38,6 +44,9 @@ def page(target: Target, port: int) -> None:
     """
     for node in target.nodes:
         target.client(node)  # Report a missing file here rather than in the browser.
+    if manage:
+        gateways_of(target)  # This raises ConfigError if there is no VPN to manage.
+    changes = Changes(target, explain) if manage else None
     token = secrets.token_urlsafe(24)
     with socket.create_server((HOSTS[0], port)) as server, tempfile.NamedTemporaryFile("w", suffix=".html") as redirect:
         address = f"http://{HOSTS[0]}:{server.getsockname()[1]}/{token}/"
@@ -47,4 +56,10 @@ def page(target: Target, port: int) -> None:
             redirect.write(f'<meta http-equiv="refresh" content="0; url={address}">')
             redirect.flush()
             threading.Thread(target=webbrowser.open, args=(Path(redirect.name).as_uri(),), daemon=True).start()
-        web.run_app(application(ClusterWatch(target), token), sock=server, print=None, access_log=None)
+        web.run_app(application(ClusterWatch(target), token, changes), sock=server, print=None, access_log=None)
+
+
+def explain(problem: RaftstoreError | OSError) -> Result:
+    """Describe an error to the page in the words of the commands."""
+    failure = failure_of(problem)
+    return Result("unknown" if failure.exit_code == UNKNOWN else "failed", failure.message)

@@ -1,14 +1,15 @@
 """The web page of `raftstore page`: one self-contained file with its styles and scripts.
 
-`server.py` serves it, and `watch.py` queries the nodes. `leases.py`, `lanes.py`, `history.py` and `clients.py` turn
-their answers into what the page shows.
+`server.py` serves it, and `watch.py` queries the nodes. `headline.py`, `clients.py`, `leases.py`, `lanes.py` and
+`history.py` turn their answers into what the page shows. `changes.py` carries out what `--manage` offers.
 """
 
 from __future__ import annotations
 
 from importlib import resources
 
-SCRIPTS = ("lanes.js", "words.js", "chart.js", "zoom.js", "clients.js", "page.js")  # in the order in which they run
+# in the order in which they run
+SCRIPTS = ("lanes.js", "words.js", "chart.js", "zoom.js", "clients.js", "manage.js", "page.js")
 
 
 def _part(name: str) -> str:

@@ -7,9 +7,10 @@ runs in the background while browser requests get the previous list.
 from __future__ import annotations
 
 import asyncio
-import heapq
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
+from ipaddress import ip_address
+from typing import Any, NamedTuple
 
 from raftstore.errors import RaftstoreError
 from raftstore.gateway_names import ADDRESS, NOWHERE
@@ -19,12 +20,34 @@ from raftstore.page.lanes import Phase, TrailCache
 from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import printable
 
-CLIENTS_SHOWN_MAX = 100  # The search finds the other clients.
+CLIENTS_SHOWN_MAX = 100  # rows at a time. The browser turns pages.
 CLIENTS_FRESH_S = 5.0  # How long one list of clients serves all browsers.
 FRESH_PER_CLIENT_S = 0.003  # The list stays fresh this long per client, if that is longer.
-FIRST_LIST_WAIT_S = 1.0  # After that the page appears without the clients, and gets them later.
+FIRST_LIST_WAIT_S = 1.0  # After that the page appears with the list that it has, and gets the new one later.
 URGENT_STATES = ("waiting", "refused")  # in the order in which they are shown, before all others
 WITHDRAWN_STATES = ("disabled", "expired")  # They are shown last.
+SKIP_DIGITS_MAX = 9
+
+
+class Selection(NamedTuple):
+    """Which clients the browser shows."""
+
+    find: str = ""  # a gateway, or part of a name, a label or an address
+    sort: str = ""  # a column. By default, clients that need attention come first.
+    is_reversed: bool = False
+    skip: int = 0  # the rows on earlier pages
+
+    @classmethod
+    def read(cls, query: Mapping[str, str]) -> Selection:
+        """Read the query of a URL. An invalid value counts as absent."""
+        sort = query.get("sort", "")
+        skip = query.get("skip", "")
+        return cls(
+            find=query.get("find", ""),
+            sort=sort if sort in _ORDERS else "",
+            is_reversed=query.get("reversed") == "true",
+            skip=int(skip) if skip.isdecimal() and len(skip) <= SKIP_DIGITS_MAX else 0,
+        )
 
 
 class ClientList:
@@ -37,15 +60,23 @@ class ClientList:
         self._problem: str | None = None  # why the last attempt failed
         self._fresh_until_s = 0.0
         self._listing: asyncio.Task[None] | None = None
+        self._is_outdated = True  # whether the browser is waiting for a list that has not been started
 
     async def refresh(self) -> None:
         """Start listing the clients again, if the list is stale."""
-        if self._listing is None:
+        if self._listing is None or self._is_outdated:
+            if self._listing is not None:
+                self._listing.cancel()  # It may have read the table before the change.
+            self._is_outdated = False
             self._listing = asyncio.create_task(self._list())
             await asyncio.wait([self._listing], timeout=FIRST_LIST_WAIT_S)
         elif self._listing.done() and time.monotonic() >= self._fresh_until_s:
             last, self._listing = self._listing, asyncio.create_task(self._list())
             last.result()  # Re-raise any unexpected error.
+
+    def invalidate(self) -> None:
+        """Make the next `refresh` start a new list, because a client may have been changed."""
+        self._is_outdated = True
 
     async def close(self) -> None:
         """Stop listing."""
@@ -86,20 +117,27 @@ class ClientList:
                 yield name, Phase(client.gateway, client.epoch, "ATTACHED", address=_endpoint(client))
 
     def table(
-        self, find: str, nodes: Collection[str], missing: Collection[str], trail: TrailCache
+        self, selection: Selection, nodes: Collection[str], missing: Collection[str], trail: TrailCache
     ) -> dict[str, object]:
-        """Return the first clients of the gateway `find`, or of those that match it. `missing` nodes cannot act."""
+        """Return one page of the selected clients. `missing` nodes cannot act."""
+        find = selection.find
         found = [_updated(client, missing, trail) for client in self._by_name.values()]
         if find in nodes:
             found = [client for client in found if client.gateway == find]
         elif find:
             found = [client for client in found if self.matches(client.client, find)]
+        found.sort(key=_name)
+        found.sort(key=_ORDERS[selection.sort], reverse=selection.is_reversed)
+        last_page = max(len(found) - 1, 0) // CLIENTS_SHOWN_MAX
+        skip = min(selection.skip, last_page * CLIENTS_SHOWN_MAX)  # Clients may have been removed.
         return {
             "listed_ms": self._listed_ms,
             "problem": self._problem,
             "total": len(self._by_name),
             "found": len(found),
-            "rows": [self._row(client) for client in heapq.nsmallest(CLIENTS_SHOWN_MAX, found, key=_rank)],
+            "skip": skip,
+            "per_page": CLIENTS_SHOWN_MAX,
+            "rows": [self._row(client) for client in found[skip : skip + CLIENTS_SHOWN_MAX]],
         }
 
     def _row(self, client: WireguardClient) -> dict[str, object]:
@@ -136,6 +174,33 @@ def _updated(client: WireguardClient, missing: Collection[str], trail: TrailCach
     return client._replace(state="waiting") if client.gateway in missing else client
 
 
-def _rank(client: WireguardClient) -> tuple[int, bool, str]:
+def _name(client: WireguardClient) -> str:
+    return (client.label or client.client).casefold()
+
+
+def _urgency(client: WireguardClient) -> tuple[int, bool]:
     urgency = URGENT_STATES.index(client.state) if client.state in URGENT_STATES else len(URGENT_STATES)
-    return urgency, client.state in WITHDRAWN_STATES, (client.label or client.client).casefold()
+    return urgency, client.state in WITHDRAWN_STATES
+
+
+def _first_address(client: WireguardClient) -> tuple[int, int]:
+    """An entry that cannot be read has no valid address."""
+    try:
+        address = ip_address(client.addresses[0])
+    except (IndexError, ValueError):
+        return 0, 0
+    return address.version, int(address)
+
+
+# How each column is sorted. The most recent handshake and the next expiry come first.
+_ORDERS: Mapping[str, Callable[[WireguardClient], Any]] = {
+    "": _urgency,
+    "name": _name,
+    "address": _first_address,
+    "state": lambda client: (_urgency(client), client.state),
+    "gateway": lambda client: (client.gateway is None, client.gateway or ""),
+    "endpoint": lambda client: (_endpoint(client) is None, _endpoint(client) or ""),
+    "handshake": lambda client: -(client.last_handshake or 0),
+    "traffic": lambda client: (client.received_bytes or 0) + (client.sent_bytes or 0),
+    "expires": lambda client: (client.expires_at is None, client.expires_at or 0),
+}

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from raftstore.gateway_names import NOWHERE
+from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.page.history import Event, address_in, is_takeover
 from raftstore.page.leases import LeaseHistory, LeaseState
 from raftstore.types import Session
@@ -63,6 +63,7 @@ class TrailCache:
 
     def __init__(self) -> None:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self.of_address: deque[Event] = deque(maxlen=EVENTS_MAX)  # The clients that follow a move would push these out.
         self._owners: dict[str, tuple[str, int]] = {}  # with the epoch; least recently recorded first
 
     def add(self, event: Event) -> str | None:
@@ -77,18 +78,25 @@ class TrailCache:
                 previous_owner = owner
             self._record_owner(event["session_id"], event["owner"], event["epoch"])
         self.events.append({**event, "previous_owner": previous_owner})
+        if event["session_id"] == ADDRESS:
+            self.of_address.append(self.events[-1])
         return previous_owner
+
+    def events_of(self, session_id: str) -> list[Event]:
+        """Return the events of one session."""
+        events = self.of_address if session_id == ADDRESS else self.events
+        return [event for event in events if event["session_id"] == session_id]
 
     def newer_owner(self, session_id: str, epoch: int) -> str | None:
         """Return the owner of a session if it is known to have changed since this epoch."""
         owner, newest = self._owners.get(session_id, (None, epoch))
         return owner if newest > epoch else None
 
-    def stories(self, listed: Iterable[tuple[str, Phase]]) -> list[SessionHistory]:
-        """Return the history of each recently changed session, and of each listed one."""
+    def stories(self, listed: Iterable[tuple[str, Phase]], *, of_address: bool = False) -> list[SessionHistory]:
+        """Return the history of each listed session, and of each recently changed one or of the virtual IP."""
         phase_of = dict(listed)
         events_of: dict[str, list[Event]] = {name: [] for name in phase_of}
-        for event in self.events:
+        for event in self.of_address if of_address else self.events:
             if event["session_id"]:
                 events_of.setdefault(event["session_id"], []).append(event)
         found = []

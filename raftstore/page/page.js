@@ -1,6 +1,7 @@
 // Polls `raftstore page` and shows the result. Text from the cluster is only ever set as text, because clients choose
 // their session ids.
 const ASK_EVERY_MS = 2000;
+const DEGRADED = 6; // an exit status of `raftstore status`
 
 let shown = null, shownFind = "", opened = null, explained = "";
 
@@ -53,33 +54,49 @@ function row(node) {
     make("td", { className: "number", textContent: lease }), make("td", { className: "number", textContent: node.lag ?? "–" }));
 }
 
+// A VPN's clients come first, so its remarks are folded unless the advice may refer to them. The user can overrule that.
+function showNotes({ notes, clients, exit_code: exitCode }, previous) {
+  $("details").hidden = !notes.length;
+  if (exitCode !== previous?.exit_code) $("details").open = !clients || exitCode === DEGRADED;
+  $("details").firstElementChild.textContent = notes.length === 1 ? "1 remark" : `${notes.length} remarks`;
+  $("notes").replaceChildren(...notes.map((note) => make("li", { textContent: note })));
+}
+
 function show(state) {
+  showNotes(state, shown);
   shown = state;
   setPast(state.past);
   $("cluster").textContent = state.cluster;
   $("clock").textContent = zonedClock(state.now_ms);
-  say(state.sentence + ".", state.is_sure ? null : state.sure_ms ?? 0);
+  if (state.clients && $("wireguard").hidden) putClientsFirst();
+  document.body.classList.toggle("floating", state.is_floating);
+  say(state.headline + ".", state.is_sure ? null : state.sure_ms ?? 0, state.advice && state.advice + (state.command ? ":" : "."));
   $("command").hidden = !state.command;
   $("command").firstElementChild.textContent = state.command;
-  $("notes").replaceChildren(...state.notes.map((note) => make("li", { textContent: note })));
   const focused = document.activeElement?.dataset?.node;
   $("takeover").hidden = !state.nodes.some((node) => node.takeover);
   $("nodes").replaceChildren(...state.nodes.map(row));
   $("witnesses").replaceChildren(...state.witnesses.map(witness));
   if (focused) $("nodes").querySelector(`button[data-node="${CSS.escape(focused)}"]`)?.focus();
   const since = `since ${clock(data.begin_ms).slice(0, 5)} ${zone(data.begin_ms)}`;
-  $("past").textContent = `Who owned what ${data.end_ms - data.begin_ms > 3590000 ? "in the last hour" : since}`;
+  $("past").textContent = `${state.is_floating ? "Where the virtual IP has been" : "Who owned what"} ${data.end_ms - data.begin_ms > 3590000 ? "in the last hour" : since}`;
   $("more").textContent = !visible.length ? "No sessions to show." : data.has_more ? "There are more sessions. Waiting ones come first, then the most recently moved. Use the search to find the others." : "";
   $("owners").replaceChildren(...data.nodes.map((node) => make("li", {}, swatch(node), node)));
-  showClients(state.clients);
+  showManagement(state);
   showNames();
   showZoom();
   if (opened) explain(opened, false);
 }
 
 // Shows the verdict. `since` is null if everything is up to date, and 0 if it is unknown when it became stale.
-function say(sentence, since) {
-  if ($("sentence").textContent !== sentence) $("sentence").textContent = document.title = sentence;
+function say(sentence, since, advice = "") {
+  if ($("sentence").textContent !== sentence) {
+    const unbroken = (word) => (word === " " ? word : make("span", { textContent: word })); // Names contain hyphens.
+    $("sentence").replaceChildren(...sentence.split(/( )/).map(unbroken));
+    document.title = sentence;
+  }
+  $("advice").hidden = !advice;
+  if ($("advice").textContent !== advice) $("advice").textContent = advice;
   const stale = since === null ? "" : since ? `This may be stale since ${zonedClock(since)}.` : "No node can confirm that this is up to date.";
   $("stale").hidden = !stale;
   if ($("stale").textContent !== stale) $("stale").textContent = stale;
@@ -121,7 +138,8 @@ async function explain(id, isNew = true) {
 // Explains the session with the id that was typed, or else the only one that the search has found.
 function explainFound() {
   const find = $("find").value.trim();
-  if (find) explain(visible.length === 1 && shownFind === find ? visible[0].id : find);
+  const found = shownClients?.rows ?? visible;
+  if (find) explain(found.length === 1 && shownFind === find ? found[0].id : find);
 }
 
 // -- asking ------------------------------------------------------------------------------------------------------------
@@ -129,31 +147,36 @@ function explainFound() {
 let timer = 0;
 async function ask() {
   clearTimeout(timer);
-  const find = $("find").value.trim();
+  const asked = query();
   try {
-    const answer = await fetch("state?find=" + encodeURIComponent(find));
-    const state = await answer.json();
-    if (state.problem) say(state.problem, shown?.sure_ms ?? 0);
-    else if (find === $("find").value.trim()) { shownFind = find; show(state); }
+    const state = await (await fetch("state?" + asked)).json();
+    if (state.problem) say("The nodes cannot be queried.", shown?.sure_ms ?? 0, state.problem);
+    else if (asked === query()) { shownFind = $("find").value.trim(); show(state); showClients(state.clients); }
   } catch {
-    say("The connection is lost. Start raftstore page again.", shown?.sure_ms ?? 0);
+    say("The connection is lost.", shown?.sure_ms ?? 0, "Start raftstore page again, and open the URL that it prints.");
   }
   clearTimeout(timer);
   if (!document.hidden) timer = setTimeout(ask, ASK_EVERY_MS);
 }
 
+// The list of clients is searched at once, and the lanes follow with the next poll.
+function search() {
+  if (shownClients) select({ skip: 0 });
+  else ask();
+}
+
 $("search").addEventListener("submit", (event) => { event.preventDefault(); explainFound(); });
-$("find").addEventListener("input", ask);
+$("find").addEventListener("input", search);
 $("nodes").addEventListener("click", (event) => {
   const node = event.target.dataset?.node;
-  if (event.target.tagName === "BUTTON") { $("find").value = $("find").value === node ? "" : node; ask(); }
+  if (event.target.tagName === "BUTTON") { $("find").value = $("find").value === node ? "" : node; search(); }
+  if (event.target.tagName === "BUTTON" && shownClients) $("find").focus();
 });
 $("command").lastElementChild.addEventListener("click", async (event) => {
   await navigator.clipboard.writeText(shown.command);
   event.target.textContent = "Copied";
   setTimeout(() => { event.target.textContent = "Copy"; }, 1500);
 });
-$("clients").addEventListener("click", (event) => { if (event.target.dataset.client) explain(event.target.dataset.client); });
 lanes_.addEventListener("pointermove", (event) => { if (event.pointerType === "mouse") showTip(event); });
 lanes_.addEventListener("pointerleave", (event) => { if (event.pointerType === "mouse") hideTip(); });
 addEventListener("scroll", hideTip);

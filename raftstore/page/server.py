@@ -1,4 +1,8 @@
-"""Serves the page to a local browser. Anyone who has the URL with its token has read-only access."""
+"""Serves the page to a local browser. Anyone who has the URL with its token can use it.
+
+A change needs more: a POST of JSON whose `Origin` is the page itself. A browser sets that header, and lets no other
+site forge it, so even a site that has learned the token changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,8 @@ from aiohttp import web
 
 from raftstore.errors import RaftstoreError
 from raftstore.page import page as page_text
+from raftstore.page.changes import Changes, Order, Result
+from raftstore.page.clients import Selection
 from raftstore.page.watch import ClusterWatch
 
 HOSTS = ("127.0.0.1", "localhost")
@@ -23,10 +29,11 @@ POLICY = (
     "default-src 'none'; script-src 'nonce-{0}'; style-src 'nonce-{0}'; connect-src 'self'; img-src data:; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
+BODY_BYTES_MAX = 16 * 1024  # of a request
 
 
-def application(watch: ClusterWatch, token: str) -> web.Application:
-    """The page and its two JSON endpoints. Every path starts with the token."""
+def application(watch: ClusterWatch, token: str, changes: Changes | None = None) -> web.Application:
+    """The page and its JSON endpoints. Every path starts with the token. Without `changes`, it is read-only."""
 
     @web.middleware
     async def guard(
@@ -49,15 +56,51 @@ def application(watch: ClusterWatch, token: str) -> web.Application:
         return web.Response(text=page_text(nonce), content_type="text/html", headers=headers)
 
     async def state(request: web.Request) -> web.Response:
-        return web.json_response(await watch.state(request.query.get("find", "")))
+        found = await watch.state(Selection.read(request.query))
+        return web.json_response(found | {"can_manage": changes is not None})
+
+    async def clients(request: web.Request) -> web.Response:
+        return web.json_response({"clients": watch.clients(Selection.read(request.query))})
 
     async def session(request: web.Request) -> web.Response:
         return web.json_response(await watch.session(request.query.get("id", "")))
 
+    async def change(request: web.Request) -> web.Response:
+        if changes is None:
+            return _refusal(403, "This page is read-only. Start `raftstore page` with --manage.")
+        if not _is_from_the_page(request):
+            return _refusal(403, "Only the page itself can make changes.")
+        try:
+            order = Order.read(await request.json())
+        except web.HTTPRequestEntityTooLarge:
+            return _refusal(413, f"A change can have at most {BODY_BYTES_MAX} bytes.")
+        except (ValueError, LookupError, RecursionError) as problem:  # The second is for an unknown charset.
+            return _refusal(400, f"This request is invalid: {problem}.")
+        result = await changes.carry_out(order)
+        watch.invalidate()
+        return web.json_response(result._asdict())
+
     async def close(_app: web.Application) -> None:
         await watch.close()
 
-    app = web.Application(middlewares=[guard])
+    app = web.Application(middlewares=[guard], client_max_size=BODY_BYTES_MAX)
     app.on_cleanup.append(close)
-    app.add_routes([web.get("/{token}/", show), web.get("/{token}/state", state), web.get("/{token}/session", session)])
+    app.add_routes(
+        [
+            web.get("/{token}/", show),
+            web.get("/{token}/state", state),
+            web.get("/{token}/clients", clients),
+            web.get("/{token}/session", session),
+            web.post("/{token}/change", change),
+        ]
+    )
     return app
+
+
+def _is_from_the_page(request: web.Request) -> bool:
+    """The origin is compared with the `Host` header, because SSH may forward from another port."""
+    return request.headers.get("Origin") == f"http://{request.host}" and request.content_type == "application/json"
+
+
+def _refusal(status: int, message: str) -> web.Response:
+    return web.json_response(Result("failed", message)._asdict(), status=status)

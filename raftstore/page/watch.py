@@ -13,7 +13,9 @@ from typing import Any
 
 from raftstore.client import Client
 from raftstore.config import NodeConfig
+from raftstore.config.tables import FLOATING
 from raftstore.errors import InvalidArgument, RaftstoreError
+from raftstore.gateway_names import ADDRESS
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.links import ask_until_settled
 from raftstore.manage.remarks import remarks
@@ -22,7 +24,8 @@ from raftstore.manage.verdict import verdict
 from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, releases, rows
 from raftstore.members import WITNESS
 from raftstore.page import history
-from raftstore.page.clients import ClientList
+from raftstore.page.clients import ClientList, Selection
+from raftstore.page.headline import summary
 from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Phase, SessionHistory, TrailCache, lane
 from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
 from raftstore.status import Status
@@ -51,6 +54,7 @@ class ClusterWatch:
         self._number = 0  # of the last event that was read
         self._leases = LeaseHistory()
         self._clients = None if cluster.config.wireguard is None else ClientList(cluster)
+        self._is_floating = cluster.config.wireguard is not None and cluster.config.wireguard.mode == FLOATING
         self._sessions: list[Session] = []  # as the nodes last listed them
         self._sure_ms: int | None = None  # when a node with a majority last answered
         self._without_majority: deque[list[int]] = deque(
@@ -62,17 +66,21 @@ class ClusterWatch:
         if self._clients is not None:
             await self._clients.close()
 
-    async def state(self, find: str) -> dict[str, object]:
-        """Everything that the page shows, except the details of one session.
+    def invalidate(self) -> None:
+        """Make the next `state` query everything again, because something may have been changed."""
+        self._fresh_until_s = 0.0
+        if self._clients is not None:
+            self._clients.invalidate()
 
-        `find` is a gateway, or part of an id, a label or an address.
-        """
+    async def state(self, selection: Selection) -> dict[str, object]:
+        """Everything that the page shows, except the details of one session."""
         async with self._turn:
             if time.monotonic() > self._fresh_until_s:
                 await self._poll()
                 self._fresh_until_s = time.monotonic() + self._fresh_s
         if self._clients is not None:
             await self._clients.refresh()
+        find = ADDRESS if self._is_floating else selection.find  # All clients move with the virtual IP.
         await self._list(find)
         views = self._views
         worst = verdict(views, self._cluster.config)
@@ -90,13 +98,23 @@ class ClusterWatch:
             "sure_ms": self._sure_ms,
             "exit_code": worst.condition.value,
             "sentence": worst.sentence,
+            **summary(views, self._cluster.config)._asdict(),
             "command": worst.command,
+            "is_floating": self._is_floating,
+            "holder": next((name for name, status in answers(views).items() if "address" in status), None),
             "notes": remarks(views),
             "nodes": [member for member in members if member["node"] not in witnesses],
             "witnesses": [member for member in members if member["node"] in witnesses],
             "past": self._past(find),
-            "clients": self._clients and self._clients.table(find, self._nodes(), self._missing(), self._trail),
+            "clients": self.clients(selection),
         }
+
+    def clients(self, selection: Selection) -> dict[str, object] | None:
+        """The table of WireGuard clients. It needs no node, so searching and sorting are quick in an outage too."""
+        if self._clients is None:
+            return None
+        missing = self._missing() if _has_quorum(best_of(self._views)) else self._nodes()
+        return self._clients.table(selection, self._nodes(), missing, self._trail)
 
     async def session(self, session_id: str) -> dict[str, object]:
         """Where the client of a session can reattach, and what has happened to the session."""
@@ -115,7 +133,7 @@ class ClusterWatch:
         witnesses = self._witnesses()
         replies = await asyncio.gather(*(ask(node) for node in self._cluster.nodes if node.id not in witnesses))
         known = [reply.pop("session") for reply in replies if reply.get("session")]
-        events = [event for event in self._trail.events if event["session_id"] == session_id][-HISTORY_MAX:]
+        events = self._trail.events_of(session_id)[-HISTORY_MAX:]
         return {
             "id": session_id,
             "label": self._label(session_id),
@@ -152,7 +170,9 @@ class ClusterWatch:
 
     async def _read(self, client: Client, last: int) -> None:
         """Read the events up to number `last`. Later ones would be newer than the status, and could contradict it."""
-        self._number = max(self._number, last - EVENTS_MAX)
+        if self._number < last - EVENTS_MAX:
+            self._number = last - EVENTS_MAX
+            self._trail.of_address.clear()  # A move may be among the skipped events.
         if self._number >= last:
             return
         async with aclosing(client.events(self._number, follow=False)) as events:  # type: ignore[type-var]
@@ -205,7 +225,7 @@ class ClusterWatch:
     def _past(self, find: str) -> dict[str, object]:
         now_ms = _now_ms()
         events = self._trail.events
-        first_ms = events[0]["wall_ms"] if events else now_ms
+        first_ms = min((each[0]["wall_ms"] for each in (events, self._trail.of_address) if each), default=now_ms)
         nodes = self._nodes()
         outages = [
             [place, stretch.begin_ms, stretch.end_ms]
@@ -236,6 +256,9 @@ class ClusterWatch:
 
     def _stories(self, find: str, begin_ms: int) -> list[SessionHistory]:
         """The sessions that match `find`, except those that had ended by `begin_ms`."""
+        if self._is_floating:
+            held = [(ADDRESS, Phase.of(session)) for session in self._sessions if session.session_id == ADDRESS]
+            return self._trail.stories(held, of_address=True)
         is_node = find in self._nodes()
         listed: list[tuple[str, Phase]] = []
         if self._clients is not None and find and not is_node:

@@ -2,33 +2,21 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.error import HTTPError
-from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 import pytest
-from aiohttp import web
 
-from raftstore.cli.target import Target
-from raftstore.errors import Unavailable
-from raftstore.page import clients, watch
-from raftstore.page.server import application
-from raftstore.system.wording import byte_size
-from raftstore.types import Binding, Reason, Session, SessionState, Table
-from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
-from raftstore.wireguard.clients.expiry import Expiry, expiring, storing
-from raftstore.wireguard.clients.keys import new_key
-from tests.support import browser as browsers
+from raftstore.page import watch
+from raftstore.types import SessionState
+from tests.page.rig import ENDPOINT, MARKUP, TOKEN, ask, put
 from tests.support.browser import Browser
 from tests.support.fake_cluster import cli
 from tests.support.fake_node import NOW_MS
@@ -38,42 +26,6 @@ pytestmark = pytest.mark.slow
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster
-
-Serve = Callable[[], str]
-
-ENDPOINT = "203.0.113.9:4500"
-KEY = new_key()
-SEALED = new_key()
-TOKEN = "the-token"
-MARKUP = "<img/src=x/onerror=document.title='broken'>"  # a session id that the API allows
-
-
-@pytest.fixture
-def serve(cluster: FakeCluster) -> Iterator[Serve]:
-    """Serves the page of the fake cluster, with cluster.conf as it is at that time, and returns its address."""
-    runners = []
-
-    async def start() -> str:
-        runner = web.AppRunner(application(watch.ClusterWatch(Target(cluster.path), fresh_s=0), TOKEN), access_log=None)
-        runners.append(runner)
-        await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        return f"http://127.0.0.1:{runner.addresses[0][1]}/{TOKEN}/"
-
-    yield lambda: cluster.on_loop(start())
-    for runner in runners:
-        cluster.on_loop(runner.cleanup())
-
-
-@pytest.fixture
-def address(serve: Serve) -> str:
-    return serve()
-
-
-def ask(address: str, path: str) -> Any:
-    with urlopen(address + path) as answer:
-        return json.loads(answer.read())
-
 
 # --- the server
 
@@ -87,7 +39,7 @@ def test_only_a_caller_that_knows_the_address_gets_a_response(address: str) -> N
         assert answer.headers["Referrer-Policy"] == "no-referrer"
     port = address.split(":")[2].split("/")[0]
     for wrong, headers in ((address.replace(TOKEN, "guess"), {}), (address, {"Host": f"evil.example:{port}"})):
-        for path in ("", "state", "session?id=s"):
+        for path in ("", "state", "clients", "session?id=s"):
             with pytest.raises(HTTPError) as refused:
                 urlopen(Request(wrong + path, headers=headers))
             with refused.value as answer:
@@ -181,13 +133,7 @@ def test_missing_prerequisites_are_reported_before_the_page_is_served(tmp_path: 
     assert "operator.pem: no such file" in result.stderr
 
 
-# --- waiting sessions and WireGuard clients
-
-
-def put(cluster: FakeCluster, name: str, owner: str, state: SessionState = SessionState.ATTACHED) -> None:
-    """Give all nodes a session about which the trail says nothing."""
-    for node in cluster.nodes.values():
-        node.sessions[name] = Session(name, state, owner, 1, 1, Binding("wg0", "udp", ENDPOINT), 0, 0)
+# --- waiting sessions
 
 
 def test_sessions_that_wait_come_first_among_many(cluster: FakeCluster, address: str) -> None:
@@ -203,96 +149,7 @@ def test_sessions_that_wait_come_first_among_many(cluster: FakeCluster, address:
     assert past["lanes"][0]["address"] == ENDPOINT
 
 
-def with_clients(cluster: FakeCluster, labels: dict[str, str | None]) -> None:
-    """Make the nodes WireGuard gateways. vpn-1 serves these clients."""
-    table = '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.8.0.0/16"]\nnetworks = ["10.0.0.0/24"]\n'
-    cluster.path.write_text(cluster.path.read_text() + table)
-    entries = {}
-    for number, (name, label) in enumerate(labels.items(), 2):
-        inner = f"10.8.{number // 256}.{number % 256}"
-        entries[CLIENTS + name] = ClientEntry(KEY, (inner,), KEY, label, sealed_key=SEALED).pack()
-        put(cluster, name, "vpn-1")
-    for node in cluster.nodes.values():
-        node.shared_table = Table(1, entries)
-
-
-def listed(address: str, find: str = "") -> Any:
-    """Return the state as soon as it has the clients. The test's timeout bounds the wait."""
-    while (state := ask(address, f"state?find={quote(find)}"))["clients"]["listed_ms"] is None:
-        assert state["clients"]["problem"] is None
-    return state
-
-
-def test_clients_have_labels_endpoints_and_handshakes_but_no_keys(cluster: FakeCluster, serve: Serve) -> None:
-    with_clients(cluster, {"c1": "Zoë's\x1b laptop", "c2": None})
-    put(cluster, "c2", "vpn-3")
-    cluster.nodes["vpn-1"].extra_status = {"clients": {"c1": {"last_handshake": 1_700_000_000}}}
-    address = serve()
-    state = listed(address)
-    waiting, laptop = state["clients"]["rows"]
-    assert (waiting["id"], waiting["state"]) == ("c2", "waiting")
-    assert (laptop["label"], laptop["endpoint"]) == ("Zoë's\\x1b laptop", ENDPOINT)
-    assert laptop["handshake_ms"] == 1_700_000_000_000
-    assert [lane["label"] for lane in state["past"]["lanes"]] == [None, laptop["label"]]
-    told = json.dumps([state, ask(address, "session?id=c1")])
-    assert SEALED not in told and KEY not in told
-    taken = event("OwnerChanged", 0, "vpn-2", session_id="c2", epoch=2, reason="FAILOVER")
-    cluster.call(lambda: cluster.nodes["vpn-1"].add_event(**taken))
-    moved = listed(address)["clients"]["rows"][0]
-    assert (moved["gateway"], moved["state"]) == ("vpn-2", "unknown"), "the list must not contradict the lanes"
-
-
-def test_many_clients_are_listed_infrequently_and_found_by_label(
-    cluster: FakeCluster, serve: Serve, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(clients, "FRESH_PER_CLIENT_S", 10)
-    monkeypatch.setattr(clients, "CLIENTS_FRESH_S", 0)
-    with_clients(cluster, {f"c{number:04}": f"Laptop {number}" for number in range(500)})
-    address = serve()
-    table = listed(address)["clients"]
-    assert (table["total"], len(table["rows"])) == (500, clients.CLIENTS_SHOWN_MAX)
-    calls = cluster.nodes["vpn-1"].calls
-    calls.clear()
-    for find in ("laptop 499", "10.8.1.245"):
-        state = listed(address, find)
-        assert [row["id"] for row in state["clients"]["rows"]] == ["c0499"]
-        assert [lane["label"] for lane in state["past"]["lanes"]] == ["Laptop 499"]
-    assert "read_table" not in [call[0] for call in calls]
-
-
-def test_the_page_says_why_it_has_no_clients(cluster: FakeCluster, serve: Serve) -> None:
-    with_clients(cluster, {"c1": None})
-    cluster.nodes["vpn-1"].failure = Unavailable(Reason.NO_QUORUM)
-    address = serve()
-    while (problem := ask(address, "state")["clients"]["problem"]) is None:
-        pass
-    assert "NO_QUORUM" in problem
-
-
 # --- the browser
-
-
-@pytest.fixture(scope="module")
-def chromium() -> Iterator[Browser]:
-    if browsers.path() is None:
-        pytest.skip(browsers.MISSING)
-    with browsers.browser() as found:
-        yield found
-
-
-@pytest.fixture
-def page(serve: Serve, chromium: Browser) -> Iterator[Browser]:
-    """The browser. It leaves the page before its server stops, because the page would keep polling."""
-    chromium.problems.clear()
-    yield chromium
-    chromium.open("about:blank")
-    chromium.frames()
-
-
-def until(page: Browser, condition: str) -> None:
-    """Wait until this is true in the page. The test's timeout bounds the wait."""
-    look = f"const look = () => ({condition}) ? done(1) : requestAnimationFrame(look); look();"
-    page.ask(f"new Promise((done) => {{ {look} }})")
 
 
 def test_session_ids_are_rendered_as_text(cluster: FakeCluster, address: str, page: Browser) -> None:
@@ -300,9 +157,9 @@ def test_session_ids_are_rendered_as_text(cluster: FakeCluster, address: str, pa
     cluster.run("session", "create", MARKUP, "--node", "vpn-1")
     cluster.call(lambda: cluster.nodes["vpn-1"].add_event(**event("Detached", 0, session_id=MARKUP, reason=MARKUP)))
     page.open(address)
-    until(page, "document.querySelector('#names button')")
+    page.until("document.querySelector('#names button')")
     page.ask("document.querySelector('#names button').click()")
-    until(page, "!document.getElementById('session').hidden")
+    page.until("!document.getElementById('session').hidden")
     assert page.ask("document.querySelector('#session h3').textContent") == MARKUP
     assert MARKUP in page.ask("document.querySelector('#session li').textContent")
     assert page.ask("document.images.length") == 0
@@ -314,13 +171,13 @@ def test_the_page_works_with_the_keyboard_and_on_a_phone(cluster: FakeCluster, a
     cluster.run("session", "create", "alice", "--node", "vpn-1")
     page.size(360, 740)
     page.open(address)
-    until(page, "document.querySelector('#names button')")
+    page.until("document.querySelector('#names button')")
     assert page.ask("document.documentElement.scrollWidth") <= 360
     page.ask("document.getElementById('find').focus()")
     for letter in "alice":
         page.key(letter)
     page.ask("document.getElementById('search').requestSubmit()")
-    until(page, "document.activeElement.id === 'session'")
+    page.until("document.activeElement.id === 'session'")
     assert "alice" in page.ask("document.activeElement.textContent")
     assert page.ask("document.documentElement.scrollWidth") <= 360
     page.size(1400, 900)
@@ -335,7 +192,7 @@ def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address
     cluster.nodes["vpn-3"].extra_status = {"is_witness": True, "release": "0.3.0"}
     page.size(360, 740)
     page.open(address)
-    until(page, "document.querySelector('#nodes tr')")
+    page.until("document.querySelector('#nodes tr')")
     cells = page.ask("[...document.querySelectorAll('#nodes .takeover')].map((cell) => cell.innerText.trim())")
     assert cells == ["yes", "no\nthe probe fails at forwarding"]
     assert page.ask("document.getElementById('witnesses').textContent") == "Witness vpn-3 (0.3.0): votes"
@@ -358,55 +215,24 @@ def test_the_page_reports_unanswered_clients(cluster: FakeCluster, address: str)
 def test_the_page_warns_that_it_may_be_stale(cluster: FakeCluster, address: str, page: Browser) -> None:
     """First the cluster loses its majority, and then the page loses its server."""
     page.open(address)
-    until(page, "document.getElementById('sentence').textContent === 'The cluster serves.'")
+    page.until("document.getElementById('sentence').textContent === 'The cluster serves.'")
     assert page.ask("document.getElementById('stale').hidden")
     for fake in cluster.nodes.values():
         fake.leader = None
-    until(page, "document.getElementById('stale').textContent.startsWith('This may be stale since ')")
-    assert page.ask("document.getElementById('sentence').textContent").startswith("No node has a majority")
+    page.until("document.getElementById('stale').textContent.startsWith('This may be stale since ')")
+    assert page.text("#sentence") == "No node has a majority, so the cluster refuses all changes."
+    assert page.text("#advice") == "Check the network between the nodes."
     assert page.problems == []
     page.ask("globalThis.fetch = () => Promise.reject(new Error())")
-    until(page, "document.getElementById('sentence').textContent.startsWith('The connection is lost')")
+    page.until("document.getElementById('sentence').textContent.startsWith('The connection is lost')")
     assert not page.ask("document.getElementById('stale').hidden")
-
-
-def test_labels_are_rendered_as_text_and_fit_a_phone(cluster: FakeCluster, serve: Serve, page: Browser) -> None:
-    label = MARKUP + "x" * 80
-    with_clients(cluster, {"c1": label})
-    page.size(360, 740)
-    page.open(serve())
-    until(page, "document.querySelector('#clients button')")
-    page.ask("document.querySelector('#clients button').click()")
-    until(page, "!document.getElementById('session').hidden")
-    for place in ("#clients button", "#names span", "#session h3"):
-        assert page.ask(f"document.querySelector('{place}').textContent").startswith(label)
-    assert ENDPOINT in page.ask("document.querySelector('#clients tr').textContent")
-    assert page.ask("[document.images.length, document.documentElement.scrollWidth <= 360]") == [0, True]
-    assert page.problems == []
-
-
-def test_clients_show_their_traffic_and_when_they_expire(cluster: FakeCluster, serve: Serve, page: Browser) -> None:
-    with_clients(cluster, {"c1": None, "c2": None})
-    entries = dict(cluster.nodes["vpn-1"].shared_table.entries)
-    entries |= storing(entries, "c1", Expiry(KEY, int(time.time()) + 5 * 86_400))
-    entries |= expiring(entries, "c2", Expiry(KEY, int(time.time()) - 3 * 86_400))
-    for node in cluster.nodes.values():
-        node.shared_table = Table(2, {name: value for name, value in entries.items() if value is not None})
-    cluster.nodes["vpn-1"].extra_status = {"clients": {"c1": {"received_bytes": 2_048, "sent_bytes": 0}}}
-    page.size(1280, 900)
-    page.open(serve())
-    until(page, "document.querySelector('#clients button')")
-    first, second = page.ask("[...document.querySelectorAll('#clients tr')].map((row) => row.innerText)")
-    assert "expires in 5 days" in first and f"{byte_size(2_048)} received" in first and "0 B sent" in first
-    assert "expired\n3 days ago" in second
-    assert page.problems == []
 
 
 def open_lanes(page: Browser, address: str) -> tuple[float, float, float]:
     """Open the page, and return the left edge, width and vertical center of the first lane."""
     page.size(1280, 1200)
     page.open(address)
-    until(page, "document.querySelector('#names button')")
+    page.until("document.querySelector('#names button')")
     left, width, top = page.ask("(({ left, width, top }) => [left, width, top])(lanes_.getBoundingClientRect())")
     return left, width, top + 12
 
@@ -427,7 +253,7 @@ def test_the_bar_of_a_dead_gateway_ends_with_its_lease(cluster: FakeCluster, add
     }"""
     assert page.ask(f"[{begin_ms - 1000}, {begin_ms + 1000}].map({has_colour})") == [True, False]
     page.mouse("mouseMoved", left + width - 5, y)
-    until(page, "document.getElementById('tip').textContent.includes('vpn-3 has no lease')")
+    page.until("document.getElementById('tip').textContent.includes('vpn-3 has no lease')")
     assert page.problems == []
 
 
@@ -453,7 +279,7 @@ def test_the_mouse_zooms_in_and_the_zoom_persists(cluster: FakeCluster, address:
     left, width, y = open_lanes(page, address)
     page.mouse("mousePressed", left + width * 0.7, y, button="left", clickCount=1)
     page.mouse("mouseReleased", left + width * 0.9, y, button="left", clickCount=1)
-    until(page, "location.hash")
+    page.until("location.hash")
     chosen = page.ask("[view.from, view.to]")
     assert 0 < chosen[1] - chosen[0] < 30_000
     assert page.ask("document.getElementById('session').hidden"), "a drag is no click"
@@ -464,7 +290,7 @@ def test_the_mouse_zooms_in_and_the_zoom_persists(cluster: FakeCluster, address:
     assert page.ask("view.to - view.from") == chosen[1] - chosen[0]
     assert page.ask("zoom.to") == chosen[1]
     page.ask("document.querySelector('#zoom button:last-of-type').click()")
-    until(page, "!location.hash && view.from === data.begin_ms && view.to === data.end_ms")
+    page.until("!location.hash && view.from === data.begin_ms && view.to === data.end_ms")
     assert page.problems == []
 
 
@@ -481,7 +307,7 @@ def test_keyboard_and_touch_zoom(cluster: FakeCluster, address: str, page: Brows
     for kind, places in (("touchStart", (300, 400)), ("touchMove", (200, 500)), ("touchEnd", ())):
         points = [{"x": left + x, "y": y, "id": finger} for finger, x in enumerate(places)]
         page.call("Input.dispatchTouchEvent", type=kind, touchPoints=points)
-    until(page, "zoom")
+    page.until("zoom")
     assert page.ask("zoom.span") == pytest.approx(20_000, rel=0.02)
     assert page.problems == []
 
@@ -489,7 +315,7 @@ def test_keyboard_and_touch_zoom(cluster: FakeCluster, address: str, page: Brows
 def test_times_carry_their_zone(address: str, page: Browser) -> None:
     page.call("Emulation.setTimezoneOverride", timezoneId="Etc/GMT-9")
     page.open(address)
-    until(page, "document.getElementById('clock').textContent")
+    page.until("document.getElementById('clock').textContent")
     for place in ("clock", "past", "corner"):
         assert page.ask(f"document.getElementById('{place}').textContent").endswith("GMT+9")
     page.call("Emulation.setTimezoneOverride", timezoneId="")

@@ -42,6 +42,7 @@ class Browser:
         self._session: str | None = None
         self._loaded = False
         self.problems: list[str] = []
+        self.urls: list[str] = []  # of all requests
 
     def start(self, width: int, height: int) -> None:
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
@@ -74,6 +75,29 @@ class Browser:
         assert "exceptionDetails" not in told, told["exceptionDetails"]
         return told["result"].get("value")
 
+    def until(self, condition: str) -> None:
+        """Wait until this is true in the page."""
+        look = f"const look = () => ({condition}) ? done(1) : requestAnimationFrame(look); look();"
+        self.ask(f"new Promise((done) => {{ {look} }})")
+
+    def text(self, selector: str) -> str:
+        return str(self.ask(f"document.querySelector({json.dumps(selector)}).textContent"))
+
+    def click(self, selector: str, times: int = 1) -> None:
+        """Wait until the element is visible, and click on its center with the mouse."""
+        element = f"document.querySelector({json.dumps(selector)})"
+        self.until(f"{element}?.checkVisibility()")
+        center = "(({ x, y, width, height }) => [x + width / 2, y + height / 2])"
+        x, y = self.ask(f"{element}.scrollIntoView({{ block: 'center' }}), {center}({element}.getBoundingClientRect())")
+        for count in range(1, times + 1):
+            for kind in ("mousePressed", "mouseReleased"):
+                self.mouse(kind, x, y, button="left", clickCount=count)
+
+    def fill(self, selector: str, text: str) -> None:
+        """Replace the text of a field, as typing does."""
+        self.ask(f"((field) => {{ field.focus(); field.select(); }})(document.querySelector({json.dumps(selector)}))")
+        self.call("Input.insertText", text=text)
+
     def frames(self) -> None:
         """Wait until the screen shows what was changed."""
         self.ask("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(() => done(1))))")
@@ -91,7 +115,8 @@ class Browser:
 
     def key(self, key: str, modifiers: int = 0) -> None:
         for kind in ("keyDown", "keyUp"):
-            text = {"text": key} if len(key) == 1 and kind == "keyDown" else {}
+            typed = "\r" if key == "Enter" else key
+            text = {"text": typed} if len(typed) == 1 and kind == "keyDown" else {}
             self.call("Input.dispatchKeyEvent", type=kind, key=key, modifiers=modifiers, **text)
 
     def picture(self, file: Path) -> None:
@@ -127,6 +152,8 @@ class Browser:
         method, params = message.get("method"), message.get("params", {})
         if method == "Page.loadEventFired":
             self._loaded = True
+        elif method == "Network.requestWillBeSent":
+            self.urls.append(params["request"]["url"])
         elif method == "Runtime.exceptionThrown":
             self.problems.append(str(params["exceptionDetails"]))
         elif method == "Runtime.consoleAPICalled" and params["type"] in ("error", "warning", "assert"):

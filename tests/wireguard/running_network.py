@@ -84,6 +84,11 @@ class RunningNetwork(ExampleNetwork):
                 problem.add_note(f"{name}: {self.told(name).get('probed')}\n{self.nodes.log(name)[-2_000:]}")
             raise
 
+    def move_to(self, name):
+        """Move the virtual IP. A busy machine may cost a node its lease for a moment, and then nothing is changed."""
+        result = self.wait(lambda: (done := self.command("wireguard", "move", "--to", name)).exit_code != 3 and done)
+        assert result.exit_code == 0, result.output
+
     def holder_and_standby(self):
         """Wait for the holder of the virtual IP, and return it with the next gateway."""
 

@@ -193,7 +193,7 @@ def test_probes_prove_the_recipe_without_a_false_alarm(network, tmp_path, way, m
     if mode == "floating":
         holder, standby = net.holder_and_standby()
         net.wait_for_steps(holder, virtual_ip="passes", return_path="passes")
-        assert net.command("wireguard", "move", "--address", "--to", standby).exit_code == 0
+        net.move_to(standby)
         net.wait_for_steps(standby, virtual_ip="passes", return_path="passes")
         net.wait_until_proven()
     assert net.alarms() == []

@@ -1,0 +1,147 @@
+"""The changes that `raftstore page --manage` offers. Each calls the procedure behind the matching command.
+
+This file has no rules of its own, and keeps no result, because one may contain a private key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Literal, NamedTuple
+
+import click
+
+from raftstore.errors import InvalidArgument, RaftstoreError
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.progress import Progress
+from raftstore.manage.wireguard.changing import set_wireguard_client
+from raftstore.manage.wireguard.clients import (
+    add_wireguard_client,
+    disable_wireguard_client,
+    enable_wireguard_client,
+    remove_wireguard_client,
+)
+from raftstore.manage.wireguard.moves import move_wireguard_address
+from raftstore.system.programs import CommandError
+from raftstore.system.time_options import ComingTime
+from raftstore.wireguard.clients.client_file import qr_modules
+
+RUNNING_MAX = 8  # changes at a time, from all browsers
+
+
+class Order(NamedTuple):
+    """What the browser asks for. None leaves a setting as it is."""
+
+    action: str
+    name: str  # of the client, or of the gateway that is to get the virtual IP
+    label: str | None = None
+    expires: str | None = None  # as for --expires
+
+    @classmethod
+    def read(cls, body: Any) -> Order:
+        """Check the shape of a request. Raises ValueError."""
+        if not isinstance(body, dict) or not {"action", "name"} <= body.keys() <= set(cls._fields):
+            raise ValueError(f"a change has the fields {', '.join(cls._fields)}, and needs the first two")
+        if not all(isinstance(value, str) for value in body.values()):
+            raise ValueError("each field of a change is a string")
+        if body["action"] not in _ACTIONS:
+            raise ValueError(f"the actions are {', '.join(_ACTIONS)}")
+        return cls(**body)
+
+
+class Result(NamedTuple):
+    """What the browser shows afterwards."""
+
+    outcome: Literal["done", "failed", "unknown"]
+    message: str
+    configuration: str | None = None  # a client's file, with its private key
+    qr: list[list[int]] | None = None  # the same as a QR code, if it fits into one
+
+
+Explain = Callable[[RaftstoreError | OSError], Result]  # describes an error as the commands do
+
+
+class Changes:
+    """Carries out the orders of all browsers."""
+
+    def __init__(self, cluster: Cluster, explain: Explain) -> None:
+        self._cluster = cluster
+        self._explain = explain
+        self._running: set[str] = set()  # what is being changed
+
+    async def carry_out(self, order: Order) -> Result:
+        """Make one change, unless its subject is being changed. Otherwise a key could be replaced as it is shown."""
+        subject = "the virtual IP" if order.action == "move" else order.name
+        if subject in self._running or len(self._running) >= RUNNING_MAX:
+            busy = subject if subject in self._running else "the cluster"
+            return Result("failed", f"Another change of {busy} is still running. Nothing was changed.")
+        notes: list[str] = []
+        self._running.add(subject)
+        try:
+            result = await _ACTIONS[order.action](self._cluster, order, notes.append)
+        except (RaftstoreError, OSError) as problem:
+            return self._explain(problem)
+        finally:
+            self._running.remove(subject)
+        return result._replace(message=" ".join([result.message, *notes]))
+
+
+async def _add(cluster: Cluster, order: Order, note: Progress) -> Result:
+    expires_at = _expires_at(order)
+    added = await add_wireguard_client(cluster, order.name, label=order.label, expires_at=expires_at, progress=note)
+    return _with_file(f"Added {order.name}.", added.configuration)
+
+
+async def _update(cluster: Cluster, order: Order, note: Progress) -> Result:
+    await set_wireguard_client(cluster, order.name, label=order.label, expires_at=_expires_at(order), progress=note)
+    return Result("done", f"Updated {order.name}.")
+
+
+async def _replace_key(cluster: Cluster, order: Order, note: Progress) -> Result:
+    changed = await set_wireguard_client(cluster, order.name, new_key=True, progress=note)
+    assert changed.configuration is not None
+    return _with_file(f"{order.name} has a new key.", changed.configuration)
+
+
+async def _disable(cluster: Cluster, order: Order, _note: Progress) -> Result:
+    await disable_wireguard_client(cluster, order.name)
+    return Result("done", f"{order.name} is disabled.")
+
+
+async def _enable(cluster: Cluster, order: Order, _note: Progress) -> Result:
+    await enable_wireguard_client(cluster, order.name)
+    return Result("done", f"{order.name} is enabled.")
+
+
+async def _remove(cluster: Cluster, order: Order, note: Progress) -> Result:
+    await remove_wireguard_client(cluster, order.name, progress=note)
+    return Result("done", f"{order.name} is removed.")
+
+
+async def _move(cluster: Cluster, order: Order, _note: Progress) -> Result:
+    moved = await move_wireguard_address(cluster, order.name)
+    return Result("done", f"{moved.owner} holds the virtual IP, and has announced it. The clients follow.")
+
+
+def _expires_at(order: Order) -> int | None:
+    try:
+        return None if order.expires is None else ComingTime().convert(order.expires, None, None)
+    except click.BadParameter as problem:
+        raise InvalidArgument("expires", problem.message) from None
+
+
+def _with_file(message: str, configuration: str) -> Result:
+    try:
+        return Result("done", message, configuration, qr_modules(configuration))
+    except CommandError as problem:
+        return Result("done", f"{message} Use its file, because {problem}.", configuration)
+
+
+_ACTIONS: Mapping[str, Callable[[Cluster, Order, Progress], Awaitable[Result]]] = {
+    "add": _add,
+    "update": _update,
+    "replace-key": _replace_key,
+    "disable": _disable,
+    "enable": _enable,
+    "remove": _remove,
+    "move": _move,
+}

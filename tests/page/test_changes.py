@@ -1,0 +1,285 @@
+"""`raftstore page --manage`: who may change something, and that a change is the same as that of the command."""
+
+import asyncio
+import json
+import logging
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import pytest
+
+from raftstore.errors import OutcomeUnknown, Unavailable
+from raftstore.page.server import HEADERS
+from raftstore.testing.waiting import wait_until
+from raftstore.types import OpId, Reason
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
+from raftstore.wireguard.clients.expiry import expiry_of
+from raftstore.wireguard.clients.keys import public_key
+from tests.cli.wireguard_rig import alice, table, use_level, value
+from tests.page.rig import MARKUP, TOKEN, ask, listed
+
+ADD = {"action": "add", "name": "alice"}
+
+
+@pytest.fixture
+def managed(gateways, serve):
+    """The address of a page that may change the clients."""
+    use_level(gateways, 3)
+    return serve(manage=True)
+
+
+def post(address, body, method="POST", **changed_headers):
+    """Send a request as the page does, and return the status, the text and the headers. None removes a header."""
+    headers = {"Origin": address.rsplit("/", 2)[0], "Content-Type": "application/json"} | changed_headers
+    sent = body if isinstance(body, bytes) else json.dumps(body).encode()
+    request = Request(f"{address}change", sent, {name: text for name, text in headers.items() if text}, method=method)
+    try:
+        answer = urlopen(request)
+    except HTTPError as refusal:
+        answer = refusal
+    with answer:
+        return answer.status, answer.read().decode(), answer.headers
+
+
+def change(address, action, name="alice", **fields):
+    return json.loads(post(address, {"action": action, "name": name, **fields})[1])
+
+
+# --- who gets in
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"Origin": "https://evil.example"}, 403),
+        ({"Origin": "http://127.0.0.1:1"}, 403),  # another program on this machine
+        ({"Origin": "null"}, 403),
+        ({"Origin": None}, 403),
+        ({"Content-Type": "text/plain"}, 403),  # what a form can send
+        ({"Origin": "http://evil.example", "Host": "evil.example"}, 404),  # a name that points at the loopback address
+    ],
+)
+def test_only_the_page_itself_changes_anything(gateways, managed, headers, status):
+    assert post(managed, ADD, **headers)[0] == status
+    assert table(gateways) == {}
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD", "PUT", "OPTIONS"])
+def test_no_other_method_changes_anything_or_admits_another_site(gateways, managed, method):
+    status, _, headers = post(managed, ADD, method)
+    assert (status, table(gateways)) == (405, {})
+    assert "Access-Control-Allow-Origin" not in headers
+
+
+@pytest.mark.parametrize("token", ["guess", "", TOKEN[:-1]])
+def test_a_change_needs_the_token(gateways, managed, token):
+    assert (post(managed.replace(TOKEN, token), ADD)[0], table(gateways)) == (404, {})
+
+
+def test_without_manage_the_page_is_read_only(gateways, serve):
+    address = serve()
+    status, text, _ = post(address, ADD)
+    assert (status, "--manage" in text, table(gateways)) == (403, True, {})
+    assert ask(address, "state")["can_manage"] is False
+
+
+def test_ssh_may_forward_from_another_port(gateways, managed):
+    assert post(managed, ADD, Host="localhost:9000", Origin="http://localhost:9000")[0] == 200
+    assert alice(gateways)
+
+
+def test_manage_needs_a_vpn(cluster):
+    result = cluster.run("page", "--manage")
+    assert (result.exit_code, "no [wireguard] table" in result.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [b"", b"\xff", b"[" * 9_000, b" " * 20_000, [], {"action": "add"}, ADD | {"label": 5}, ADD | {"public_key": "x"}],
+    ids=range(8),
+)
+def test_a_malformed_request_gets_a_message(gateways, managed, body):
+    status, text, _ = post(managed, body)
+    assert (status in (400, 413), json.loads(text)["outcome"], table(gateways)) == (True, "failed", {})
+
+
+# --- what a change does
+
+
+def test_a_client_goes_through_its_whole_life(gateways, managed):
+    added = change(managed, "add", label="Zoë's phone", expires="2099-03-31 00:00 +02:00")
+    assert public_key(*value(added["configuration"], "PrivateKey")) == alice(gateways).key
+    assert expiry_of(table(gateways), "alice").at_s == datetime.fromisoformat("2099-03-31 00:00+02:00").timestamp()
+    assert [row["label"] for row in listed(managed)["clients"]["rows"]] == ["Zoë's phone"]
+
+    assert change(managed, "update", label="")["message"] == "Updated alice."
+    assert (alice(gateways).label, bool(expiry_of(table(gateways), "alice"))) == (None, True)
+    wait_until(lambda: listed(managed)["clients"]["rows"][0]["label"] is None)
+    assert change(managed, "update", expires="never")["message"] == "Updated alice. alice never expires."
+
+    replaced = change(managed, "replace-key")["configuration"]
+    assert replaced != added["configuration"] and public_key(*value(replaced, "PrivateKey")) == alice(gateways).key
+    for action, left in (("disable", [DISABLED + "alice"]), ("enable", [CLIENTS + "alice"]), ("remove", [])):
+        assert (change(managed, action)["outcome"], list(table(gateways))) == ("done", left)
+
+
+@pytest.mark.parametrize(
+    ("order", "command"),
+    [
+        (("add", "alice"), ("add", "alice")),
+        (("add", "Bob's phone"), ("add", "Bob's phone")),
+        (("disable", "bob"), ("disable", "bob")),
+        (("replace-key", "bob"), ("set", "bob", "--new-key")),
+        (("move", "vpn-2"), ("move", "--address", "--to", "vpn-2")),
+        (("move", "vpn-9"), ("move", "--address", "--to", "vpn-9")),
+    ],
+)
+def test_a_refusal_has_the_words_of_the_command(gateways, managed, order, command):
+    change(managed, "add")
+    result = change(managed, *order)
+    assert result["outcome"] == "failed"
+    assert f"raftstore: {result['message']}\n" == gateways.run("wireguard", *command).stderr
+
+
+def test_a_date_in_the_past_adds_no_client(gateways, managed):
+    assert "is in the past" in change(managed, "add", expires="2020-01-01 00:00 +00:00")["message"]
+    assert table(gateways) == {}
+
+
+def test_without_a_majority_nothing_is_changed(gateways, managed):
+    for node in gateways.nodes.values():
+        node.leader, node.failure = None, Unavailable(Reason.NO_QUORUM)
+    result = change(managed, "add")
+    assert (result["outcome"], table(gateways)) == ("failed", {})
+    assert "NO_QUORUM" in result["message"] and "Nothing was changed" in result["message"]
+
+
+def test_a_private_key_is_sent_once_and_neither_cached_nor_logged(managed, caplog):
+    caplog.set_level(logging.DEBUG)
+    _, text, headers = post(managed, ADD)
+    [key] = value(json.loads(text)["configuration"], "PrivateKey")
+    assert headers["Cache-Control"] == HEADERS["Cache-Control"] == "no-store"
+    assert key not in json.dumps([listed(managed), ask(managed, "session?id=alice"), change(managed, "add")])
+    assert key not in caplog.text
+
+
+def test_a_client_is_not_changed_twice_at_the_same_time(gateways, managed):
+    change(managed, "add")
+    node = gateways.nodes["vpn-1"]
+    node.hold = asyncio.Event()
+    with ThreadPoolExecutor(1) as thread:
+        first = thread.submit(change, managed, "replace-key")
+        wait_until(lambda: node.running)
+        assert change(managed, "replace-key")["message"].startswith("Another change of alice is still running")
+        gateways.call(node.hold.set)
+        assert public_key(*value(first.result()["configuration"], "PrivateKey")) == alice(gateways).key
+
+
+def test_a_file_too_large_for_a_qr_code_is_not_lost(gateways, serve):
+    networks = ", ".join(f'"fd00:1234:5678:{number}::/64"' for number in range(200))
+    gateways.path.write_text(gateways.path.read_text().replace('"10.0.0.0/24"', networks))
+    added = change(serve(manage=True), "add")
+    assert (added["qr"], "too large" in added["message"], "PrivateKey" in added["configuration"]) == (None, True, True)
+
+
+# --- in the browser
+
+
+def add_in_browser(page, label="", times=1):
+    page.click("#add")
+    page.fill("#edit-name", " alice ")
+    page.fill("#edit-label", label)
+    page.click("#save", times)
+
+
+@pytest.mark.slow
+def test_a_double_click_adds_one_client_whose_key_is_shown_once(gateways, managed, page, tmp_path):
+    page.size(360, 740)
+    page.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
+    page.open(managed)
+    page.urls.clear()
+    add_in_browser(page, MARKUP, times=2)
+    page.click("#download")
+    wait_until((tmp_path / "alice.conf").exists)
+    [key] = value((tmp_path / "alice.conf").read_text(), "PrivateKey")
+    assert public_key(key) == alice(gateways).key
+    assert page.ask("[$('file').scrollWidth, document.documentElement.scrollWidth].every((width) => width <= 360)")
+    page.click("#file [data-close]")
+    page.until("!$('qr').width && document.querySelector('#clients button')")
+    assert key not in page.ask("document.documentElement.outerHTML") + str(page.urls)
+    assert page.urls.count(f"{managed}change") == 1
+    assert (page.text("#clients button"), page.ask("document.images.length")) == (MARKUP, 0)
+    assert page.problems == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["disable", "replace-key", "remove"])
+def test_a_destructive_action_asks_first(gateways, managed, page, action):
+    """Neither a double click nor Enter is an answer."""
+    change(managed, "add")
+    before = table(gateways)
+    page.open(managed)
+    page.click("[data-kind=edit]")
+    page.click(f"#{action}", times=2)
+    page.until("$('confirm').open")
+    assert "alice?" in page.text("#question")
+    page.ask("$('confirm').close()")
+    page.click(f"#{action}")
+    page.key("Enter")
+    page.until("!$('confirm').open")
+    assert table(gateways) == before
+    page.click(f"#{action}")
+    page.click("#confirmed")
+    page.until("!$('edit').open")
+    assert table(gateways) != before
+    assert page.problems == []
+
+
+@pytest.mark.slow
+def test_the_editor_sends_only_what_was_changed_and_reads_dates_in_the_browsers_zone(gateways, managed, page):
+    at_s = int(time.time()) + 86_400
+    change(managed, "add", expires=f"@{at_s}")
+    page.call("Emulation.setTimezoneOverride", timezoneId="America/St_Johns")
+    page.open(managed)
+    page.click("[data-kind=edit]")
+    page.fill("#edit-label", "Reception")
+    page.key("Enter")
+    page.until("document.querySelector('#clients button').textContent === 'Reception'")
+    assert expiry_of(table(gateways), "alice").at_s == at_s
+    page.until("document.activeElement.ariaLabel === 'Edit alice'")
+    page.key("Enter")
+    page.ask("$('edit-expires').value = '2099-01-31'")
+    page.click("#save")
+    page.until("$('outcome').textContent.includes('expires at 2099')")
+    assert expiry_of(table(gateways), "alice").at_s == datetime.fromisoformat("2099-01-31 00:00-03:30").timestamp()
+    page.call("Emulation.setTimezoneOverride", timezoneId="")
+
+
+@pytest.mark.slow
+def test_a_refusal_keeps_the_input(managed, page):
+    change(managed, "add")
+    page.open(managed)
+    add_in_browser(page, "Reception")
+    page.until("document.querySelector('#edit .problem').textContent.includes('alice')")
+    assert page.ask("[$('edit').open, $('edit-label').value]") == [True, "Reception"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost_by", ["the node", "the browser"])
+def test_an_unknown_outcome_is_shown_as_that(gateways, managed, page, monkeypatch, lost_by):
+    async def lose(*_):
+        raise OutcomeUnknown(OpId("vpn-1", 1, 1), Reason.NO_QUORUM)
+
+    page.open(managed)
+    page.until("!$('add').hidden")
+    if lost_by == "the node":
+        monkeypatch.setattr(gateways.nodes["vpn-1"], "change_table", lose)
+    else:
+        page.ask("globalThis.fetch = () => Promise.reject(new Error())")
+    add_in_browser(page)
+    page.until("$('outcome').className === 'accent'")
+    assert page.text("#outcome").startswith("outcome unknown") and "replace its key" in page.text("#outcome")
+    assert page.ask("document.querySelectorAll('dialog[open]').length") == 0

@@ -1,0 +1,101 @@
+"""An administrator runs a real VPN from a real browser, and a stock client uses the QR code that it shows."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from jepsen_like.tunnel.user import why_no_laboratory
+from raftstore.system.programs import run, which
+from raftstore.testing.devices import make_device
+from raftstore.testing.files import CONFIG_NAME
+from tests.support import browser as browsers
+from tests.wireguard.documented import start
+from tests.wireguard.example_network import SERVERS
+from tests.wireguard.running_network import RunningNetwork
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def net(tmp_path):
+    if browsers.path() is None or which("zbarimg") is None:
+        pytest.skip("install chromium-headless-shell and zbar-tools")
+    if why := why_no_laboratory():
+        pytest.skip(why)
+    with contextlib.ExitStack() as stack:
+        made = RunningNetwork(stack, tmp_path, 2)
+        made.more_keys = {"networks": [f"{SERVERS[4]}/32"]}
+        start(made, "floating", "NAT")
+        made.wait_until_proven()
+        yield made
+
+
+@pytest.fixture
+def page(net):
+    command = [sys.executable, "-m", "raftstore", "page", "--manage", "-c", str(net.nodes.directory / CONFIG_NAME)]
+    headless = {name: text for name, text in os.environ.items() if not name.endswith("DISPLAY")}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=headless) as server:
+        try:
+            with browsers.browser() as browser:
+                browser.open(server.stdout.readline().strip())
+                yield browser
+        finally:
+            server.kill()
+
+
+def pings(net):
+    ping = ["ping", "-c", "3", "-i", "0.2", "-W", "1", SERVERS[4]]
+    return subprocess.run([*net.client.enter, *ping], capture_output=True).returncode == 0
+
+
+def confirm(net, page, button, outcome):
+    """A busy machine may cost a node its lease for a moment. The dialog then stays open, and says so."""
+
+    def attempt():
+        page.click("#confirmed")
+        page.until("!document.body.ariaBusy")
+        return outcome in page.text("#outcome")
+
+    page.click(button)
+    net.wait(attempt)
+
+
+def test_a_phone_is_added_moved_and_disabled_in_the_browser(net, page, tmp_path):
+    page.dark(True)  # The code must not follow the theme.
+    page.click("#add")
+    page.fill("#edit-name", "phone")
+    page.click("#save")
+    page.until("$('file').open")
+    page.frames()
+    page.picture(tmp_path / "screen.png")
+    make_device(net.client).connect(run("zbarimg", "--quiet", "--raw", "--nodbus", str(tmp_path / "screen.png")))
+    page.click("#file [data-close]")
+    net.wait(lambda: pings(net))
+    page.until("document.querySelector('#clients .state')?.textContent === 'connected'")
+
+    _, standby = net.holder_and_standby()
+    page.until(f"$('moves').textContent === 'Move the virtual IP to {standby}'")
+    confirm(net, page, "#moves button", f"{standby} holds the virtual IP")
+    net.wait(lambda: pings(net))
+    page.until(f"$('sentence').textContent === 'The VPN is up on {standby}.'")
+    assert page.ask("visible.map((lane) => lane.label)") == ["virtual IP"]
+
+    page.click("[data-kind=edit]")
+    confirm(net, page, "#disable", "phone is disabled")
+    net.wait(lambda: not pings(net))
+    page.until("document.querySelector('#clients .state').textContent === 'disabled'")
+    assert json.loads(net.command("session", "get", "phone", "-o", "json").stdout)["session"]["reason"] == "DISABLED"
+    assert not pings(net)
+
+    for name in ("witness", standby):
+        net.nodes.kill(name)
+    page.until("$('sentence').textContent === 'The VPN is down.'")
+    assert "Two machines are down" in page.text("#advice")
+    page.click("[data-kind=edit]")
+    page.click("#enable")
+    page.until("document.querySelector('#edit .problem').textContent.includes('Nothing was changed')")
+    assert page.problems == []
