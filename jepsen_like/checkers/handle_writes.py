@@ -56,7 +56,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         findings = (
             *_order(story, saved),
             *_outcomes(story, saved),
-            *_overtaken_last_values(story, rots),
+            *_overtaken_last_values(story, saved, rots),
             *_overdue_last_values(story, saved, rots),
             *_logouts(story),
         )
@@ -149,7 +149,15 @@ def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_val
     return (was_late and not was_saved) or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
 
 
-def _overtaken_last_values(story: SessionHistory, rots: Sequence[Event]) -> Iterator[Finding]:
+def _is_overtaken(handle: Handle, before: Event, saved: Sequence[tuple[Event, Write]]) -> bool:
+    """Whether this change is a save of a lost predecessor, which committed after the handle's `on_release` began."""
+    is_foreign = any(change is before and write.handle is not handle for change, write in saved)
+    return is_foreign and before["index"] > handle.releases[-1]["index"]
+
+
+def _overtaken_last_values(
+    story: SessionHistory, saved: Sequence[tuple[Event, Write]], rots: Sequence[Event]
+) -> Iterator[Finding]:
     """A process that ends a handle voluntarily saves its last value before it moves or reconnects the session."""
     by_version = {_version(one): one for one in story.transitions}
     for handle in story.handles:
@@ -163,6 +171,8 @@ def _overtaken_last_values(story: SessionHistory, rots: Sequence[Event]) -> Iter
         if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:
             continue
         if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"] or handle.has_lapsed_by(leaving):
+            continue
+        if _is_overtaken(handle, before, saved):
             continue
         has_successor = any(handle.opened["index"] < one.opened["index"] < leaving["index"] for one in story.handles)
         found = before["value"].get("value", last_value)

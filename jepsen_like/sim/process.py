@@ -11,10 +11,12 @@ import traceback
 from collections.abc import Callable
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
 
+from jepsen_like.history import BINDS
 from jepsen_like.sim.audit import SimAudit
 from jepsen_like.sim.certificates import Certificates
 from jepsen_like.sim.disk import SimDisk, SimWorker
@@ -31,6 +33,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import CorruptionError, RaftstoreError
 from raftstore.gateway.api import engine_of
 from raftstore.members import LEVEL_MIN, ClusterMap
+from raftstore.store.core.proposals import Answer
 from raftstore.store.node.environment import CHECKS_PER_STALL, Environment, Watchdog, local_identity
 from raftstore.store.node.node import Node
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
@@ -434,8 +437,10 @@ class Process:
 
         def noted(ticket: Any) -> None:
             taken = self.op_taken.pop(asyncio.current_task(), None)
-            submit(ticket)
             request = ticket.request
+            if request.op.name in BINDS and ticket.deliver is not None:
+                ticket.deliver = partial(self._note_answered_binding, ticket.deliver)
+            submit(ticket)
             given_up = [request.session_id] if request.gives_up else []
             if request.op.name == "move_in_bulk":
                 given_up = [session_id for session_id, _ in request.field("candidates")]
@@ -519,6 +524,12 @@ class Process:
         for event in events:
             if self.tracker is not None and event[KIND_AT] in BINDING_EVENTS:
                 self.tracker.news.bound(event[SESSION_AT])
+
+    def _note_answered_binding(self, deliver: Callable[[Answer], object], answer: Answer) -> None:
+        """A binding that arrives in a snapshot has no audit event."""
+        if self.tracker is not None and answer.decided and answer.reason is None:
+            self.tracker.news.bound(answer.record.session_id)
+        deliver(answer)
 
     def check_fences(self) -> None:
         """Check that an embedder is promptly notified of lost and regained sessions, unless its process is paused."""

@@ -114,6 +114,7 @@ class WorkerProgram(Server):
         self._on_lapse = on_lapse
         self._until_ns = 0  # its current deadline, as last observed
         self._covered: list[Watched] = []  # the handles received since its last lapse
+        self._orphans: list[Watched] = []  # the handles whose connection was lost before the server saw them
         self._opened_at: dict[str, int] = {}  # when it last received a handle, by session
         bridge = Bridge(cast("asyncio.AbstractEventLoop", self._connection_loop), None, lambda: None)
         arguments = Options(**self._host_arguments())
@@ -167,12 +168,15 @@ class WorkerProgram(Server):
 
     # --- recording -------------------------------------------------------------------------------------------
     def _opened(self, watched: Watched) -> dict[str, Any]:
-        self._covered.append(watched)
+        is_orphan = watched.handle._remote.link is not self._worker._link
+        (self._orphans if is_orphan else self._covered).append(watched)
         self._opened_at[watched.handle.session_id] = self._world.scheduler.now
         return {"worker": self.name, "life": watched.handle.session.created_at_ms}
 
     def poll(self) -> None:
         super().poll()
+        while self._orphans:
+            self._record("handle_lapsed", self._orphans.pop(0))
         link, now_ns = self._worker._link, self.clock.now_ns()
         until_ns = 0 if link is None or self.life.is_dead else link._until_ns
         if self._until_ns and min(until_ns, self._until_ns) <= now_ns:
