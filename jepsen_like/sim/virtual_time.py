@@ -13,6 +13,7 @@ from contextvars import Context, copy_context
 from typing import Any, cast
 
 MS = 1_000_000
+INSTANT_NS = 100_000  # A timer without a delay takes a nanosecond, so a busy loop may creep forward.
 INSTANT_EVENTS_MAX = 50_000  # more events than this at one instant indicate a busy loop
 MILLION = 1_000_000
 WALL_EPOCH_MS = 1_700_000_000_000
@@ -93,7 +94,7 @@ class Scheduler:
         The condition is evaluated after every event. Raises Spinning if time stops advancing.
         """
         heap = self._heap
-        instant, begun = -1, 0
+        instant, begun = self.now, self.events_done
         while heap and heap[0][0] <= end:
             when, number, event = heapq.heappop(heap)
             callback = event.callback
@@ -110,7 +111,7 @@ class Scheduler:
                 if held > when:
                     heapq.heappush(heap, (held, number, event))
                     continue
-            if when != instant:
+            if when - instant >= INSTANT_NS:
                 instant, begun = when, self.events_done
             elif self.events_done - begun > INSTANT_EVENTS_MAX:
                 raise Spinning(

@@ -61,12 +61,16 @@ def test_each_task_has_its_own_context_variables() -> None:
     assert (seen, errors) == (["first", "second"], [])
 
 
-def test_a_process_that_never_waits_is_stopped() -> None:
+@pytest.mark.parametrize("uses_timer", [False, True])
+def test_a_process_that_never_waits_is_stopped(uses_timer) -> None:
     """Otherwise a process that never waits would stop virtual time."""
     scheduler, loop, _ = make_loop()
 
     def again() -> None:
-        loop.call_soon(again)
+        if uses_timer:
+            loop.call_later(0, again)
+        else:
+            loop.call_soon(again)
 
     again()
     with pytest.raises(Spinning, match="events at"):

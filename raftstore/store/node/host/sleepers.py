@@ -95,7 +95,7 @@ class Sleepers:
         """Sleep until the blocker is gone, or back off without one. It ends early if the session changes."""
         loop = asyncio.get_running_loop()
         woken: asyncio.Future[None] = loop.create_future()
-        if blocker is None:
+        if blocker is None or not self._blocks(blocker):  # One that is gone would wake the call at once, every time.
             left_ms = min(left_ms, BACK_OFF_MIN_MS * 2 ** min(attempts, 16), BACK_OFF_MAX_MS)
         else:
             self._blocked.setdefault(blocker, OrderedDict())[woken] = None
