@@ -4,8 +4,7 @@ import io
 import sys
 
 from raftstore import calm_collector
-from raftstore.cli.main import main
-from raftstore.system.signals import survive_routine_signals
+from raftstore.system.signals import exit_on_sigterm, survive_routine_signals
 
 
 def run() -> None:
@@ -15,7 +14,10 @@ def run() -> None:
     which accounts for a fifth of a short command's run time.
     """
     if sys.argv[1:2] == ["run"]:
-        survive_routine_signals()  # before the slow imports of a node
+        exit_on_sigterm()
+        survive_routine_signals()
+    from raftstore.cli.main import main  # only now, because a signal may arrive during the imports
+
     calm_collector()
     _escape_what_the_locale_lacks()
     try:

@@ -167,8 +167,8 @@ def test_every_file_that_is_named_exists(page: Path) -> None:
 def test_every_command_that_is_shown_is_valid(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its options exist, and it takes these arguments. A sentence may name a command without them."""
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "hook").touch(0o700)  # An example names this program.
-    text = page.read_text().replace("\\\n", " ")
+    (tmp_path / "hook").touch(0o700)  # Examples name programs that their reader has written.
+    text = page.read_text().replace("\\\n", " ").replace("--announce /etc/raftstore/announce", "--announce hook")
     lines = re.findall(r"^ {4,}(?:\S*/)?raftstore ([a-z].*)", text, re.MULTILINE)
     for line in lines + re.findall(r"`raftstore ([a-z][^`]*)`", text):
         words = shlex.split(re.split(r" [|>&]", line)[0], comments=True)

@@ -6,7 +6,7 @@
   to pass the virtual IP to, but it fetches no client from the last announcer.
 - A gateway records itself as the last announcer only after its announcement has succeeded.
 - No gateway hands a client over on its own initiative, even during a drain. It passes the virtual IP on after two
-  consecutive failed attempts, unless an earlier one succeeded. `choices.py` checks its other moves of the virtual IP.
+  consecutive failed attempts or one timeout, unless an earlier one succeeded. `choices.py` checks its other moves.
 - A warm standby passes probes only while its lease lasts, and holds no client keys. It initiates handshakes only
   through an open gate. `kernel.py` checks that its clients pass nowhere else when the gate opens.
 - In calm runs, a standby that has been undisturbed for `WARM_MAX_NS` has exactly the clients in the table.
@@ -30,6 +30,7 @@ from jepsen_like.sim.modes import FetchingGateway, ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
+from raftstore.gateway.modes.announcement import USUAL_SCHEDULE
 from raftstore.gateway.modes.choice import Memory
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import ModeContext
@@ -39,6 +40,7 @@ from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Session
 
 FAILURES_TO_PASS_ON = 2
+TIMER_SLACK_S = 0.001
 WARM_MAX_NS = 3_000 * MS  # covers one poll interval and a few kernel changes
 
 
@@ -72,10 +74,12 @@ class FloatingGateway(FetchingGateway):
         if not self.node.owns(ADDRESS, epoch):
             self.violation("without_address", f"announces the virtual IP, which it does not own in epoch {epoch}")
         is_first = asyncio.current_task() is not self._announced_by
+        late_s = asyncio.get_running_loop().time() + USUAL_SCHEDULE.timeout_s - TIMER_SLACK_S
         try:
             await self._cloud.request(self.process.node_id)
         except BaseException:  # It may have been cancelled after a timeout.
-            self._failures[self.process.node_id, epoch] += is_first
+            has_timed_out = self.process.loop.time() >= late_s
+            self._failures[self.process.node_id, epoch] += is_first * (FAILURES_TO_PASS_ON if has_timed_out else 1)
             raise
         if self._announced_epoch != epoch:
             self._announced_ns = self.process.loop.clock()

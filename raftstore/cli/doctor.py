@@ -24,6 +24,7 @@ COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.PROBLEM: "red
 @click.command()
 @click.option("--no-gate", is_flag=True, help="The gateway runs with --no-gate, so it needs no eBPF.")
 @gate_option("The node runs with --hook and this --gate. Repeat it for each device.")
+@click.option("--announce", metavar="PROGRAM", help="The gateway runs with this --announce. [default: as installed]")
 @click.option("--replacing", metavar="FILE", help="The configuration of a WireGuard server that is still running here.")
 @click.option("--scan", is_flag=True, help="Also look for other machines in the clients' range, by ARP.")
 @common_options(
@@ -31,7 +32,9 @@ COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.PROBLEM: "red
     output_option,
     timeout_option(TIMEOUT_S),
 )
-def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: str | None, scan: bool) -> None:
+def doctor(
+    target: Target, no_gate: bool, gates: list[GatedPlace], announce: str | None, replacing: str | None, scan: bool
+) -> None:
     """Check whether this machine can run its node, before or after it starts. Nothing is changed.
 
     This checks names and addresses, certificates, the disk, the clock, and the ports of all nodes. For a gateway it
@@ -57,6 +60,8 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: st
     logging.getLogger("raftstore").addHandler(logging.NullHandler())  # The report has everything they would log.
     if click.get_current_context().get_parameter_source("config_path") is ParameterSource.DEFAULT:
         target = _with_installed_config(target)
+    if announce is None and (installed := installed_node(target.config, target.node_id)):
+        announce = installed.announce
     report = examine(
         target.config,
         target.node_id,
@@ -65,6 +70,7 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace], replacing: st
         timeout_s=target.timeout_s,
         replacing=None if replacing is None else file_or_stdin(replacing),
         scan=scan,
+        has_announce_program=announce is not None,
     )
     show(target.output, report.as_dict(), *check_lines(report.checks), _summary(report))
     if report.has_problems:

@@ -15,7 +15,7 @@ from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
 from raftstore.config import WireguardTable
 from raftstore.config.pasted_addresses import read_host, read_network
-from raftstore.config.tables import AUTO, BALANCED, MODES
+from raftstore.config.tables import AUTO, BALANCED, FLOATING, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
 from raftstore.config.typed_values import read_list
 from raftstore.config.wireguard import read_typed_keys
@@ -223,7 +223,7 @@ def _check_lan_options(given: dict[str, Any], old_file: str | None, *, has_own_m
 
 
 def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str | None) -> None:
-    has_address = "address" in given or (given.get("mode") == BALANCED and "endpoint" in given)
+    has_address = "address" in given or (given.get("mode") in (BALANCED, FLOATING) and "endpoint" in given)
     is_complete = wireguard and has_address and "clients" in given
     if (wireguard or given or key_file) and not is_complete:
         raise click.UsageError(
@@ -263,6 +263,8 @@ def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -
     if config.wireguard is not None:
         if AUTO not in (config.wireguard.outer, config.wireguard.inner):
             click.echo(f"\nFirst, check that outer, inner and networks in {path} match your machines.")
+        if config.wireguard.mode == FLOATING and not config.wireguard.address:
+            click.echo("There is no --address, so each gateway needs --announce, and each node release 0.5.0 or later.")
         if has_bundles:
             click.echo(f"If you edit {path}, rebuild the bundles:\n  raftstore bundle{option}")
         if old_file is not None:

@@ -44,7 +44,7 @@ def bundle(target: Target, names: tuple[str, ...]) -> None:
 @click.command()
 @click.argument("file", metavar="BUNDLE")
 @dry_run_option
-@click.option("--no-start", is_flag=True, help="Only put the files and the unit in place, without the checks.")
+@click.option("--no-start", is_flag=True, help="Only put the files and the unit in place. This needs no systemd.")
 @click.option(
     "--allow-path",
     "allowed",

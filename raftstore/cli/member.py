@@ -44,8 +44,8 @@ public_address_option = click.option(
 def bootstrap(target: Target) -> None:
     """Form a new cluster from its running nodes. This is needed only once.
 
-    First start all nodes in cluster.conf with empty data directories. They then agree on the cluster's membership. Make
-    later changes with `raftstore member` and `raftstore config set`.
+    Start all nodes in cluster.conf with empty data directories. This waits for them, up to --timeout. They then agree
+    on the cluster's membership. Make later changes with `raftstore member` and `raftstore config set`.
 
     If the cluster is already bootstrapped, the command reports that and changes nothing. Sticky nodes bootstrap
     themselves, and so does a single-machine cluster created by `raftstore init`.

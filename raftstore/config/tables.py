@@ -137,7 +137,7 @@ MODES = (SHARED, FLOATING, BALANCED)  # how the packets of clients reach the gat
 class WireguardTable:
     """[wireguard]: makes the nodes WireGuard gateways. A file without this table has None in its place."""
 
-    address: str = ""  # the virtual IP. It is empty only behind a balancer that translates addresses.
+    address: str = ""  # the virtual IP. It is empty if `endpoint` is translated to a gateway's own address.
     port: int = _num(51_820, 1, 65_535)
     key: str = "server.key"  # an absolute path, once the file has been read
     device: str = "wg0"

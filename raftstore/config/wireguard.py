@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftstore.config.addresses import Address
 from raftstore.config.pasted_addresses import read_dns, read_endpoint, read_host_address, read_network
-from raftstore.config.tables import BALANCED, IPV4_MTU_MIN, IPV6_MTU_MIN, MODES, MTU_MAX, WireguardTable
+from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN, MODES, MTU_MAX, SHARED, WireguardTable
 from raftstore.config.typed_values import read_list, reading
 from raftstore.errors import InvalidArgument
 
@@ -103,8 +103,8 @@ def _in_usual_form(reader: ConfigReader, table: WireguardTable) -> WireguardTabl
 
     endpoint = partial(read_endpoint, default_port=table.port, allows_zone=True)
     health_address = table.health_address
-    # A balancer that translates addresses forwards to each gateway's own address. Clients then see only the endpoint.
-    has_no_address = table.mode == BALANCED and table.endpoint and not table.address
+    # A balancer or a provider may translate the endpoint to a gateway's own address.
+    has_no_address = table.mode != SHARED and table.endpoint and not table.address
     return replace(
         table,
         address="" if has_no_address else read("address", table.address, read_host_address, "198.51.100.10"),

@@ -12,6 +12,8 @@ FILES = {
     "cluster.conf.example": "Every key of cluster.conf, with its default and its meaning.",
     "alerts.yml": "Alert rules for Prometheus.",
     "announce-route": "A program for --announce, which moves the virtual IP on a Linux router.",
+    "announce-aws": "The same for AWS, with its check: a secondary address or an Elastic IP, and routes.",
+    "announce-hetzner": "The same for a Floating IP in Hetzner Cloud, with its check.",
     "conntrackd.conf": "Lets connections through NAT survive a failover.",
     "conntrackd-override.conf": "The settings that conntrackd.service needs for that.",
     "openvpn/hook": "A program for --hook, which blocks OpenVPN clients.",

@@ -49,6 +49,7 @@ def examine(
     timeout_s: float = TIMEOUT_S,
     replacing: Path | IO[bytes] | None = None,
     scan: bool = False,
+    has_announce_program: bool = False,
 ) -> Report:
     """Examine this machine for the node `node_id`, or for the nodes of `config` that it seems to be.
 
@@ -61,6 +62,8 @@ def examine(
     once that server has stopped and the virtual IP has been removed from its interface.
 
     `scan` also looks for other machines in the clients' range. That is slow on purpose, and adds up to 80 seconds.
+
+    `has_announce_program` is true for `--announce`. It leaves out the checks that apply only to a LAN.
     """
     require_node_platform()
     server = None if replacing is None else read_server_file(replacing)
@@ -89,6 +92,7 @@ def examine(
         needs_others=needs_others,
         timeout_s=left_s,
         replacing=server,
+        has_announce_program=has_announce_program,
     )
     checks += run_jobs(jobs, left_s, timeout_s)
     if scan and config.wireguard is not None and any(node.role != WITNESS for node in own):
@@ -121,6 +125,7 @@ def jobs_for(
     needs_others: bool,
     timeout_s: float,
     replacing: Server | None = None,
+    has_announce_program: bool = False,
 ) -> list[Job]:
     """Return all checks of a machine on which the nodes `own` belong. `examine` explains the other arguments."""
     return [
@@ -128,7 +133,15 @@ def jobs_for(
         *(Job("certificate", partial(check_certificates, config, node)) for node in own),
         *(Job("disk", partial(check_disk, config, node)) for node in own),
         Job("clock", check_clock),
-        *_gateway_jobs(config, own, names, gated_devices, has_gate=has_gate, replacing=replacing),
+        *_gateway_jobs(
+            config,
+            own,
+            names,
+            gated_devices,
+            has_gate=has_gate,
+            replacing=replacing,
+            has_announce_program=has_announce_program,
+        ),
         *(
             Job("port", partial(_probe, config, own, port, timeout_s), OWN_PORT if port.is_own else OTHER_PORT)
             for port in _ports(config, own, names, needs_others=needs_others)
@@ -177,13 +190,16 @@ def _gateway_jobs(
     *,
     has_gate: bool,
     replacing: Server | None,
+    has_announce_program: bool,
 ) -> Iterator[Job]:
     gateway = next((node for node in own if node.role != WITNESS), None)
     if gateway is not None and (config.wireguard is not None or gated_devices):
         yield Job(reserve.NAME, partial(reserve.check_reserve, gateway), reserve.SHOWN_BY)
     if gateway is not None and config.wireguard is not None:
         old = None if replacing is None else OldServer(replacing, config.wireguard, gateway.id)
-        yield from wireguard_jobs(config.wireguard, gateway.id, has_gate=has_gate, old=old)
+        yield from wireguard_jobs(
+            config.wireguard, gateway.id, has_gate=has_gate, old=old, has_announce_program=has_announce_program
+        )
         yield Job("routes", partial(check_ranges_are_free, config, config.wireguard, names), notified=True)
     elif gated_devices and has_gate:
         yield from hook_jobs([node.id for node in own], gated_devices)

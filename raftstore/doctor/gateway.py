@@ -40,9 +40,17 @@ _BODY_BYTES_MAX = 64
 
 
 def wireguard_jobs(
-    settings: WireguardTable, node_id: str, *, has_gate: bool, old: OldServer | None = None
+    settings: WireguardTable,
+    node_id: str,
+    *,
+    has_gate: bool,
+    old: OldServer | None = None,
+    has_announce_program: bool = False,
 ) -> Iterator[Job]:
-    """Return the checks of a WireGuard gateway. With `old` they check the machine as it will be without that server."""
+    """Return the checks of a WireGuard gateway. With `old` they check the machine as it will be without that server.
+
+    An announce program means a routed network, in which a router answers all ARP and the program may move the routes.
+    """
     read_links = old.links_afterwards if old else links_now
 
     def inspect(name: str, find: Callable[[WireguardTable], list[Finding]], ok_detail: str, shown_by: str = "") -> Job:
@@ -64,9 +72,9 @@ def wireguard_jobs(
         yield inspect("eBPF", inspection.check_senders, can_see, shown_by="the gateway's own listener")
     yield Job("key", partial(_check_key, settings.key))
     links = " and ".join(dict.fromkeys((settings.outer, settings.inner)))
-    check_links = partial(inspection.check_links, read_links=read_links)
+    check_links = partial(inspection.check_links, read_links=read_links, has_announce_program=has_announce_program)
     yield inspect("devices", check_links, f"there is a link on {links}", shown_by="the gateway's link check")
-    if settings.mode != BALANCED:
+    if settings.mode != BALANCED and settings.address and not has_announce_program:
         is_free = f"no other machine on {settings.outer} answers for the virtual IP"
         yield inspect(
             "address", check_address_conflicts, is_free, shown_by="the gateway that answers for the virtual IP"
@@ -83,7 +91,7 @@ def wireguard_jobs(
         yield inspect("firewall", inspection.check_forwarding, "the gateway does not route between outer and inner")
     if settings.address:
         yield inspect("routes", inspection.check_routes, f"handshake initiations can leave from {settings.address}")
-    if not settings.masquerade:
+    if not settings.masquerade and not has_announce_program:
         in_network = f"the clients' ranges are in the network of {settings.inner}"
         yield inspect("routes", inspection.check_client_ranges, in_network, shown_by="the gateway's return path check")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import grp
 import os
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -65,14 +66,17 @@ def install(
 
     `options` are for the service, and default to those of the last call. `allowed` are directories into which
     the bundle's cluster.conf may point. `examined` gets the checks of `raftstore doctor`, which come before any change.
-    Without `start` there are no such checks, and the service is neither enabled nor started. `interface` replaces
+    Without `start` there are no such checks, and the service is neither enabled nor started. That also works without
+    systemd, as in a container, and for any user who owns the directories. There is then no unit. `interface` replaces
     "auto" in `outer` and `inner`. It is needed only if the machine's addresses leave the choice open.
 
     A running node is never restarted, because a script that updates all machines would stop the whole cluster. It
     picks up new certificates automatically. Raises InstallError, BundleError or ConfigError.
     """
     machine = machine or Machine()
-    with machine.changing("install", dry_run=dry_run), staged(bundle) as stage:
+    if not machine.has_systemd:
+        machine = replace(machine, owner=os.geteuid())
+    with machine.changing("install", dry_run=dry_run, needs_systemd=start), staged(bundle) as stage:
         plan = _Plan(with_interfaces(bundle, machine, interface, progress), machine, options, allowed)
         if not allow_older:
             plan.check_is_not_older()
@@ -87,7 +91,7 @@ def install(
         if dry_run:
             next_steps = ""
         else:
-            next_steps = plan.wait_for_node() if start else "To start it, run this again without --no-start."
+            next_steps = plan.wait_for_node() if start else plan.how_to_start()
         return Installed(tuple(taken), tuple(plan.notes), next_steps)
 
 
@@ -143,8 +147,9 @@ class _Plan:
         places.check_allowed(bundled, bundled.node(node_id), self._machine, allowed)
         directory = self._machine.directory
         if directory.exists() and directory.stat().st_uid != self._machine.owner:
-            remedy = shell_command("chown -R root", directory)
-            raise InstallError(f"{directory} must belong to root, or the node cannot write. Run: {remedy}")
+            owner = self._machine.owner or "root"
+            remedy = shell_command(f"chown -R {owner}", directory)
+            raise InstallError(f"{directory} must belong to {owner}, or the node cannot write. Run: {remedy}")
 
     def check_is_not_older(self) -> None:
         """Raise InstallError if the bundle would undo a newer one."""
@@ -171,7 +176,7 @@ class _Plan:
         """Yield the steps for all files. Raises InstallError if one is in the way."""
         bundle, config, machine = self._bundle, self._config, self._machine
         writable = places.directories_outside(config, self._node, machine)
-        unit_file = self._unit_file(writable)
+        unit_file = self._unit_file(writable) if machine.has_systemd else None
         server_key = files.server_key_file(bundle, config, self._previous)
         config_file = WantedFile(machine.config_path, self._kept_config() or bundle.files[CONFIG])
         read_at_start = list(filter(None, (server_key, config_file, unit_file)))
@@ -190,7 +195,7 @@ class _Plan:
         yield from changes
         if both != record.checksums:
             yield PlannedStep(f"mark {record_path(machine)} as complete", self._record_file(record).write)
-        if _is_changed(unit_file) or self._state.needs_reload:
+        if (unit_file is not None and _is_changed(unit_file)) or self._state.needs_reload:
             yield PlannedStep("reload the systemd units", self._service.reload)
 
     def _link_data(self) -> Iterator[PlannedStep]:
@@ -310,6 +315,14 @@ class _Plan:
             yield PlannedStep(f"enable {self._service.name}", self._service.enable)
         if not self._state.is_running:
             yield PlannedStep(f"start {self._service.name}", self._service.start)
+
+    def how_to_start(self) -> str:
+        """Return what to run next if the node is not started."""
+        if self._machine.has_systemd:
+            return "To start it, run this again without --no-start."
+        arguments = ["--config", str(self._machine.config_path), "--node", self._node.id, *self._options.words()]
+        command = f"raftstore run {shlex.join(arguments)}"
+        return f"This machine has no systemd, so no unit was written. To start the node:\n  {command}"
 
     def wait_for_node(self) -> str:
         """Wait for the node, and return what to run next. Raises InstallError if it exits or does not answer."""

@@ -23,6 +23,7 @@ class InstalledNode(NamedTuple):
     config_path: Path
     data_dir: Path
     service: str | None  # the name of its systemd service, or None after `uninstall`
+    announce: str | None = None  # its program for --announce
 
 
 def installed_node(config: ClusterConfig, node_id: str | None = None) -> InstalledNode | None:
@@ -40,6 +41,7 @@ def installed_node(config: ClusterConfig, node_id: str | None = None) -> Install
         if not share_authority(installed, config):
             return None
         service = f"raftstore@{record.node_id}" if machine.unit_path.exists() else None
-        return InstalledNode(record.node_id, machine.config_path, installed.node(record.node_id).data_dir, service)
+        data_dir = installed.node(record.node_id).data_dir
+        return InstalledNode(record.node_id, machine.config_path, data_dir, service, record.options.announce)
     except (OSError, RaftstoreError):
         return None

@@ -63,14 +63,14 @@ class Machine:
 
     def hidden_part(self, path: Path) -> Path | None:
         """Return the parent directory of this path that the unit's sandbox hides from the node, or None."""
-        hidden = (self.root / name for name in _HIDDEN)
+        hidden = (self.root / name for name in _HIDDEN if self.has_systemd)
         ways = (path, Path(os.path.realpath(path)))
         return next((place for place in hidden if any(way.is_relative_to(place) for way in ways)), None)
 
     @contextmanager
-    def changing(self, command: str, *, dry_run: bool) -> Iterator[None]:
+    def changing(self, command: str, *, dry_run: bool, needs_systemd: bool = True) -> Iterator[None]:
         """Raise InstallError unless this process may change the machine, and lock out other such commands."""
-        if not self.has_systemd:
+        if needs_systemd and not self.has_systemd:
             raise InstallError(
                 f"systemd is not running on this machine, and `raftstore {command}` needs it. "
                 '"Deployment" in the manual shows how to run a node by hand.'
@@ -80,9 +80,8 @@ class Machine:
             return
         if os.geteuid() != self.owner:
             raise InstallError(f"`raftstore {command}` needs root privileges. Use sudo, or preview with --dry-run.")
-        with locked(
-            self.unit_path.parent, "Another `raftstore install` or `uninstall` is running. Wait for it to finish."
-        ):
+        lock = self.unit_path.parent if self.has_systemd else self.directory.parent
+        with locked(lock, "Another `raftstore install` or `uninstall` is running. Wait for it to finish."):
             yield
 
 

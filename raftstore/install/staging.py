@@ -83,7 +83,14 @@ def examine_staged(config: ClusterConfig, node_id: str, options: RunOptions, sta
         wireguard=gateways,
     )
     devices = [place.device for place in options.gates]
-    report = examine(trial, node_id, gated_devices=devices, has_gate=not options.no_gate, needs_others=False)
+    report = examine(
+        trial,
+        node_id,
+        gated_devices=devices,
+        has_gate=not options.no_gate,
+        needs_others=False,
+        has_announce_program=options.announce is not None,
+    )
 
     def with_real_paths(check: Check) -> Check:
         for member, place in file_places(config, node).items():

@@ -60,10 +60,11 @@ class Service:
     def __init__(self, machine: Machine, node_id: str) -> None:
         self.name = f"raftstore@{node_id}"
         self._run = machine.run
+        self._has_systemd = machine.has_systemd
 
     def state(self) -> ServiceState:
-        """Ask systemd. This works without privileges, and without a unit."""
-        output = self._run("systemctl", "show", f"--property={_PROPERTIES}", self.name)
+        """Ask systemd. This works without privileges, and without a unit. Without systemd, the service is down."""
+        output = self._run("systemctl", "show", f"--property={_PROPERTIES}", self.name) if self._has_systemd else ""
         values = {name: value for name, _, value in (line.partition("=") for line in output.splitlines())}
         return ServiceState(
             active=values.get("ActiveState", "inactive"),

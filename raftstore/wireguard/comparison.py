@@ -25,7 +25,15 @@ from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Fitness, GatewayApi
 from raftstore.system.wording import counted
 from raftstore.wireguard.kernel.forwarding import ExtraLan
-from raftstore.wireguard.shared_settings import PUBLIC_KEY, ExpectedKeys, digest, pack, shared_settings_of, unpack
+from raftstore.wireguard.shared_settings import (
+    ANNOUNCE,
+    PUBLIC_KEY,
+    ExpectedKeys,
+    digest,
+    pack,
+    shared_settings_of,
+    unpack,
+)
 
 ENDPOINT_SETTINGS = ("address", "port")  # Clients cannot reach a gateway that has these wrong.
 LANS = "lans"  # Not a setting: in a report, it lists the digests of the extra LANs that the gateway forwards for.
@@ -37,8 +45,9 @@ Digests = Mapping[str, Mapping[str, str]]  # by node id, then by setting name
 class Comparison:
     """Runs the comparison for one gateway. Call `poll` from the event loop. Any thread may read the results."""
 
-    def __init__(self, store: GatewayApi, settings: WireguardTable) -> None:
+    def __init__(self, store: GatewayApi, settings: WireguardTable, *, has_announce_program: bool = False) -> None:
         self._store = store
+        self._has_announce_program = has_announce_program
         self._settings = settings
         self._expected_keys = ExpectedKeys()
         self._counted: Mapping[str, bytes] | None = None  # the entries that `_expected` was computed from
@@ -50,7 +59,7 @@ class Comparison:
 
     def poll(self, public_key: str, clients: Mapping[str, bytes], lans: Sequence[ExtraLan], *, is_idle: bool) -> None:
         """Compare again, and update the settings for the next report. `is_idle` means that no client is served."""
-        terms = shared_settings_of(self._settings, public_key)
+        terms = shared_settings_of(self._settings, public_key, has_announce_program=self._has_announce_program)
         own = {name: digest(text) for name, text in terms.items()}
         forwarded = islice((digest(str(lan.network)) for lan in lans if lan.is_forwarded()), REPORTED_LANS_MAX)
         self.terms = pack({**own, LANS: ",".join(forwarded)})
@@ -81,6 +90,9 @@ class Comparison:
         return Fault(problem, Fitness.DOUBTFUL if served else Fitness.UNABLE)
 
     def _about(self, name: str, node_ids: Iterable[str]) -> str:
+        if name == ANNOUNCE:
+            own = "has an" if self._has_announce_program else "has no"
+            return f"it {own} announce program, unlike {' and '.join(node_ids)}; give one to all gateways or to none"
         what = f"the key in {self._settings.key}" if name == PUBLIC_KEY else f"wireguard.{name}"
         remedy = "make it the same on all gateways, and restart the ones that you change"
         return f"{what} differs from the one on {' and '.join(node_ids)}; {remedy}"

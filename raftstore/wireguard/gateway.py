@@ -53,6 +53,7 @@ from raftstore.wireguard.kernel.findings import Impact
 from raftstore.wireguard.kernel.notifications import Subject
 from raftstore.wireguard.kernel.peer_watch import WATCH_CLIENTS_PER_S
 from raftstore.wireguard.kernel.state import has_link
+from raftstore.wireguard.modes.announce import CHECK_POLL_S
 from raftstore.wireguard.modes.floating_path import FloatingPath
 from raftstore.wireguard.modes.sides import side_of
 from raftstore.wireguard.other_gateways import MembershipWatch, reported_addresses
@@ -118,7 +119,7 @@ class WireguardGateway(Gateway, DataPath):
         self._membership = MembershipWatch(self._engine.store)
         self._own_addresses = ""  # for the report
         self._status = GatewayStatus()  # replaced as a whole, because any thread may read it
-        self._comparison = Comparison(self._engine.store, settings)
+        self._comparison = Comparison(self._engine.store, settings, has_announce_program=announce is not None)
         self._expirer = Expirer(self._engine.store)
         self._guard = EntryGuard(
             node, settings, self._path, self._do, self._known_clients, lambda: bool(self._peers), changes
@@ -180,6 +181,8 @@ class WireguardGateway(Gateway, DataPath):
             self._loops.repeat("the probes", self._probes.run, COMPARE_S)
         if self._settings.health_address:
             self._loops.repeat(PINGS, self._health_address.ping, PING_EVERY_S)
+        if self._side.check is not None:
+            self._loops.repeat("the check of its announce program", self._side.check.poll, CHECK_POLL_S)
 
     async def prepare(self) -> None:
         """Create the device, attach the gate, and clean up whatever a previous process left half done.
@@ -419,6 +422,8 @@ class WireguardGateway(Gateway, DataPath):
         return [*self._local_faults(), *self._probes.faults]
 
     def _local_faults(self) -> Iterator[Fault]:
+        if self._side.fault is not None:
+            yield self._side.fault
         for device in (self._settings.outer, self._settings.inner):
             if not has_link(device):
                 yield Fault(f"{device} has no link", Fitness.UNABLE)
@@ -480,14 +485,22 @@ class WireguardGateway(Gateway, DataPath):
 
     def status(self) -> GatewayStatus:
         """Return the result of the last poll."""
-        return self._status
+        problem = self._announce_problem()
+        return self._status if problem is None else {**self._status, "announce_problem": problem}
+
+    def _announce_problem(self) -> str | None:
+        check = self._side.check
+        return None if check is None else check.problem
 
     def warnings(self) -> Sequence[str]:
         """Report missing rules and routes that affect some client traffic, and problems with individual clients."""
         findings = (*self._firewall.findings, *self._path.findings())
         warnings = [str(finding) for finding in findings if finding.severity is Impact.WARNS]
         warnings += self._probes.disputes
-        if not (self._has_had_client or self._path.has_announce_program) and self._is_settled_holder():
+        if problem := self._announce_problem():
+            warnings.append(f"it may be unable to announce the virtual IP, so a failover could stop the VPN: {problem}")
+        is_in_lan = self._settings.address and not self._path.has_announce_program
+        if is_in_lan and not self._has_had_client and self._is_settled_holder():
             warnings += first_day_warnings(self._probes.status.get("probed", {}), self._settings.address)
         warnings += self._of_direct_clients
         warnings += self._expirer.warnings()

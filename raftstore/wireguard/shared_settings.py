@@ -17,8 +17,10 @@ from hashlib import blake2b
 import orjson
 
 from raftstore.config import WireguardTable
+from raftstore.config.tables import FLOATING
 
 PUBLIC_KEY = "public_key"
+ANNOUNCE = "--announce"  # whether the gateway has a program. Its path is local to the machine.
 # Every key that is not listed here is a shared setting.
 LOCAL_KEYS = frozenset(
     {
@@ -31,10 +33,14 @@ LOCAL_KEYS = frozenset(
 DIGEST_BYTES = 4
 
 
-def shared_settings_of(settings: WireguardTable, public_key: str) -> dict[str, str]:
+def shared_settings_of(
+    settings: WireguardTable, public_key: str, *, has_announce_program: bool = False
+) -> dict[str, str]:
     """Return each shared setting as a string, in cluster.conf syntax. The order within a list is ignored."""
     values = {field.name: getattr(settings, field.name) for field in fields(settings) if field.name not in LOCAL_KEYS}
     texts = {name: orjson.dumps(sorted(set(v)) if isinstance(v, tuple) else v).decode() for name, v in values.items()}
+    if settings.mode == FLOATING:
+        texts[ANNOUNCE] = "a program" if has_announce_program else "none"
     return {PUBLIC_KEY: public_key, **texts}
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import configparser
 import contextlib
+import os
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -197,14 +199,15 @@ def test_a_node_stays_alive_while_it_waits_for_certificate_renewal(machine) -> N
     wait_until(lambda: (probe(health_port, "/livez"), probe(health_port, "/readyz")) == (200, 200))
 
 
+def has_handler(pid: int, number: int) -> bool:
+    caught = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
+    return bool(int(caught, 16) >> (number - 1) & 1)
+
+
 def test_signals_from_other_tools_stop_no_node_and_sighup_reloads_certificates(machine) -> None:
     node = machine()
     node.run()
     process = node.processes["vpn-1"]
-
-    def is_running_python_code() -> bool:
-        caught = Path(f"/proc/{process.pid}/status").read_text().partition("SigCgt:")[2].split()[0]
-        return bool(int(caught, 16) >> (signal.SIGUSR2 - 1) & 1)
 
     def has_reloaded() -> bool:
         for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
@@ -212,10 +215,24 @@ def test_signals_from_other_tools_stop_no_node_and_sighup_reloads_certificates(m
         assert node.running(), node.log("vpn-1")
         return "reloaded the certificate files" in node.log("vpn-1")
 
-    wait_until(is_running_python_code)
+    wait_until(lambda: has_handler(process.pid, signal.SIGUSR2))  # Python is running.
     wait_until(has_reloaded, within_s=WAIT_S)  # The signals keep arriving throughout startup.
     assert "ignores SIGUSR1" in node.log("vpn-1")
     assert node.stop() == 0
+
+
+def test_sigterm_stops_a_starting_node_that_is_process_1(machine, bare_host) -> None:
+    """The kernel ignores a signal for which the first process of a container has no handler."""
+    config = machine().directory / CONFIG_NAME
+    node = [sys.executable, "-m", "raftstore", "run", "--config", str(config), "--node", "vpn-1"]
+    with subprocess.Popen([*bare_host.enter, "unshare", "--pid", "--fork", "--kill-child", *node]) as outer:
+        try:
+            pid = int(wait_until(Path(f"/proc/{outer.pid}/task/{outer.pid}/children").read_text))
+            wait_until(lambda: has_handler(pid, signal.SIGUSR2), poll_s=0.002)
+            os.kill(pid, signal.SIGTERM)
+            assert outer.wait(WAIT_S) == 0
+        finally:
+            outer.kill()
 
 
 async def test_identical_failures_are_logged_once_and_retried_with_backoff(monkeypatch, caplog) -> None:

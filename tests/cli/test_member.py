@@ -17,7 +17,7 @@ import pytest
 from raftstore.cli.target import Target
 from raftstore.config import ClusterConfig
 from raftstore.errors import ChangeUnknown, Unavailable
-from raftstore.manage import progress
+from raftstore.manage import Cluster, bootstrap, progress
 from raftstore.manage.members.node_files import forget, prepare
 from raftstore.members import LEARNER, VOTER, WITNESS, ClusterMap, Member
 from raftstore.service.process import _notify_when_ready
@@ -55,6 +55,24 @@ def said(cluster: FakeCluster, *arguments: str, status: int = 1) -> str:
 
 
 # --- bootstrap
+
+
+def test_a_bootstrap_waits_for_nodes_that_are_starting(cluster: FakeCluster) -> None:
+    cluster.stop()
+    said = []
+
+    def start_nodes(message: str) -> None:
+        said.append(message)
+        cluster.start()
+
+    done = asyncio.run(bootstrap(Cluster(cluster.path, timeout_s=60), progress=start_nodes))
+    assert (said, done.cluster_map.version) == (["Waiting for vpn-1, vpn-2, vpn-3 to start."], 1)
+
+
+def test_a_bootstrap_gives_up_at_its_timeout(cluster: FakeCluster) -> None:
+    cluster.stop()
+    result = cluster.run("bootstrap", "--timeout", "1")
+    assert (result.exit_code, "Waiting for" in result.stderr, "no node answers" in result.stderr) == (1, True, True)
 
 
 def test_a_cluster_is_bootstrapped_once(cluster: FakeCluster) -> None:

@@ -31,6 +31,15 @@ ip route add 10.20.128.2 dev tunnel; ip neigh add proxy 10.20.128.2 dev lan
 """
 
 
+def test_with_an_announce_program_there_is_no_advice_for_a_lan(host: Namespace, config: ClusterConfig) -> None:
+    """A provider's image has put the virtual IP on the interface, and the program moves the clients' route."""
+    config = replace(config, wireguard=replace(config.wireguard, mode="floating", clients=("10.99.0.0/24",)))
+    host.run("ip", "address", "add", config.wireguard.address, "dev", config.wireguard.outer)
+    for has_program in (False, True):
+        details = str(examined(host, config, has_announce_program=has_program))
+        assert ("is also an address of" in details) == ("need a route" in details) == (not has_program)
+
+
 def test_a_healthy_machine_has_no_problem_and_is_left_unchanged(host: Namespace, config: ClusterConfig) -> None:
     before = programs.run("sh", "-c", STATE, within=host.enter)
     report = examined(host, config)

@@ -105,7 +105,18 @@ def test_a_dry_run_shows_the_same_steps_and_needs_no_root(desk, host):
 
 def test_a_machine_without_systemd_is_reported(desk, host):
     (host.root / "run/systemd/system").rmdir()
-    refused(host, desk.bundle(), "systemd is not running")
+    refused(host, desk.bundle(), "systemd is not running", start=True)
+
+
+def test_without_systemd_a_bundle_is_only_unpacked(desk, host):
+    """As in a container, where there is no systemctl, and the node may not be root."""
+    (host.root / "run/systemd/system").rmdir()
+    host.change(run=None, owner=os.geteuid() + 1)
+    installed = host.install(desk.bundle())
+    assert installed.next_steps.endswith(f"raftstore run --config {host.etc}/cluster.conf --node vpn-2")
+    assert ClusterConfig.load(host.etc / "cluster.conf").node("vpn-2").key.exists()
+    assert not host.machine.unit_path.exists()
+    assert host.install(desk.bundle()).steps == ()
 
 
 def test_a_problem_stops_it_before_any_change_but_absent_nodes_do_not(desk, host):

@@ -128,9 +128,10 @@ class ExampleNetwork:
         lines += ["[Peer]", f"PublicKey = {SERVER}", f"Endpoint = {dials}:{PORT}"]
         device.connect("\n".join([*lines, f"AllowedIPs = {', '.join(SERVERS.values())}", "PersistentKeepalive = 25"]))
 
-    def download(self, address: str) -> Download:
+    def download(self, address: str, server: str = "") -> Download:
         """Start a download through the tunnel, to this address of the client or of its network."""
-        family, server = (socket.AF_INET6, SERVERS[6]) if ":" in address else (socket.AF_INET, SERVERS[4])
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        server = server or SERVERS[6 if ":" in address else 4]
         with self.router.inside(lambda: socket.create_server((server, 0), family=family)) as listener:
             reader = self._stack.enter_context(self.client.inside(lambda: socket.socket(family)))
             reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW_BYTES)

@@ -19,11 +19,11 @@ WITNESS_NUMBER = 9
 
 
 class Nodes(LocalProcesses):
-    def __init__(self, hosts, timing, wireguard):
+    def __init__(self, hosts, timing, wireguard, addresses=None):
         self.hosts = hosts
         self.more_options = {}
-        numbers = {name: WITNESS_NUMBER if name == "witness" else int(name[-1]) for name in hosts}
-        tables = {name: {"peer": f"10.0.0.{number}:{PEER_PORT}"} for name, number in numbers.items()}
+        addresses = addresses or {name: f"10.0.0.{WITNESS_NUMBER if name == 'witness' else name[-1]}" for name in hosts}
+        tables = {name: {"peer": f"{address}:{PEER_PORT}"} for name, address in addresses.items()}
         if "witness" in tables:
             tables["witness"]["role"] = "witness"
         super().__init__(tables, takeover="auto", wireguard=wireguard, timing=timing)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import chain, repeat
 from typing import NamedTuple
 
@@ -14,7 +14,8 @@ from raftstore.status import AddressState, AddressStatus
 from raftstore.system.clock import SystemClock
 
 NEW_ROUND_NS = 60 * 10**9  # how long the last gateway keeps trying before the others are tried again
-RETRY_PAUSES_S = (1.0, 2.0, 5.0)  # after consecutive failures. The last value repeats.
+RETRY_PAUSES_S = (1.0, 2.0, 5.0)  # after the first failures. Later pauses double.
+RETRY_PAUSE_MAX_S = 120.0
 FIRST_PAUSES_S = (5.0, 10.0, 15.0)  # upper bounds on the delays before the first repeats
 
 log = logging.getLogger("raftstore.gateway")
@@ -29,6 +30,16 @@ class AnnounceSchedule(NamedTuple):
 
     timeout_s: float = 30.0
     every_s: float = 30.0  # 0 disables repeats.
+    lag_s: float = 0.0  # how long after a success packets may still go elsewhere
+
+    def retry_pauses_s(self) -> Iterator[float]:
+        """Yield the pause after each failure. `every_s` is what the API's rate limit allows, so they grow to that."""
+        yield from RETRY_PAUSES_S
+        pause_s = RETRY_PAUSES_S[-1]
+        longest_s = min(max(self.every_s or RETRY_PAUSE_MAX_S, pause_s), RETRY_PAUSE_MAX_S)
+        while True:
+            pause_s = min(2 * pause_s, longest_s)
+            yield pause_s
 
     def pauses_s(self) -> Iterable[float]:
         """Return the pause before each repetition."""
@@ -60,6 +71,7 @@ class Announcement:
         self.succeeded_ns = 0  # when it first succeeded, or inherited a success from before an outage
         self.announced_at: int | None = None  # the Unix time of the last success
         self.failures = 0  # consecutive
+        self.has_timed_out = False  # whether one of those attempts did not finish
         self.problem: str | None = None  # why the last attempt failed
         self._node_id = node_id
         self._announce = announce
@@ -98,7 +110,7 @@ class Announcement:
         return AddressStatus(state=state, epoch=self.epoch, announced_at=None, problem=problem)
 
     async def _run(self) -> None:
-        for pause_s in chain(RETRY_PAUSES_S, repeat(RETRY_PAUSES_S[-1])):
+        for pause_s in self._schedule.retry_pauses_s():
             if await self._try():
                 break
             await asyncio.sleep(pause_s)
@@ -122,9 +134,11 @@ class Announcement:
                 log.warning("%s cannot announce the virtual IP: %s", self._node_id, problem)
             self.problem = problem
             self.failures += 1
+            self.has_timed_out |= deadline.expired()
             return False
         self.problem = None
         self.failures = 0
+        self.has_timed_out = False
         self.announced_at = int(time.time())
         self.succeeded_ns = self.succeeded_ns or SystemClock.now_ns()
         return True

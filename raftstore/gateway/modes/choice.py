@@ -122,6 +122,7 @@ class Situation(NamedTuple):
     is_move_costly: bool = False  # whether it hears clients whose connections a move would break, as under NAT
     passes_probes: bool = False  # whether every probe step is measured, and passes
     stuck: int = 0  # how many of the asking clients repeat their initiations without completing a handshake
+    is_arriving: bool = False  # whether the network may still be applying the announcement
 
 
 class NextMove(NamedTuple):
@@ -143,6 +144,9 @@ def choose(situation: Situation, memory: Memory) -> NextMove:
         home = holder if _can_prove_itself(situation, memory) else memory.home
         guess = _guess_after_reply(situation, memory)
         memory = memory._replace(home=home, tried=(), is_trial=False, checks=0, guess=guess)
+
+    if situation.is_arriving:
+        return NextMove(memory)
 
     if _is_starving(situation) and (memory.home == holder or memory.tried or not _may_return(situation, memory)):
         memory = _reopen_if_checks_changed(situation, memory)

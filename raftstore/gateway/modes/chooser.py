@@ -57,12 +57,17 @@ class Chooser:
         except (RaftstoreError, TimeoutError) as error:
             log.warning("%s could not record the move, so the virtual IP may return: %r", self._context.node_id, error)
 
-    async def decide(self, session: Session, announced_ns: int, *, without: Collection[str]) -> None:
-        """Take the next step for an address announced here at this time. Gateways in `without` are excluded."""
+    async def decide(
+        self, session: Session, announced_ns: int, reached_ns: int | None, *, without: Collection[str]
+    ) -> None:
+        """Take the next step for an address that was announced here at one time, and reached at the other.
+
+        It is not moved while `reached_ns` is None. Gateways in `without` are excluded.
+        """
         context, previous = self._context, self.memory
         if previous is None:
             return
-        situation = self._situation(context.standing(), announced_ns, without)
+        situation = self._situation(context.standing(), announced_ns, reached_ns, without)
         if situation is None:  # Without measurements, the address's current location is its home.
             await self._store(session, Memory(home=context.node_id, announcer=context.node_id))
             return
@@ -84,13 +89,16 @@ class Chooser:
             with contextlib.suppress(RaftstoreError):
                 await self._store(session, previous)
 
-    def _situation(self, standing: HealthSummary, announced_ns: int, without: Collection[str]) -> Situation | None:
+    def _situation(
+        self, standing: HealthSummary, announced_ns: int, reached_ns: int | None, without: Collection[str]
+    ) -> Situation | None:
         traffic = standing.traffic
         if traffic is None:
             return None
         if not traffic.asking:
             self._nobody_asked_ns = traffic.read_ns
         is_heard = self._context.has_heard_since(max(announced_ns, traffic.read_ns - HEARD_NS))
+        since_ns = reached_ns or announced_ns
         return Situation(
             now_ms=self._context.cluster_time_ms(),
             holder=self._context.node_id,
@@ -99,12 +107,13 @@ class Chooser:
             is_forwarding_disputed=standing.is_forwarding_disputed,
             fails_probe=standing.fails_probe,
             has_answered=traffic.answered_ns > announced_ns,
-            quiet_ms=max(0, traffic.read_ns - max(traffic.answered_ns, announced_ns)) // 10**6,
+            quiet_ms=max(0, traffic.read_ns - max(traffic.answered_ns, since_ns)) // 10**6,
             asking=len(traffic.asking),
-            asking_ms=max(0, traffic.read_ns - max(self._nobody_asked_ns, announced_ns)) // 10**6,
+            asking_ms=max(0, traffic.read_ns - max(self._nobody_asked_ns, since_ns)) // 10**6,
             is_move_costly=self._moves_break_connections and is_heard,
             passes_probes=standing.passes_probes,
             stuck=len(traffic.stuck),
+            is_arriving=reached_ns is None,
         )
 
     async def _store(self, session: Session, memory: Memory) -> Session:

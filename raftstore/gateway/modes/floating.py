@@ -16,7 +16,8 @@
 6. **A holder serves the packets that reach it, even without an announcement.** If its own was the last to succeed, the
    network still delivers to it, so it need not wait. If it cannot announce the address and no other gateway is left to
    try, it serves all clients except those of that last gateway, in case a failed request has taken effect.
-7. **Client traffic has the final say** on which gateway holds the address (`choice.py`).
+7. **Client traffic has the final say** on which gateway holds the address (`choice.py`). A cloud may confirm a move
+   before it takes effect, so silence counts only once a client has been heard, or the schedule's lag has passed.
 
 The last two need protocol level 4.
 
@@ -44,7 +45,7 @@ from raftstore.store.gateway_api import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
-ANNOUNCE_TRIES = 2  # After this many failures the address goes to another gateway.
+ANNOUNCE_TRIES = 2  # After this many failures, or one timeout, the address goes to another gateway.
 HEARING_NS = 10 * 10**9  # The last announcer passes the address on only if it hears no client within this time.
 CHOOSE_EVERY_NS = 500 * 10**6
 
@@ -79,6 +80,7 @@ class Floating(FetchingMode):
         self._last_announcement: Announcement | None = None  # also after it was cancelled
         self._chooser = Chooser(context, moves_break_connections=moves_break_connections)
         self._choose_at_ns = 0
+        self._reached_ns: int | None = None  # since when packets are taken to arrive here, under the current epoch
         self._unannounced = Unannounced.WAITS  # what this gateway does until its current announcement succeeds
 
     def steering(self) -> Steering:
@@ -137,6 +139,7 @@ class Floating(FetchingMode):
         if self._announcement is None and epoch is not None:
             self._unannounced = Unannounced.WAITS
             self._choose_at_ns = 0
+            self._reached_ns = None
             self._announcement = Announcement(
                 self._context.node_id,
                 epoch,
@@ -169,7 +172,14 @@ class Floating(FetchingMode):
             await context.forget_refusals(await self._chooser.note_refusals(session, refusers))
         elif now_ns >= self._choose_at_ns:
             self._choose_at_ns = now_ns + CHOOSE_EVERY_NS
-            await self._chooser.decide(session, announcement.succeeded_ns, without=refusers)
+            self._reached_ns = self._reached_ns or self._reached_since(announcement, now_ns)
+            await self._chooser.decide(session, announcement.succeeded_ns, self._reached_ns, without=refusers)
+
+    def _reached_since(self, announcement: Announcement, now_ns: int) -> int | None:
+        """Return since when silence says something about this gateway, or None if it does not yet."""
+        if now_ns >= announcement.succeeded_ns + self._schedule.lag_s * 10**9:
+            return announcement.succeeded_ns
+        return now_ns if self._context.has_heard_since(announcement.begun_ns) else None
 
     async def _manage_unannounced(self, announcement: Announcement, session: Session) -> None:
         context = self._context
@@ -179,7 +189,8 @@ class Floating(FetchingMode):
             is_listening = SystemClock.now_ns() < announcement.begun_ns + HEARING_NS
             if is_listening or context.has_heard_since(announcement.begun_ns):
                 return
-        if announcement.failures < ANNOUNCE_TRIES or await context.pass_on(session):
+        has_given_up = announcement.failures >= ANNOUNCE_TRIES or announcement.has_timed_out
+        if not has_given_up or await context.pass_on(session):
             return
         if announcer and announcer != context.node_id:
             self._serve_unannounced(Unannounced.IS_STRANDED)

@@ -5,6 +5,7 @@ steps reads the map before each, so after an interruption the same call resumes 
 """
 
 import asyncio
+import time
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 
@@ -27,13 +28,15 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.members import changed_node, node_files
 from raftstore.manage.members.removal import connected_to, probe, take_out
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.manage.views import best_of, lease_of
+from raftstore.manage.views import Unanswered, Views, answers, best_of, lease_of
 from raftstore.manage.wireguard.hosts import check_no_client_covers
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed, why_no_public_addresses
 from raftstore.system.shell import quoted, shell_command
 
 SEAT_WAIT_S = 600.0  # how long a new node may take to start and to copy the state of the cluster
 POLL_S = 0.2
+FOUNDERS_POLL_S = 0.5
+NODE_WAITS_S = 10.0  # how long a node waits for the others by itself, once it is asked to bootstrap
 
 
 class Bootstrapped(NamedTuple):
@@ -88,8 +91,9 @@ class Removed(NamedTuple):
 async def bootstrap(cluster: Cluster, *, progress: Progress = silent) -> Bootstrapped:
     """Bootstrap a new cluster from the nodes in cluster.conf. All must be running, with empty data directories.
 
-    The call is idempotent, so a deployment script can always make it.
+    It waits for nodes that are still starting, within the cluster's timeout. The call is idempotent.
     """
+    await _wait_for_founders(cluster, progress)
     async with cluster.connect() as client:
         before = await client.cluster_map()
         if before is not None:
@@ -97,6 +101,30 @@ async def bootstrap(cluster: Cluster, *, progress: Progress = silent) -> Bootstr
         is_new = (await client.status())["role"] == "new"
         async with reporting(progress, lambda: why_waiting(client)):
             return Bootstrapped(await client.bootstrap(), is_new)
+
+
+async def _wait_for_founders(cluster: Cluster, progress: Progress) -> None:
+    """Return when a bootstrap can begin, or when waiting cannot help. The bootstrap then reports what is wrong."""
+    deadline_s = time.monotonic() + cluster.timeout_s
+    reported: list[str] = []
+    while True:
+        views = await cluster.ask_all()
+        left_s = deadline_s - time.monotonic() - (NODE_WAITS_S if answers(views) else 0)
+        if left_s <= 0 or not (missing := _missing_founders(cluster, views)):
+            return
+        if missing != reported:
+            progress(f"Waiting for {', '.join(missing)} to start.")
+            reported = missing
+        await asyncio.sleep(min(FOUNDERS_POLL_S, left_s))
+
+
+def _missing_founders(cluster: Cluster, views: Views) -> list[str]:
+    statuses = answers(views).values()
+    has_expired = any(isinstance(view, Unanswered) and view.certificate_expired for view in views.values())
+    if has_expired or any(status["role"] != "new" for status in statuses):
+        return []
+    linked = {peer["node"] for status in statuses for peer in status.get("peers", []) if peer["connected"]}
+    return [name for name in cluster.config.node_ids if name not in answers(views) and name not in linked]
 
 
 async def list_members(cluster: Cluster, *, progress: Progress = silent) -> MemberList:

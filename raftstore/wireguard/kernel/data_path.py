@@ -407,7 +407,8 @@ class KernelPath:
         if changed:  # An initiation from the wrong address never arrived, or the client now sends to that address.
             self._need_initiation |= self._initiated_before | self.handshakes.initiated
         self._initiated_before, self.handshakes.initiated = set(), set()
-        self._route_findings = self._source_routes.findings() + inspection.check_links(self._settings)
+        of_links = inspection.check_links(self._settings, has_announce_program=self.has_announce_program)
+        self._route_findings = self._source_routes.findings() + of_links
         return changed
 
     def _age_initiations(self) -> list[str]:

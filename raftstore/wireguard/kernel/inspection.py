@@ -98,8 +98,13 @@ def _why_foreign(link: Link, settings: WireguardTable) -> str:
     return f"has a different key from {settings.key}"
 
 
-def check_links(settings: WireguardTable, read_links: ReadLinks = kernel.links) -> list[Finding]:
-    """Check that `outer` and `inner` exist and have a link, and that the virtual IP is free and matches `outer`."""
+def check_links(
+    settings: WireguardTable, read_links: ReadLinks = kernel.links, *, has_announce_program: bool = False
+) -> list[Finding]:
+    """Check that `outer` and `inner` exist and have a link, and that the virtual IP is free and matches `outer`.
+
+    With a program, ARP does not decide who gets the packets, and a provider's image may put the address on `outer`.
+    """
     links = read_links()
     found = []
     for key, name in (("outer", settings.outer), ("inner", settings.inner)):
@@ -109,7 +114,9 @@ def check_links(settings: WireguardTable, read_links: ReadLinks = kernel.links) 
         elif not kernel.has_link(name):
             remedy = "check its cable" if links[name].is_up else f"run `ip link set {quoted(name)} up`"
             found.append(Finding(Impact.UNHEALTHY, f"{name} has no link", remedy))
-    found += _check_virtual_ip(settings, links.values()) + _check_outer(settings, links.values())
+    if not has_announce_program:
+        found += _check_virtual_ip(settings, links.values())
+    found += _check_outer(settings, links.values())
     addresses = (settings.address, *settings.clients, *settings.tunnel_addresses)
     if 6 not in kernel.ip_versions() and any(":" in text for text in addresses):
         remedy = "use IPv4 in wireguard.address, wireguard.clients and wireguard.tunnel_addresses"
@@ -131,7 +138,7 @@ def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[F
 
 def _check_outer(settings: WireguardTable, links: Iterable[Link]) -> list[Finding]:
     """Only `outer` answers ARP and NDP for the virtual IP. In `balanced` mode, it is reached by routing instead."""
-    if settings.mode == BALANCED:
+    if settings.mode == BALANCED or not settings.address:
         return []
     address = ip_address(settings.address)
     lans = {

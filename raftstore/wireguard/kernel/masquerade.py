@@ -11,6 +11,9 @@ permanently.
 Packets to another gateway are the exception. It has the virtual IP too, so it would drop them, or send the reply to
 itself. That does not matter for a probe, which is translated to the virtual IP like a client's packet, to test whether
 the network accepts it.
+
+With NAT, a cloud's metadata service would take a client for the machine, and give it the machine's credentials. So the
+table drops clients' HTTP to that service. Nothing else is dropped, because providers serve DNS at the same addresses.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from raftstore.wireguard.kernel.fallback_routes import site_addresses
 from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.state import MARK, Address, Link
 
+METADATA_SERVICES = ("169.254.169.254", "fd00:ec2::254", "fd20:ce::254")  # The last two are AWS's and Google's.
 _FAMILIES = {4: "ip", 6: "ip6"}
 _UNPRIVILEGED_PORTS = range(1024, 65_536)
 
@@ -76,7 +80,7 @@ def restore_masquerade(
 
 def addresses_to_spare(settings: WireguardTable, links: Mapping[str, Link]) -> list[Address]:
     """Return the addresses that other gateways must exempt from SNAT to the virtual IP, those on `outer` first."""
-    if not settings.masquerade or settings.mode != FLOATING:
+    if not settings.masquerade or settings.mode != FLOATING or not settings.address:
         return []
     virtual_ip = ip_address(settings.address)
     interfaces = [settings.outer, settings.inner]
@@ -122,9 +126,12 @@ def _definition(
     """Return the table definition in the same form that `nft` lists it."""
     translations = _translations(settings, gateways, probes)
     chains = [_chain("postrouting", "type nat hook postrouting priority srcnat", translations)]
+    arriving = list(_no_metadata(settings))
     if settings.mode == FLOATING:
+        arriving.append(_between_clients(settings))
+    if settings.mode == FLOATING and settings.address:
         chains.append(_chain("input", "type filter hook input priority filter", [_no_resets(settings)]))
-        chains.append(_chain("prerouting", "type filter hook prerouting priority raw", [_between_clients(settings)]))
+    chains.append(_chain("prerouting", "type filter hook prerouting priority raw", arriving))
     return "\n".join([f"table {table} {{", *chains, "}\n"])
 
 
@@ -143,7 +150,7 @@ def _translations(settings: WireguardTable, gateways: Collection[Address], probe
     from_our_port = f"udp sport {settings.port}"
     other_ports = _ports_without(settings.port)
     to_own_address = [f"{from_our_port} masquerade to :{other_ports}", "masquerade"]
-    if settings.mode == FLOATING:
+    if settings.mode == FLOATING and settings.address:
         address = ip_address(settings.address)
         family = _FAMILIES[address.version]
         outwards = f'oifname "{settings.outer}"'
@@ -155,7 +162,8 @@ def _translations(settings: WireguardTable, gateways: Collection[Address], probe
         host = f"[{address}]" if address.version == 6 else address
         rules.append(f"{outwards} meta nfproto ipv{address.version} {from_our_port} {snat} {host}:{other_ports}")
         rules.append(f"{outwards} meta nfproto ipv{address.version} {snat} {address}")
-    else:  # Another gateway's client is reached through `inner`, and sees the same source as one of ours would.
+    elif settings.mode != FLOATING:
+        # Another gateway's client is reached through `inner`, and sees the same source as one of ours would.
         for clients in map(ip_network, settings.clients):
             rules.append(f'oifname "{settings.inner}" {_FAMILIES[clients.version]} daddr {clients} return')
         rules += _to_sites(settings)
@@ -169,6 +177,11 @@ def _to_sites(settings: WireguardTable) -> Iterator[str]:
         if hops := [str(address) for address in sorted((a for a in sites if a.version == version), key=int)]:
             listed = hops[0] if len(hops) == 1 else f"{{ {', '.join(hops)} }}"
             yield f'oifname "{settings.inner}" rt {family} nexthop {listed} return'
+
+
+def _no_metadata(settings: WireguardTable) -> Iterator[str]:
+    for address in map(ip_address, METADATA_SERVICES):
+        yield f'iifname "{settings.device}" {_FAMILIES[address.version]} daddr {address} tcp dport 80 drop'
 
 
 def _no_resets(settings: WireguardTable) -> str:

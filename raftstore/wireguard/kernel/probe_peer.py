@@ -75,6 +75,7 @@ class Places(NamedTuple):
 
     outer: Address | None = None  # in the same IP version as the virtual IP, if possible
     inner: tuple[Address, ...] = ()  # the first of each IP version, falling back to those on `outer`
+    has_virtual_ip: bool = False  # whether someone has put it on `outer`, so that no probe to it leaves the machine
 
     @classmethod
     def of(cls, settings: WireguardTable, links: Mapping[str, Link]) -> Places:
@@ -85,7 +86,9 @@ class Places(NamedTuple):
             for name in (settings.outer, settings.inner)
         )
         version = 4 if virtual_ip is None else virtual_ip.version
-        return cls(min(outer, key=lambda own: own.version != version, default=None), one_of_each(inner + outer))
+        on_outer = links[settings.outer].addresses if settings.outer in links else ()
+        first = min(outer, key=lambda own: own.version != version, default=None)
+        return cls(first, one_of_each(inner + outer), any(own.ip == virtual_ip for own in on_outer))
 
 
 class ProbeAdmission(NamedTuple):

@@ -12,23 +12,27 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import ClassVar
 
-from raftstore.config import WireguardTable
+from raftstore.config import Address, WireguardTable
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import InvalidArgument
+from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, AnnounceSchedule
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode, ModeContext
+from raftstore.store.gateway_api import Fitness
+from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.data_path import KernelPath, OuterAddress
 from raftstore.wireguard.kernel.device import Batches
 from raftstore.wireguard.kernel.findings import Finding
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp, SharedIp, VirtualIp
-from raftstore.wireguard.modes.announce import run_announce_program
+from raftstore.wireguard.modes.announce import AnnounceCheck, run_announce_program
 from raftstore.wireguard.modes.balanced_path import BalancedPath
 from raftstore.wireguard.modes.floating_path import FloatingPath
 
 ANNOUNCE_AGAIN_AFTER_S = (0.25, 0.75, 1.75)  # when the gratuitous ARP for the virtual IP is repeated
 ANNOUNCE_EVERY_MIN_MS = 1_000
+NEEDS_PROGRAM = "wireguard.address is not set, so this gateway needs --announce"
 
 
 class SharedSide:
@@ -38,6 +42,8 @@ class SharedSide:
 
     def __init__(self, settings: WireguardTable) -> None:
         self._settings = settings
+        self.fault: Fault | None = None  # why a gateway with these settings and options can never serve
+        self.check: AnnounceCheck | None = None  # of the announce program, if there is one
 
     def make_rules(self, context: ModeContext) -> Mode:
         """Return the rules of the mode. This is called once."""
@@ -53,14 +59,23 @@ class SharedSide:
 
 
 class FloatingSide(SharedSide):
-    """The WireGuard side of `floating` mode. `program` moves the address where ARP and NDP cannot."""
+    """The WireGuard side of `floating` mode. `program` moves the address where ARP and NDP cannot.
+
+    Without `address` in the settings, a provider translates the endpoint's address to the holder's own.
+    """
 
     def __init__(self, settings: WireguardTable, node_id: str, program: str | None) -> None:
         super().__init__(settings)
         self._node_id = node_id
         self._program = program
+        self._address = settings.address or Address.parse(settings.endpoint).host  # what the program moves
         self._rules: Floating
         self._virtual_ip: FloatingIp
+        if program is not None:
+            timeout_s = settings.announce_timeout_ms / 1_000
+            self.check = AnnounceCheck(program, self._address, node_id, timeout_s, self._is_holder)
+        elif not settings.address:
+            self.fault = Fault(NEEDS_PROGRAM, Fitness.UNABLE)
 
     def make_rules(self, context: ModeContext) -> Mode:
         """Return the rules of the mode."""
@@ -74,30 +89,36 @@ class FloatingSide(SharedSide):
         if self._program is None:
             return USUAL_SCHEDULE
         every_ms = self._settings.announce_every_ms and max(self._settings.announce_every_ms, ANNOUNCE_EVERY_MIN_MS)
-        return AnnounceSchedule(self._settings.announce_timeout_ms / 1_000, every_ms / 1_000)
+        timeout_s = self._settings.announce_timeout_ms / 1_000
+        return AnnounceSchedule(timeout_s, every_ms / 1_000, lag_s=timeout_s)
 
     def make_data_path(self, node_id: str, thread: Executor) -> KernelPath:
         """Return a data path that can be a warm standby."""
         return FloatingPath(self._settings, node_id, self.make_virtual_ip)
 
-    def make_virtual_ip(self) -> VirtualIp:
+    def make_virtual_ip(self) -> OuterAddress:
         """Return a virtual IP that answers ARP or NDP while this gateway holds it."""
+        if not self._settings.address:
+            return _OwnAddress()
         self._virtual_ip = FloatingIp(
-            self._settings.outer,
-            self._settings.address,
-            lambda: self._rules.held_epoch() is not None,
-            detects_conflicts=self._program is None,
+            self._settings.outer, self._settings.address, self._is_holder, detects_conflicts=self._program is None
         )
         return self._virtual_ip
 
+    def _is_holder(self) -> bool:
+        return self._rules.held_epoch() is not None
+
     async def _announce(self, epoch: int) -> None:
+        if self.fault is not None:
+            raise CommandError(self.fault.why)
         if self._program is not None:
             await run_announce_program(
-                self._program, self._settings.address, self._node_id, epoch, is_repetition=self._rules.is_announced()
+                self._program, self._address, self._node_id, epoch, is_repetition=self._rules.is_announced()
             )
-        self._virtual_ip.broadcast()
-        for after_s in ANNOUNCE_AGAIN_AFTER_S:
-            asyncio.get_running_loop().call_later(after_s, self._virtual_ip.broadcast)
+        if self._settings.address:
+            self._virtual_ip.broadcast()
+            for after_s in ANNOUNCE_AGAIN_AFTER_S:
+                asyncio.get_running_loop().call_later(after_s, self._virtual_ip.broadcast)
 
 
 class BalancedSide(SharedSide):
@@ -146,7 +167,7 @@ class BalancedSide(SharedSide):
 
 
 class _OwnAddress:
-    """Behind a load balancer that does DNAT, packets arrive at an address that the machine already has."""
+    """Behind a balancer or a provider that does DNAT, packets arrive at an address that the machine already has."""
 
     def __init__(self) -> None:
         self.readers: dict[socket.socket, Callable[[], None]] = {}

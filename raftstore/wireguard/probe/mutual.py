@@ -80,7 +80,7 @@ class MutualProbes:
         self._do = do
         self._free_addresses = free_addresses
         is_floating = settings.mode == FLOATING
-        self._virtual_ip = ip_address(settings.address) if is_floating else None
+        self._virtual_ip = ip_address(settings.address) if is_floating and settings.address else None
         self._health_host = ip_address(settings.health_address) if is_floating and settings.health_address else None
         self._tunnel_addresses = [ip_address(text) for text in settings.tunnel_addresses]
         self._judge = Judge(self._node_id, asked=[ProbeCheck.RETURN_PATH])
@@ -236,7 +236,7 @@ class MutualProbes:
                     dict(self._probe_packets(node_id, participant.notice)),
                 )
             ]
-            if self._virtual_ip is not None and participant.notice.is_holder:
+            if self._virtual_ip is not None and participant.notice.is_holder and not self._path.places.has_virtual_ip:
                 plans.append(Plan(ProbeCheck.VIRTUAL_IP, source, self._virtual_ip, {}))
             for plan in plans:
                 if plan.target.version == source.version:

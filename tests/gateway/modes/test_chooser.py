@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from raftstore.gateway.modes import choice, chooser, floating
+from raftstore.gateway.modes import announcement, choice, chooser, floating
 from raftstore.gateway.modes.choice import Memory
 from raftstore.gateway.traffic import Traffic
 from raftstore.gateway_names import ADDRESS
@@ -17,6 +17,7 @@ from tests.support.data_path import cut_off, drain, gateways, now, serve, until_
 def impatient(monkeypatch):
     monkeypatch.setattr("raftstore.store.gateway_api.HEALTHY_FOR_MS", 0)
     monkeypatch.setattr("raftstore.gateway.modes.announcement.RETRY_PAUSES_S", (0.05,))
+    monkeypatch.setattr(announcement, "RETRY_PAUSE_MAX_S", 0.05)
     monkeypatch.setattr(floating, "CHOOSE_EVERY_NS", 0)
     monkeypatch.setattr(chooser, "ORDER_NOTED_S", 30)
     monkeypatch.setattr(choice, "RETURN_PAUSES_MS", (0,))
@@ -75,6 +76,24 @@ async def test_clients_that_get_nothing_are_moved_to_the_gateway_that_answers():
         assert memory.tried == ()
         await until(lambda: third.node.status()["address"].get("home") == third.node.node_id)
         assert third.node.status()["traffic"] == {"is_answering": True, "unanswered_clients": 0, "silent_clients": 0}
+
+
+@pytest.mark.parametrize("ended_by", ["a client", "the lag"])
+async def test_no_trial_starts_while_the_cloud_may_still_be_applying_the_move(monkeypatch, ended_by):
+    monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.AnnounceSchedule(lag_s=3_600))
+    async with site() as (cloud, paths):
+        first, second, _ = paths
+        heard = []
+        monkeypatch.setattr(second.engine.health.evidence, "has_heard_since", lambda _: bool(heard))
+        second.traffic = starving
+        await move_address(first, second)
+        await until(lambda: second.node.status().get("address", {}).get("held_ms", 0) > 5 * choice.QUIET_MS)
+        assert (await until_memory(second, lambda memory: memory.announcer == second.node.node_id)).tried == ()
+        if ended_by == "a client":
+            heard.append(True)
+        else:
+            monkeypatch.setattr(second.engine.mode, "_schedule", announcement.AnnounceSchedule(lag_s=0.1))
+        await until(lambda: cloud.at != second.node.node_id)
 
 
 async def test_the_address_rests_at_home_when_no_gateway_answers():

@@ -36,6 +36,7 @@ from tests.support.data_path import (
 def quick(monkeypatch):
     monkeypatch.setattr("raftstore.store.gateway_api.HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(announcement, "RETRY_PAUSES_S", (0.05,))
+    monkeypatch.setattr(announcement, "RETRY_PAUSE_MAX_S", 0.05)
 
 
 @contextlib.asynccontextmanager
@@ -156,6 +157,7 @@ async def test_a_holder_without_a_replacement_serves_in_case_its_failed_request_
 
 async def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed_on(monkeypatch, caplog):
     monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.AnnounceSchedule(timeout_s=0.2))
+    monkeypatch.setattr(announcement, "RETRY_PAUSES_S", (3_600,))  # The clients must not wait for a second attempt.
     async with site() as (cloud, paths):
         first, second, _ = paths
         cloud.hanging.add(second.node.node_id)
@@ -183,6 +185,15 @@ async def test_a_stolen_address_comes_back_and_a_failed_repeat_only_warns(monkey
 @pytest.mark.parametrize(("every_s", "pauses_s"), [(600, [5, 10, 15, 600, 600]), (8, [5, 8, 8, 8, 8]), (0, [])])
 def test_the_first_repeats_come_early_unless_repeats_are_disabled(every_s, pauses_s):
     assert list(islice(announcement.AnnounceSchedule(every_s=every_s).pauses_s(), 5)) == pauses_s
+
+
+@pytest.mark.parametrize(
+    ("every_s", "later_s"),
+    [(30, [10, 20, 30, 30, 30]), (600, [10, 20, 40, 80, 120]), (0, [10, 20, 40, 80, 120]), (1, [5, 5, 5, 5, 5])],
+)
+def test_retries_slow_down_to_the_rate_of_the_repeats(monkeypatch, every_s, later_s):
+    monkeypatch.undo()
+    assert list(islice(announcement.AnnounceSchedule(every_s=every_s).retry_pauses_s(), 8)) == [1, 2, 5, *later_s]
 
 
 async def test_no_attempt_starts_between_the_loss_of_the_address_and_the_cancellation(monkeypatch):

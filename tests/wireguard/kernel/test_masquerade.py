@@ -1,6 +1,9 @@
 """`masquerade = true` rewrites the source of clients' packets, in a dedicated table."""
 
+import re
+import socket
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -13,6 +16,7 @@ from raftstore.wireguard.clients.client_file import configuration
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import masquerade
 from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
+from tests.wireguard.documented import ROOT, blocks
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.slow
@@ -82,6 +86,43 @@ def test_the_floating_table_is_not_rewritten_repeatedly(lone, address):
     with_handles = lone.first.sh("nft --handle list ruleset")
     restore(lone.first, mode="floating", address=address)
     assert lone.first.sh("nft --handle list ruleset") == with_handles
+
+
+@pytest.mark.parametrize("mode", ["shared", "floating", "balanced"])
+def test_the_table_has_the_rules_for_the_metadata_service_that_the_manual_gives(lone, mode):
+    """This only reads the rules, because no test may send anything to those addresses."""
+    [documented] = blocks("Keep clients away from the metadata service", "text", ROOT / "docs" / "clouds.md")
+    restore(lone.first, mode=mode)
+    dropping = re.compile(r"iifname .* dport 80 drop")
+    assert dropping.findall(lone.first.sh("nft list ruleset")) == dropping.findall(documented) != []
+    lone.first.host.run("nft", "--check", "-f", "-", text=documented)
+
+
+def test_only_http_to_the_metadata_service_is_dropped(lone, monkeypatch):
+    """An ordinary server stands in for that service."""
+    gateway, client = lone.first, lone.net.near
+    gateway.start()
+    gateway.run(gateway.add_ipv6())
+    user = lone.user(client)
+
+    def connects(source, address, port):
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        with lone.net.inside.inside(lambda: socket.create_server((address, port), family=family)):
+            try:
+                client.inside(lambda: socket.create_connection((address, port), 2, (source, 0))).close()
+            except TimeoutError:
+                return False
+        return True
+
+    restore(gateway)
+    ways = list(zip(user.entry.addresses, INSIDE, strict=True))
+    wait_until(lambda: all(connects(source, address, 80) for source, address in ways))
+    monkeypatch.setattr(masquerade, "METADATA_SERVICES", INSIDE)
+    restore(gateway)
+    for source, address in ways:
+        assert not connects(source, address, 80)
+        wait_until(partial(connects, source, address, 53))
+        assert source_seen(client, source, lone.net.inside, address, far_port=80)
 
 
 def test_nft_is_needed_only_for_masquerade(lone, monkeypatch):

@@ -97,9 +97,9 @@ async def test_the_program_is_told_whether_a_run_is_a_repeat(tmp_path):
     assert runs.read_text().split()[:3] == ["0", "0", "1"]  # The first run has failed.
 
 
-@pytest.mark.parametrize(("path", "schedule"), [("/bin/true", (180, 0)), (None, (30, 30))])
+@pytest.mark.parametrize(("path", "schedule"), [("/bin/true", (180, 0, 180)), (None, (30, 30, 0))])
 def test_the_settings_apply_only_to_a_program(path, schedule):
-    settings = WireguardTable(announce_timeout_ms=180_000, announce_every_ms=0)
+    settings = WireguardTable(address="192.0.2.1", announce_timeout_ms=180_000, announce_every_ms=0)
     assert FloatingSide(settings, "vpn-1", path).make_rules(Mock())._schedule == schedule
 
 

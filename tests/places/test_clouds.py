@@ -1,0 +1,99 @@
+"""Each recipe of docs/clouds.md survives a move and a power failure, with real gateways and a stock client."""
+
+import pytest
+
+from raftstore.wireguard.modes.sides import NEEDS_PROGRAM
+from tests.places.apis import Ec2, Hetzner
+from tests.places.cloud import API, PUBLIC, Cloud, install_program, recipe_settings
+from tests.wireguard.rig import sh
+
+pytestmark = pytest.mark.slow
+
+
+def on_aws(stack, tmp_path, heading, gateways=("vpn-1", "vpn-2")):
+    """Start a cluster in which these gateways have the program. Each interface is named after its machine."""
+    cloud = Cloud(stack, tmp_path, heading)
+
+    def apply(action, moved, interface):
+        if action == "AssociateAddress":
+            cloud.translate(cloud.own[interface])
+        else:
+            cloud.route(moved, interface)
+
+    api = Ec2(stack, cloud.router, API, apply)
+    if "address" in cloud.table:
+        cloud.translate(cloud.table["address"])
+    if not cloud.table.get("masquerade"):
+        cloud.disable_source_check()
+    environments = {name: recipe_settings(heading) | api.environment(name) | {"ENI": name} for name in gateways}
+    cloud.run(install_program("announce-aws", tmp_path), environments)
+    return cloud, api
+
+
+def move_and_power_off(cloud, go_on):
+    holder, standby = cloud.holder_and_standby()
+    cloud.wait_until_proven()
+    cloud.move_to(standby)
+    cloud.wait(cloud.is_served)
+    go_on()
+    cloud.wait_until_proven()
+    assert cloud.alarms() == []
+    cloud.power_off(standby)
+    cloud.wait(cloud.is_served)
+    go_on()
+    assert cloud.told(holder)["address"]["state"] == "announced"
+
+
+def test_a_secondary_address_moves_although_the_image_puts_it_on_the_interface(stack, tmp_path):
+    cloud, _ = on_aws(stack, tmp_path, "AWS")
+    for host in cloud.machines.values():
+        sh(host, f"ip address add {cloud.table['address']}/32 dev eth0")
+        sh(host, "sysctl -q net.netfilter.nf_conntrack_tcp_be_liberal=1")
+    download = cloud.connect_client()
+
+    def go_on():
+        download.reader.sendall(b"?")  # NAT picks a connection up from the client's next packet.
+        download.go_on()
+
+    move_and_power_off(cloud, go_on)
+
+
+def test_an_elastic_ip_and_a_route_keep_a_download_across_zones(stack, tmp_path):
+    cloud, _ = on_aws(stack, tmp_path, "Across zones")
+    move_and_power_off(cloud, cloud.connect_client().go_on)
+
+
+def test_a_floating_ip_moves(stack, tmp_path):
+    cloud = Cloud(stack, tmp_path, "Hetzner Cloud")
+    api = Hetzner(stack, cloud.router, API, lambda server: cloud.route(PUBLIC, f"vpn-{server}"))
+    (tmp_path / "token").write_text("dummy\n")
+    settings = recipe_settings("Hetzner Cloud")
+    environments = {name: settings | api.environment(name[-1], tmp_path / "token") for name in cloud.machines}
+    cloud.run(install_program("announce-hetzner", tmp_path), environments)
+    cloud.connect_client()
+    move_and_power_off(cloud, lambda: None)
+
+
+def test_a_standby_with_expired_credentials_says_so_and_still_takes_over(stack, tmp_path):
+    cloud, api = on_aws(stack, tmp_path, "Across zones")
+    cloud.connect_client()
+    previous, holder = cloud.holder_and_standby()
+    api.expired.add(previous)
+    cloud.move_to(holder)  # A gateway runs the check when it becomes a standby.
+    cloud.wait(lambda: "unable to announce" in str(cloud.told(previous)["warnings"]))
+    status = cloud.command("status")
+    assert status.exit_code == 6 and f"{previous} warns: it may be unable to announce" in status.stdout
+    assert "doubtful: the check of its announce program fails" in status.stdout
+    assert (cloud.told(previous)["fitness"], "address" in cloud.told(holder)) == ("healthy", True)
+    api.expired.clear()
+    cloud.power_off(holder)
+    cloud.wait(cloud.is_served)
+    cloud.wait(lambda: "announce_problem" not in cloud.told(previous))
+
+
+def test_a_gateway_without_a_program_is_reported_and_cannot_serve_a_translated_address(stack, tmp_path):
+    cloud, _ = on_aws(stack, tmp_path, "Across zones", gateways=["vpn-1"])
+    cloud.connect_client()
+    assert (cloud.told("vpn-2")["fitness"], cloud.told("vpn-2")["trouble"]) == ("unable", NEEDS_PROGRAM)
+    status = cloud.command("status")
+    assert status.exit_code == 6 and "the same --announce, but vpn-1 has a program, vpn-2 has none" in status.stdout
