@@ -90,6 +90,12 @@ def test_data_for_a_client_that_completes_no_handshake_is_not_an_answer():
     assert asking == list(range(25, 36))
 
 
+def test_the_handshake_of_a_recreated_peer_is_not_an_answer():
+    """Its counters start from zero again, so they must not be compared with those of the previous peer."""
+    only_a_handshake = (INITIATION - 10**6, RESPONSE - 10**6)
+    assert watch([only_a_handshake], handshakes=(1,)) == ([], [])
+
+
 @pytest.mark.parametrize("every_s", [1, 4, 10])
 @pytest.mark.parametrize("mtu", [1_284, 1_380, 1_420, 1_436])
 def test_an_upload_of_full_size_packets_is_answered_at_any_mtu(mtu, every_s):

@@ -132,6 +132,15 @@ async def test_keep_alive_renews_by_the_ttl_of_the_call(is_worker):
         assert await left_ms(server) <= 2_000
 
 
+async def test_keep_alive_retries_a_renewal_that_was_refused():
+    async with servers(1, ttl_ms=6_000, keep_alive=True) as (server,):
+        handle = await server.login()
+        first_end_ms = handle.session.expires_at_ms
+        refuse_once(server, ops.renew)
+        await until(lambda: not handle or handle.session.expires_at_ms > first_end_ms)
+        assert handle
+
+
 @both_hosts
 async def test_keep_alive_never_moves_the_expiry_earlier(is_worker):
     async with servers(1, ttl_ms=2_000, keep_alive=True, is_worker=is_worker) as (server,):
