@@ -94,7 +94,7 @@ def test_every_installed_peer_does_transitions_races_and_reads(name: str) -> Non
     peer = PEERS[name]
     if peer.presence().version is None:
         assert peer.presence().missing
-        return
+        pytest.skip(f"this machine lacks the optional peer {name}")
     cases = (Case("transition", 2, "all"), Case("race", 8, "leader"), Case("mixed", 2, "all"))
     if name.startswith("raftstore-worker"):  # It sends no version, so its callers cannot race for one.
         cases = (Case("transition", 2, "all"), Case("transition-many", 2, "all", 30))

@@ -1,4 +1,4 @@
-"""Tests of disks that lose power. If this machine cannot have such disks, the test says why."""
+"""Tests of disks that lose power. If this machine cannot have such disks, the tests are skipped."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 SCRIPT = """
 import json, os, sys
@@ -45,14 +47,21 @@ print(json.dumps({"refused": refused, "kept": kept}))
 """
 
 
+def cut_power(directory: Path) -> dict[str, object]:
+    """Run the script in its own process, and return its report."""
+    done = subprocess.run([sys.executable, "-c", SCRIPT, str(directory)], capture_output=True, text=True, check=True)
+    report = json.loads(done.stdout)
+    if "why" in report:
+        pytest.skip(report["why"])
+    return report
+
+
 def test_a_power_cut_loses_what_was_not_synced(tmp_path: Path) -> None:
     """After the cut the disk accepts no more writes. After the next mount it holds exactly what was synced."""
-    done = subprocess.run([sys.executable, "-c", SCRIPT, str(tmp_path)], capture_output=True, text=True, check=True)
-    told = json.loads(done.stdout)
-    assert told == {"refused": True, "kept": ["synced"]} or told["why"]
+    assert cut_power(tmp_path) == {"refused": True, "kept": ["synced"]}
 
 
 def test_nothing_stays_mounted(tmp_path: Path) -> None:
     """The mounts belong to the process that created them. No other process sees them, and they disappear with it."""
-    subprocess.run([sys.executable, "-c", SCRIPT, str(tmp_path)], capture_output=True, text=True, check=True)
+    cut_power(tmp_path)
     assert str(tmp_path) not in Path("/proc/self/mounts").read_text()

@@ -88,7 +88,7 @@ def test_a_cut_loses_packets_in_one_direction_and_no_others(shaped: bool, has_mo
     why = why_no_namespaces()
     if why:
         assert host_kinds.choose("auto", NODES, tmp_path, 1, shaped=shaped).unavailable["namespaces"] == why
-        return
+        pytest.skip(why)
     hosts = host_kinds.choose("namespaces", NODES, tmp_path, 1, shaped=shaped)
     assert isinstance(hosts, NamespaceHosts)
     asyncio.run(main(hosts))
