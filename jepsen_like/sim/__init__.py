@@ -22,6 +22,7 @@ modules build on each other in this order:
 - In the `floating` and `balanced` modes, `cloud` or `balancer` routes the packets of `tunnels` to one gateway. `modes`,
   `mode_floating` and `mode_balanced` check the rules. `meter` measures client traffic, and `choices` checks the moves
   that are based on it.
-- `mutants` plants known defects to show that the checks find them.
+- `mutants` plants known defects to show that the checks find them. `findings` stores a seed of one of the `scenes` for
+  each defect that has no schedule, and `replay` runs them.
 - `run` executes a plan and checks the result. `schedules` has scripted runs for defects that random seeds miss.
 """

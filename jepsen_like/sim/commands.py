@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,12 +16,14 @@ from jepsen_like.history_values import with_seconds
 from jepsen_like.report import write_report
 from jepsen_like.sim.defects_host import HOST_MUTANTS
 from jepsen_like.sim.defects_workers import OVERLOAD_MUTANTS
+from jepsen_like.sim.findings import FINDINGS
 from jepsen_like.sim.mutants import MUTANTS, mode_of
 from jepsen_like.sim.plan import describe, shrink
 from jepsen_like.sim.plan_extras import EXTRAS, OVERLOAD
+from jepsen_like.sim.replay import TABLE, replay_all, search, share_of
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
-from raftstore import __version__
+from raftstore import IS_COMPILED, __version__
 from raftstore.config.tables import MODES
 from raftstore.system.time_options import Duration
 
@@ -252,30 +255,103 @@ class Hunt(NamedTuple):
     type=click.Path(dir_okay=False, path_type=Path),
     help="Append each result to this file. Mutants that it already lists for this commit are skipped.",
 )
-def mutants(names: tuple[str, ...], seeds: range, jobs: int, time_limit: int, keep: Path | None) -> None:
-    """Verify that the checks detect known defects (mutants).
+@click.option(
+    "--replay", "replays", is_flag=True, help="Run only the seed or schedule that is stored with each mutant."
+)
+@click.option(
+    "--shares",
+    type=click.IntRange(1, 100),
+    default=1,
+    show_default=True,
+    help="Divide the mutants into this many shares, and try only one.",
+)
+@click.option(
+    "--turn",
+    type=click.IntRange(min=0),
+    default=0,
+    show_default=True,
+    help="Any number that chooses the share, such as a count of commits.",
+)
+@click.option(
+    "--search", "searches", is_flag=True, help="Search --seeds for a new seed to store with each mutant, one at a time."
+)
+def mutants(
+    names: tuple[str, ...],
+    seeds: range,
+    jobs: int,
+    time_limit: int,
+    keep: Path | None,
+    replays: bool,
+    shares: int,
+    turn: int,
+    searches: bool,
+) -> None:
+    """Verify that the checks detect known defects (mutants). Without NAMES, all mutants are tried.
 
-    The table shows how many seeds each mutant took and which check found it. Without NAMES, all mutants are tried,
-    which can take hours. With --keep, the command can be interrupted and resumed.
+    With --replay, this takes minutes. Otherwise the command tries ordinary seeds, which can take hours, and the table
+    shows how many seeds each mutant took and which check found it. With --keep, it can be interrupted and resumed.
 
     The exit status is 0 if all mutants were found, 1 if any was missed, and 254 if the arguments are invalid.
     """
+    if replays + searches + (keep is not None) > 1:
+        raise click.UsageError("specify only one of --replay, --search and --keep")
+    if (replays or searches) and IS_COMPILED:
+        raise click.UsageError("defects cannot be planted in compiled modules; install the pure Python build")
     unknown = sorted(set(names) - set(MUTANTS))
     if unknown:
         click.echo(f"Unknown mutant: {', '.join(unknown)}. Choose from: {', '.join(sorted(MUTANTS))}", err=True)
         sys.exit(BAD_ARGUMENTS)
+    chosen = share_of(names or tuple(MUTANTS), turn, shares)
+    if replays:
+        missed = _replay(chosen, jobs)
+    elif searches:
+        missed = sum(not _search(name, seeds) for name in chosen)
+    else:
+        missed = _hunt_all(chosen, seeds, jobs, time_limit, keep)
+    sys.exit(FAILED if missed else PASSED)
+
+
+def _replay(names: Sequence[str], jobs: int) -> int:
+    """Print one line for each mutant, and return how many were missed."""
+    missed, cpu_s = 0, 0.0
+    for result in replay_all(names, jobs):
+        missed += not result.check
+        cpu_s += result.cpu_s
+        verdict = f"found by {result.check} in {result.cpu_s:.1f} s" if result.check else f"NOT FOUND. {result.problem}"
+        click.echo(f"{result.mutant}: {verdict}")
+    click.echo(f"{len(names) - missed} of {len(names)} mutants were found, in {cpu_s:.0f} s of CPU time")
+    return missed
+
+
+def _search(name: str, seeds: range) -> bool:
+    """Print the seed to store with this mutant, and return whether there is one."""
+    if name not in FINDINGS:
+        has_schedule = name in SCHEDULES
+        click.echo(f"{name}: " + ("has a schedule, and needs no seed" if has_schedule else f"has no scene in {TABLE}"))
+        return has_schedule
+    with click.progressbar(seeds, label=name, show_pos=True, file=sys.stderr) as bar:
+        seed = search(name, bar)
+    if seed is None:
+        click.echo(f"{name}: NOT FOUND. Repair its check, give it another scene in {TABLE}, or write a schedule.")
+    else:
+        click.echo(f"{name}: store the seed {seed} in {TABLE}")
+    return seed is not None
+
+
+def _hunt_all(names: Sequence[str], seeds: range, jobs: int, time_limit: int, keep: Path | None) -> int:
+    """Print a table of how many ordinary seeds each mutant takes, and return how many were missed."""
     commit = commit_id()
     known = {} if keep is None else _read(keep, commit)
     missed = 0
     click.echo("| mutant | seeds until found | found by |\n|---|---|---|")
-    for name in names or MUTANTS:
+    for name in names:
         hunt = known.get(name) or _hunt(name, commit, seeds, jobs, time_limit)
         if keep is not None and name not in known:
             with keep.open("a") as file:
                 file.write(json.dumps(hunt._asdict()) + "\n")
         missed += not hunt.check
         click.echo(hunt.row())
-    sys.exit(FAILED if missed else PASSED)
+    return missed
 
 
 def _hunt(name: str, commit: str, seeds: range, jobs: int, time_limit: int) -> Hunt:

@@ -83,7 +83,7 @@ GATEWAY_MUTANTS: dict[str, Defect] = {
     ),
     "nobody-takes-over": Defect(
         "The sessions of a lost node are never taken over, although takeover is automatic.",
-        "liveness",
+        "unserved",
         attribute(Takeovers, "tick", lambda _: lambda self: None),
     ),
     "refused-client-stays": Defect(

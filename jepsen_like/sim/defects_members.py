@@ -4,40 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.defects import Defect, attribute, several
-from raftstore.members import ClusterMap, LeaderView, MapEntry, pack_map_entry
+from jepsen_like.sim.defects import Defect, attribute, edit, several
+from raftstore.members import ClusterMap, LeaderView, MapEntry
 from raftstore.store.core import membership, replica
 from raftstore.store.core.core import Core
-from raftstore.store.core.membership import BUSY, Membership
+from raftstore.store.core.membership import Membership
 from raftstore.store.node import cluster_changes
 from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.raft import election, reads, seams
 from raftstore.store.raft.journal import NEW_MAP
-from raftstore.store.raft.replication import quorum_value
-
-
-def _propose(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:
-    """Propose a new map as if the previous map and an entry of the current term were committed."""
-    core, raft = self._core, self._core.raft
-    leader = LeaderView(core.node_id, True, True, raft.caught_up(), core.levels)
-    refusal: str | None = vars(membership)["why_not_change"](raft.journal.map, wanted, leader)
-    if refusal is None:
-        entry = MapEntry(core.leader.stamp_ms(), core.clock.wall_ms(), asked_by, wanted)
-        raft._append_own(NEW_MAP + pack_map_entry(entry))
-        core.ask_step()
-    return refusal
-
-
-def _before_own_term(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:
-    """A leader changes the map before an entry of its own term is committed."""
-    raft = self._core.raft
-    is_settled = raft.journal.map_index <= raft.commit_index
-    return _propose(self, wanted, asked_by) if raft.role == seams.LEADER and is_settled else BUSY
-
-
-def _before_the_last(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:
-    """A leader changes the map before the previous change is committed."""
-    return _propose(self, wanted, asked_by) if self._core.raft.takes_proposals else BUSY
 
 
 def _all_seats(original: Any) -> Any:
@@ -81,31 +56,6 @@ def _highest_release(original: Any) -> Any:
         known[peer_id] = self.levels[peer_id] = max(self.levels[peer_id], known.get(peer_id, (0, 0)))
 
     return peer_connected
-
-
-def _renew_since(first: Any) -> Any:
-    """The read lease counts every voter that has acknowledged entry `first(raft)`."""
-
-    def renew_read_lease(self: Any, now: int) -> None:
-        shows_all = self.is_leader_ready and self.last_applied >= self.commit_index
-        self.read_lease_until_ns = 0
-        if shows_all and not self._has_sent_timeout_now:
-            heard = [p.confirmed_ns for p in self._progress.values() if p.votes and p.match >= first(self)]
-            confirmed_ns = quorum_value([now, *heard], self.quorum)
-            self.read_lease_until_ns = confirmed_ns and confirmed_ns + self.timing.read_lease_ns
-
-    return renew_read_lease
-
-
-def _keeps_read_lease(original: Any) -> Any:
-    """A leader keeps its read lease when it appends a new map to its log."""
-
-    def use_map(self: Any) -> None:
-        until_ns = getattr(self, "read_lease_until_ns", 0)
-        original(self)
-        self.read_lease_until_ns = until_ns
-
-    return use_map
 
 
 def _promises_as_at_start(original: Any) -> Any:
@@ -166,20 +116,33 @@ def _drops_revocations(original: Any) -> Any:
     return lambda wanted, former: original(wanted, former.with_revoked({}) if former.revoked else former)
 
 
+_APPEND_UNCHECKED = f"raft._append_own({NEW_MAP!r} + "  # `propose_map` checks the same rules again.
+
 MEMBER_MUTANTS: dict[str, Defect] = {
     "map-changed-before-own-term": Defect(
         "A leader changes the map before an entry of its own term is committed.",
         "dual_owner",
-        attribute(Membership, "_change", lambda _: _before_own_term),
+        several(
+            edit(
+                Membership._change,
+                "not raft.takes_proposals or not core.cluster_clock.is_live",
+                "raft.leader_id != core.node_id",
+            ),
+            edit(Membership._change, "raft.is_leader_ready", "True"),
+            edit(Membership._change, "raft.propose_map(", _APPEND_UNCHECKED),
+        ),
     ),
     "seats-given-before-the-last": Defect(
         "A leader changes the map before the previous change is committed.",
-        "pace",
-        attribute(Membership, "_change", lambda _: _before_the_last),
+        "dual_owner",
+        several(
+            edit(Membership._change, "raft.journal.map_index <= raft.commit_index", "True"),
+            edit(Membership._change, "raft.propose_map(", _APPEND_UNCHECKED),
+        ),
     ),
     "two-seats-at-once": Defect(
         "A single change gives seats to two members.",
-        "pace",
+        "dual_owner",
         several(
             attribute(membership, "next_seat_change", _all_seats), attribute(membership, "why_not_change", _any_seats)
         ),
@@ -202,17 +165,17 @@ MEMBER_MUTANTS: dict[str, Defect] = {
     "read-lease-counts-older-maps": Defect(
         "A leader trusts followers that do not have the newest map yet.",
         "linearizable",
-        attribute(reads.Reads, "_renew_read_lease", lambda _: _renew_since(lambda raft: raft._noop_index)),
+        edit(reads.Reads._renew_read_lease, "max(self._noop_index, self.journal.map_index)", "self._noop_index"),
     ),
     "read-lease-counts-older-terms": Defect(
         "A leader trusts followers that may hold a map from a previous leader.",
         "linearizable",
-        attribute(reads.Reads, "_renew_read_lease", lambda _: _renew_since(lambda raft: raft.journal.map_index)),
+        edit(reads.Reads._renew_read_lease, "max(self._noop_index, self.journal.map_index)", "self.journal.map_index"),
     ),
     "read-lease-outlives-its-map": Defect(
         "A leader keeps its read lease after the map has changed.",
         "old_read",
-        attribute(reads.Reads, "_use_map", _keeps_read_lease),
+        edit(reads.Reads._use_map, "self.read_lease_until_ns = 0", "pass"),
     ),
     "promise-by-a-former-map": Defect(
         "A voter uses the election timeout that was in effect when it started.",
@@ -244,7 +207,7 @@ MEMBER_MUTANTS: dict[str, Defect] = {
     ),
     "wiped-member-votes": Defect(
         "A member's vote counts regardless of its data directory.",
-        "liveness",
+        "leaders",
         several(
             attribute(seams.Seams, "_is_seated", _any_directory),
             attribute(seams.Seams, "has_seat", lambda _: property(lambda self: self.self_id in self.seats)),

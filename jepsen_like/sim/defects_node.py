@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
 
-from jepsen_like.sim.defects import Defect, attribute, patched, several
+from jepsen_like.sim.defects import Defect, attribute, edit, several
 from raftstore.errors import StorageError
 from raftstore.store.core import lease, peer_exchange, replica
 from raftstore.store.core.agreement import Agreement
@@ -18,54 +17,15 @@ from raftstore.store.node.persistence import DiskWatch, Persistence
 from raftstore.store.node.promises import Promises
 from raftstore.store.node.releases import Releases
 from raftstore.store.node.runtime import Runtime
-from raftstore.store.ownership import nodes, to_session
+from raftstore.store.ownership import nodes
 from raftstore.store.raft.election import Elections
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
-from raftstore.types import Reason, SessionState
-
-AHEAD_MS = 3_000
-
-
-def _from_the_answer(original: Any) -> Any:
-    def answered(self: Any, kind: str, sent_ns: int, answer: Any) -> None:
-        original(self, kind, self._clock.now_ns(), answer)
-
-    return answered
-
-
-def _ahead(original: Any) -> Any:
-    def anchor(self: Any, cluster_ms: int, had_ns: int | None = None) -> None:
-        original(self, cluster_ms + AHEAD_MS, had_ns)
-
-    return anchor
-
-
-def _owned_late(original: Any) -> Any:
-    def take_effect(self: Any, pending: Any, answer: Any, waits: bool, now_ns: int) -> None:
-        original(self, pending, answer, True, now_ns)
-
-    return take_effect
+from raftstore.types import SessionState
 
 
 def _never_notified(original: Any) -> Any:
     return lambda self, lost, reason: None
-
-
-def _without_lease(original: Any) -> Any:
-    def keep_until(self: Any, until_ns: int) -> None:
-        self._own_until_ns = until_ns
-
-    return keep_until
-
-
-def _without_drift(original: Any) -> Any:
-    """The holder uses the full lease, as if its clock ran at exactly the leader's rate."""
-
-    def holder_lease_ns(self: Any) -> int:
-        return 0 if original(self) == 0 else self._lease_terms[0] * 1_000_000 - replica.STAMP_GRAIN_NS
-
-    return holder_lease_ns
 
 
 def _writes_no_vote(original: Any) -> Any:
@@ -109,62 +69,6 @@ def _local_is_good_enough(self: Any, timeout_ms: int | None, deliver: Any) -> No
     deliver(None)
 
 
-def _without_flush(self: Any, job: int) -> None:
-    """Messages that waited for the disk are passed to the links, but not flushed until the node's next step."""
-    self.raft.on_durable(job)
-    self.outbox.on_durable(job)
-    if self.raft.last_applied < self.raft.commit_index:
-        self.ask_step()
-        self.end_of_inputs()
-
-
-def _never_again(original: Any) -> Any:
-    """Operations sent to a previous leader, or over a lost connection, are not resent."""
-
-    def follow_leader(self: Any, now: int) -> None:
-        leader = (self._raft.leader_id, self._raft.term, self._generation)
-        if leader != self._asked_of:
-            self._asked_of = leader
-            self._reads.leader_changed()
-        if self.resend_at_ns is not None and now >= self.resend_at_ns:
-            self.resend_at_ns = None
-            self._proposals.send_again()
-
-    return follow_leader
-
-
-def _waits_forever(original: Any) -> Any:
-    """A caller whose timeout has expired never gets a result."""
-
-    def time_out_callers(self: Any, now: int) -> None:
-        self.proposals.timed_out(now, self.replica.machine.clock_ms)
-
-    return time_out_callers
-
-
-def answers_of_previous_processes(original: Any) -> Any:
-    """A process accepts results meant for the node's previous processes if the sequence numbers match."""
-
-    def apply(self: Any, index: int, term: int, payload: bytes) -> None:
-        machine, node_id, own = self.machine, self.node_id, self.incarnation
-        apply_entry = machine.apply
-
-        def as_own(*entry: Any) -> Any:
-            applied = apply_entry(*entry)
-            applied.groups = [
-                (name, own if name == node_id else number, results) for name, number, results in applied.groups
-            ]
-            return applied
-
-        machine.apply = as_own
-        try:
-            original(self, index, term, payload)
-        finally:
-            del machine.apply
-
-    return apply
-
-
 def _strikes_off_last(original: Any) -> Any:
     """Sessions that an entry takes away are removed only after its results, one of which may renew the lease."""
 
@@ -190,21 +94,6 @@ def _strikes_off_last(original: Any) -> Any:
     return apply
 
 
-def _reads_lease_last(self: Any, session_id: Any, epoch: Any = None) -> bool:
-    """`owns` reads the lease after the session list, so a lease renewed in between counts."""
-    held = self._held.get(session_id)
-    if held is None or (epoch is not None and epoch != held & lease.EPOCH_MASK):
-        return False
-    now = self._now_ns()
-    return bool(now < self._own_until_ns and now < held >> lease.EPOCH_BITS)
-
-
-def _time_out_callers(self: Any, now: int) -> None:
-    """A caller whose timeout has expired is told that the operation never happened, although it still may."""
-    for pending, answer in self.proposals.timed_out(now, self.replica.machine.clock_ms):
-        self.replica.finish(pending, answer._replace(decided=True, reason=Reason.REQUEST_EXPIRED), now)
-
-
 def _refuses_large_entries(original: Any) -> Any:
     """The size limit for new entries is also applied to entries that are already in the log."""
 
@@ -214,46 +103,6 @@ def _refuses_large_entries(original: Any) -> Any:
         return original(self, entries)  # type: ignore[no-any-return]
 
     return append
-
-
-def _any_voter(original: Any) -> Any:
-    """A leader that is low on disk space transfers leadership to a voter that is just as low."""
-    return lambda self, peer: self.is_connected(peer) and self._progress[peer].votes
-
-
-def _trusts_itself(original: Any) -> Any:
-    """A node assumes that its own state is correct, whatever the others report."""
-
-    def note(self: Any, node_id: str, store_id: int, its_sum: Any) -> None:
-        self._agreed = max(self._agreed, its_sum.index)
-        self.agreeing.add((node_id, store_id))
-
-    return note
-
-
-def _join_at_once(original: Any) -> Any:
-    """A node's next process does not wait for the lease of the previous one to expire."""
-
-    def join(step: Any, node: Any, node_id: str, incarnation: int, op: Any) -> Any:
-        result = original(step, node, node_id, incarnation, op)
-        if node_id in step.nodes:
-            step.nodes[node_id] = step.nodes[node_id]._replace(fence_until_ms=0)
-        return result
-
-    return join
-
-
-def _releases_last(self: Any, request: Any, propose: Any = None) -> Any:
-    """The application releases a session only after the cluster has frozen or terminated it."""
-
-    async def give_up() -> Any:
-        before = self._node.machine.sessions.get(request.session_id)
-        session = await (propose or self._node.execute)(request)
-        with suppress(Exception):
-            await self._node.dispatcher.release(None if before is None else to_session(before))
-        return session
-
-    return give_up()
 
 
 def _noted_as_released(original: Any) -> Any:
@@ -288,16 +137,15 @@ async def _all_come_back(self: Any) -> None:
         owned.grant(session_id, epoch, 1 << 62)
 
 
-def _renews_after_the_end(self: Any, session_id: str, epoch: int, expires_ns: int) -> bool:
-    if self.epoch_held(session_id) == epoch:
-        self._held[session_id] = expires_ns << lease.EPOCH_BITS | epoch
-    return True
-
-
 def _comes_back_silently(original: Any) -> Any:
     return lambda self, session, *, taken_over=False: None if taken_over else original(self, session)
 
 
+_RELEASE_LAST = """before = node.machine.sessions.get(session_id)
+answer = await (propose or node.execute)(request)
+try: await node.dispatcher.release(None if before is None else to_session(before))
+except Exception: pass
+return answer"""
 _ignores_gaps = attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda self, until_ns, reason: False)
 
 NODE_MUTANTS: dict[str, Defect] = {
@@ -309,7 +157,10 @@ NODE_MUTANTS: dict[str, Defect] = {
     "late-renewal-unreported": Defect(
         "A `renew` that commits after the TTL has expired makes `owns()` true again without a callback.",
         "fenced or recipe",
-        attribute(lease.Owned, "renew", lambda _: _renews_after_the_end),
+        several(
+            edit(lease.Owned.renew, "if self._now_ns() < previous_ns:", "if True:"),
+            edit(lease.Owned.renew, "return self._now_ns() < previous_ns", "return True"),
+        ),
     ),
     "regained-without-a-callback": Defect(
         "A node resumes acting for a session after a gap without calling `on_assigned`.",
@@ -318,8 +169,11 @@ NODE_MUTANTS: dict[str, Defect] = {
     ),
     "released-after-the-freeze": Defect(
         "A gateway stops a session's traffic only after the cluster has frozen the session.",
-        "fenced",
-        attribute(Releases, "give_up", lambda _: _releases_last),
+        "two_gateways",
+        several(
+            edit(Releases._give_up, "await self._release(session_id)", "node.core.owned.end_release(session_id)"),
+            edit(Releases._give_up, "return await (propose or node.execute)(request)", _RELEASE_LAST),
+        ),
     ),
     "loss-told-only-to-releasers": Defect(
         "A program without `on_release` is not notified when another node takes a session.",
@@ -357,27 +211,27 @@ NODE_MUTANTS: dict[str, Defect] = {
     "lease-from-the-answer": Defect(
         "A node measures its lease from the response instead of from before it sent the renewal.",
         "dual_owner",
-        attribute(lease.LeaseKeeper, "_answered", _from_the_answer),
+        edit(lease.LeaseKeeper._answered, "sent_ns + lease_ns", "self._clock.now_ns() + lease_ns"),
     ),
     "lease-ignored": Defect(
         "`owns()` does not check the lease.",
         "dual_owner",
-        attribute(lease.Owned, "keep_until", _without_lease),
+        edit(lease.Owned.keep_until, "min(until_ns, self.lease_until_ns)", "until_ns"),
     ),
     "drift-ignored": Defect(
         "A node uses the full lease, as if clocks never drifted.",
         "dual_owner",
-        attribute(replica.Replica, "holder_lease_ns", _without_drift),
+        edit(replica.Replica.holder_lease_ns, " - drift_ppm", ""),
     ),
     "cluster-clock-ahead": Defect(
         "A node's estimate of cluster time is ahead of the real value.",
         "pace",
-        attribute(ClusterClock, "anchor", _ahead),
+        edit(ClusterClock.anchor, "= cluster_ms", "= cluster_ms + 3_000"),
     ),
     "late-commit-owned": Defect(
         "A node acts for a session whose binding committed after its caller gave up.",
         "unconfirmed",
-        attribute(replica.Replica, "_take_effect", _owned_late),
+        edit(replica.Replica._take_binding, "if waits:", "if True:"),
     ),
     "given-up-still-owned": Defect(
         "A node still acts for a session that it is giving up.",
@@ -409,26 +263,30 @@ NODE_MUTANTS: dict[str, Defect] = {
     ),
     "read-from-the-replica": Defect(
         "A linearizable read is answered from the local replica.",
-        "versions",
+        "shared_table",
         attribute(runtime.Runtime, "read", lambda _: _local_is_good_enough),
     ),
     "flush-forgotten": Defect(
         "A node leaves messages in its links until its next step.",
         "exception",
-        attribute(Core, "on_durable", lambda _: _without_flush),
+        edit(Core.on_durable, "self._links.flush()", "pass"),
     ),
     "forward-lost": Defect(
         "Operations that were sent to a lost leader are not resent.",
         "liveness",
         several(
-            attribute(peer_exchange.PeerExchange, "follow_leader", _never_again),
-            attribute(Core, "_time_out_callers", _waits_forever),
+            edit(
+                peer_exchange.PeerExchange.follow_leader,
+                "self.resend_at_ns = None",
+                "if not refused: return\nself.resend_at_ns = None",
+            ),
+            edit(Core._time_out_callers, "self.replica.finish(ticket, answer, now)", "pass"),
         ),
     ),
     "answers-of-former-processes": Defect(
         "A node accepts results that were meant for its previous process.",
         "node_failed",
-        attribute(replica.Replica, "apply", answers_of_previous_processes),
+        edit(replica.Replica.apply, " and incarnation == self.incarnation", ""),
     ),
     "struck-off-after-answers": Defect(
         "A node stops acting for a lost session only after all results of the same entry, and ignores the gap in its "
@@ -439,12 +297,17 @@ NODE_MUTANTS: dict[str, Defect] = {
     "lease-read-after-list": Defect(
         "`owns()` reads the lease after the list, so a renewal in between counts.",
         "torn_answer",
-        attribute(lease.Owned, "owns", lambda _: _reads_lease_last),
+        several(
+            edit(lease.Owned.owns, "until == self._own_until_ns", "True"),
+            edit(lease.Owned.owns, "now < until", "now < self._own_until_ns"),
+        ),
     ),
     "unknown-told-as-no": Defect(
         "A caller is told that nothing happened, although the outcome is unknown.",
         "acknowledged",
-        attribute(Core, "_time_out_callers", lambda original: _time_out_callers),
+        edit(
+            Core._time_out_callers, "answer, now)", "answer._replace(decided=True, reason=Reason.REQUEST_EXPIRED), now)"
+        ),
     ),
     "restarted-voter-promised-nothing": Defect(
         "A restarted voter supports a candidate immediately.",
@@ -464,12 +327,12 @@ NODE_MUTANTS: dict[str, Defect] = {
     "short-disks-lead-in-turn": Defect(
         "A leader whose disk is nearly full transfers leadership to a node whose disk is just as full.",
         "restless",
-        attribute(HardenedSyncObj, "_is_eligible", _any_voter),
+        edit(HardenedSyncObj._is_eligible, " and progress.disk_is_fine", ""),
     ),
     "states-not-compared": Defect(
         "A node assumes that its own state is correct, whatever the others report.",
         "liveness",
-        attribute(Agreement, "note", _trusts_itself),
+        edit(Agreement.note, "if right and right != [own]:", "if False:"),
     ),
     "forked-child-owns": Defect(
         "A forked child still owns sessions.",
@@ -479,6 +342,6 @@ NODE_MUTANTS: dict[str, Defect] = {
     "former-lease-forgotten": Defect(
         "A new process does not wait for the lease of the previous one.",
         "two_gateways",
-        lambda: patched(nodes, "join", _join_at_once(nodes.join)),
+        edit(nodes.join, "max(node.fence_until_ms, node.lease_until_ms)", "0"),
     ),
 }

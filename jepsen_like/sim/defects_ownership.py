@@ -5,65 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from jepsen_like.sim.defects import Defect, Mutant, attribute, patched, replaced, several
-from jepsen_like.sim.defects_node import answers_of_previous_processes
+from jepsen_like.sim.defects import Defect, Mutant, attribute, edit, patched, replaced, several
+from jepsen_like.sim.defects_node import NODE_MUTANTS
 from raftstore import ops
 from raftstore.store.core import leader
 from raftstore.store.core import replica as replicas
-from raftstore.store.core.replica import Replica
 from raftstore.store.node import status
 from raftstore.store.ownership import batches, nodes, transitions
 from raftstore.store.ownership import machine as machines
 from raftstore.store.ownership import sweep as sweeps
 from raftstore.store.ownership.machine import StateMachine
-from raftstore.store.ownership.nodes import change_table
-from raftstore.store.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED, Remembered, is_lost
-from raftstore.store.ownership.sweep import FREEZE_TIMEOUT, _sweep_one, overdue
-from raftstore.types import Reason
+from raftstore.store.ownership.records import FROZEN, is_lost
 
 LATER_MS = 1_000
 
 
 def _row(kind: int, **changes: Any) -> Mutant:
     return lambda: replaced(transitions.TABLE, kind, transitions.TABLE[kind]._replace(**changes))
-
-
-def _failover_early(step: Any, actor: Any, op: Any, record: Any) -> Any:
-    """The owner is considered lost while its lease is still valid."""
-    if record.owner == actor.node_id:
-        return Reason.INVALID_TRANSITION
-    if record.state_version != op[4]:
-        return Reason.VERSION_MISMATCH
-    lost = is_lost(step.nodes.get(record.owner), step.now_ms + LATER_MS)
-    return None if lost else Reason.OWNER_STILL_LIVE
-
-
-def _takeover_early(step: Any, actor: Any, op: Any, record: Any) -> Any:
-    """Like `_failover_early`, but only for automatic takeovers."""
-    return (_failover_early if op[6] else transitions._successor)(step, actor, op, record)
-
-
-def _any_version(authority: Callable[..., Any]) -> Callable[..., Any]:
-    def without(step: Any, actor: Any, op: Any, record: Any) -> Any:
-        return authority(step, actor, [*op[:4], record.state_version, *op[5:]], record)
-
-    return without
-
-
-def _no_deadline(original: Any) -> Any:
-    def apply_op(self: StateMachine, step: Any, node: Any, op: Any) -> Any:
-        return original(self, step, node, [op[0], op[1], ops.NUMBER_MAX, *op[3:]])
-
-    return apply_op
-
-
-def _forgets_results(original: Any) -> Any:
-    def apply_op(self: StateMachine, step: Any, node: Any, op: Any) -> Any:
-        result = original(self, step, node, op)
-        self.remembered[node.node_id] = Remembered()
-        return result
-
-    return apply_op
 
 
 def _previous_is_current(original: Any) -> Any:
@@ -85,25 +43,6 @@ def _any_sender(original: Any) -> Any:
     return is_well_formed
 
 
-def _transfer_same_epoch(step: Any, actor: Any, op: Any, record: Any) -> Any:
-    lowered = record._replace(epoch=record.epoch - 1)
-    return transitions._transfer(step, actor, op, lowered)
-
-
-def _failover_same_epoch(step: Any, actor: Any, op: Any, record: Any) -> Any:
-    return transitions._failover(step, actor, op, record._replace(epoch=record.epoch - 1))
-
-
-def _sweep_blindly(step: Any, _actor: Any, op: Any) -> Any:
-    """A sweep changes every session that the leader selected, even if it is no longer due."""
-    for session_id, _ in op[3]:
-        record = step.sessions.get(session_id)
-        if record is not None and record.state in (ATTACHED, RECOVERING, FROZEN):
-            due = overdue(record, step.nodes, step.now_ms)
-            _sweep_one(step, op, record, *(due or (RECOVERING, FREEZE_TIMEOUT)))
-    return (None, None)
-
-
 def _no_event(kind: str) -> Callable[[Any], Any]:
     def make(original: Any) -> Any:
         def commit(self: Any, op: Any, old: Any, new: Any, event: str, *rest: Any) -> Any:
@@ -116,38 +55,6 @@ def _no_event(kind: str) -> Callable[[Any], Any]:
         return commit
 
     return make
-
-
-def _version_stays(original: Any) -> Any:
-    def renew(step: Any, actor: Any, op: Any, record: Any) -> Any:
-        return original(step, actor, op, record._replace(state_version=record.state_version - 1))
-
-    return renew
-
-
-def _any_table_version(step: Any, actor: Any, op: Any) -> Any:
-    """The table can be changed based on a stale version."""
-    return change_table(step, actor, [*op[:3], step.machine.table.version, op[4]])
-
-
-def _bulk_cut_short(step: Any, actor: Any, op: Any) -> Any:
-    """A bulk change is truncated to the size limit of an ordinary change."""
-    return change_table(step, actor, [*op[:4], op[4][: ops.TABLE_CHANGES_MAX]])
-
-
-def _transfer_drops_value(step: Any, actor: Any, op: Any, record: Any) -> Any:
-    return transitions._transfer(step, actor, op, record._replace(value=None))
-
-
-def _value_stays(step: Any, actor: Any, op: Any, record: Any) -> Any:
-    return transitions._set_value(step, actor, [*op[:5], record.value], record)
-
-
-def _tombstone_keeps_value(original: Any) -> Any:
-    def terminated(step: Any, old: Any, reason: str, owner_has_stopped: bool = False) -> Any:
-        return original(step, old, reason, owner_has_stopped)._replace(value=old.value)
-
-    return terminated
 
 
 def _floor_stays(original: Any) -> Any:
@@ -170,17 +77,8 @@ def _resume_as_if_counted(original: Any) -> Any:
     return resume
 
 
-def _standing_forever(_machine: Any, record: Any, _now_ms: int) -> Any:
-    """A session outlives its TTL."""
-    return Reason.SESSION_TERMINATED if record.state == TERMINATED else None
-
-
 def _never_ended(machine: Any, record: Any, now_ms: int) -> bool:
     return False
-
-
-def _lost_at_any_level(machine: Any, node: Any, now_ms: int) -> bool:
-    return is_lost(node, now_ms) and len(machine.cluster_map.members) > 1
 
 
 _reattach_row = transitions.TABLE[ops.reattach.number]
@@ -190,35 +88,35 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     "failover-before-lapse": Defect(
         "A session can be taken over before its owner's lease has expired.",
         "dual_owner",
-        _row(ops.failover.number, authority=_failover_early),
+        edit(transitions._successor, "owner), step.now_ms", f"owner), step.now_ms + {LATER_MS}"),
     ),
     "takeover-before-lapse": Defect(
         "Automatic takeover happens before the owner's lease has expired.",
         "dual_owner",
         several(
-            _row(ops.failover.number, authority=_takeover_early),
+            edit(transitions._successor, "owner), step.now_ms", f"owner), step.now_ms + {LATER_MS} * op[6]"),
             lambda: patched(replicas, "is_lost", lambda node, now_ms: is_lost(node, now_ms + LATER_MS)),
         ),
     ),
     "failover-without-version": Defect(
         "A takeover does not check the expected version.",
         "versions",
-        _row(ops.failover.number, authority=_any_version(transitions.TABLE[ops.failover.number].authority)),
+        edit(transitions._successor, "record.state_version != op[EXPECTED_VERSION_AT]", "False"),
     ),
     "reattach-without-version": Defect(
         "A reattach does not check the expected version.",
         "linearizable",
-        _row(ops.reattach.number, authority=_any_version(_reattach_row.authority)),
+        edit(transitions._owner, "if record.state_version", "if op[0] != ops.reattach.number and record.state_version"),
     ),
     "deadline-not-checked": Defect(
         "An operation takes effect after its deadline.",
         "acknowledged",
-        attribute(StateMachine, "_apply_op", _no_deadline),
+        edit(StateMachine._apply_op, "op[DEADLINE_AT] < step.now_ms", "False"),
     ),
     "op-id-not-remembered": Defect(
         "An operation that arrives twice is applied twice.",
         "acknowledged",
-        attribute(StateMachine, "_apply_op", _forgets_results),
+        edit(StateMachine._apply_op, "memory.results.get(seq)", "None"),
     ),
     "old-incarnation-accepted": Defect(
         "Operations from a previous process are accepted.",
@@ -226,18 +124,18 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         several(
             attribute(StateMachine, "_newcomer", _previous_is_current),
             attribute(leader, "is_well_formed_group", _any_sender),
-            attribute(Replica, "apply", answers_of_previous_processes),
+            NODE_MUTANTS["answers-of-former-processes"].plant,
         ),
     ),
     "transfer-keeps-epoch": Defect(
         "The epoch is not incremented when a session is moved.",
         "dual_owner",
-        _row(ops.transfer.number, effect=_transfer_same_epoch),
+        edit(transitions._transfer, "record.epoch + 1", "record.epoch"),
     ),
     "failover-keeps-epoch": Defect(
         "The epoch is not incremented when a session is taken over.",
         "dual_owner",
-        _row(ops.failover.number, effect=_failover_same_epoch),
+        edit(transitions._bind, "record.epoch + 1", "record.epoch"),
     ),
     "frozen-may-bind": Defect(
         "A session that is being moved can be bound.",
@@ -246,8 +144,16 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     ),
     "sweep-without-looking": Defect(
         "The sweep ends sessions that have changed since it was proposed.",
-        "linearizable",
-        lambda: replaced(machines.HANDLERS, ops.sweep.number, _sweep_blindly),
+        "cluster_time",
+        several(
+            edit(
+                sweeps.sweep,
+                "record.state_version != version",
+                "record.state == TERMINATED and record.state_version != version",
+            ),
+            edit(sweeps.sweep, "if due is not None:", "if record.state != TERMINATED:"),
+            edit(sweeps.sweep, "*due", "*(due or (TERMINATED, TTL_EXPIRED))"),
+        ),
     ),
     "audit-event-dropped": Defect(
         "A detach produces no audit event.",
@@ -257,15 +163,12 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     "version-not-raised": Defect(
         "A renewal does not increment the version.",
         "versions",
-        _row(ops.renew.number, effect=_version_stays(transitions.TABLE[ops.renew.number].effect)),
+        edit(transitions._renew, "record.state_version + 1", "record.state_version"),
     ),
     "begins-while-owned": Defect(
         "An ended session is revived while its isolated owner still acts for it.",
         "dual_owner",
-        several(
-            lambda: patched(transitions, "has_stopped", lambda *_: True),
-            lambda: patched(sweeps, "has_stopped", lambda *_: True),
-        ),
+        edit(sweeps.has_stopped, "now_ms - jumped_ms >= record.fence_until_ms", "True"),
     ),
     "resume-ends-the-wait": Defect(
         "The time that a voter reports to a new leader shortens the wait for an isolated owner.",
@@ -280,30 +183,31 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     "table-without-version": Defect(
         "A change of the shared table does not check the expected version.",
         "shared_table",
-        lambda: replaced(machines.HANDLERS, ops.change_table.number, _any_table_version),
+        edit(
+            nodes.change_table,
+            "machine = step.machine",
+            "machine = step.machine\nexpected_version = machine.table.version",
+        ),
     ),
     "bulk-change-cut-short": Defect(
         "A bulk change of the shared table applies only its first 32 entries.",
         "shared_table",
-        lambda: replaced(machines.HANDLERS, ops.change_table_in_bulk.number, _bulk_cut_short),
+        edit(nodes.change_table, "changes = op", f"changes = op\nchanges = changes[:{ops.TABLE_CHANGES_MAX}]"),
     ),
     "value-lost-in-a-move": Defect(
         "A session loses its value when it is transferred.",
         "linearizable",
-        _row(ops.transfer.number, effect=_transfer_drops_value),
+        edit(transitions._transfer, "transferred=True,", "transferred=True, value=None,"),
     ),
     "value-not-replaced": Defect(
         "`set_value` succeeds, but the session keeps its old value.",
         "linearizable",
-        _row(ops.set_value.number, effect=_value_stays),
+        edit(transitions._set_value, ", value=value", ""),
     ),
     "value-survives-the-end": Defect(
         "An ended session keeps its value.",
         "linearizable",
-        several(
-            attribute(transitions, "terminated", _tombstone_keeps_value),
-            attribute(sweeps, "terminated", _tombstone_keeps_value),
-        ),
+        edit(sweeps._tombstone, "value=None,", ""),
     ),
     "lease-not-rearmed": Defect(
         "Leases do not restart after a full cluster outage.",
@@ -328,11 +232,11 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     "loss-recorded-below-its-level": Defect(
         "A renewal records a loss although the cluster is still at protocol level 3.",
         "lost_owners",
-        attribute(nodes, "counts_as_lost", lambda _: _lost_at_any_level),
+        edit(nodes.counts_as_lost, " or cluster_map.level < LOSSES_LEVEL", ""),
     ),
     "ttl-not-checked": Defect(
         "Sessions outlive their TTL.",
         "cluster_time",
-        lambda: patched(transitions, "standing", _standing_forever),
+        edit(transitions.standing, "now_ms >= record.expires_at_ms", "False"),
     ),
 }

@@ -3,83 +3,19 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from typing import Any
 
-from jepsen_like.sim.defects import Defect, attribute, patched, several
+from jepsen_like.sim.defects import Defect, attribute, edit, several
 from raftstore.errors import CorruptionError
 from raftstore.store.audit import ending
 from raftstore.store.audit.files import AuditFileWriter
 from raftstore.store.node.persistence import Persistence
 from raftstore.store.ownership import StateMachine
-from raftstore.store.storage import wal, wal_reading
+from raftstore.store.storage import wal
 from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotWriter
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import SnapshotInfo
-from raftstore.store.storage.wal_format import _RECORD, GROUP_HEADER_BYTES, RECORD_HEADER_BYTES, Record, RecordType
-
-
-def _no_sync(self: Any) -> None:
-    """The log is written but never synced."""
-    if not self._pending:
-        return
-    file, _ = self._active()
-    file.datasync, kept = (lambda: None), file.datasync
-    try:
-        _sync(self)
-    finally:
-        file.datasync = kept
-
-
-_sync = wal.Wal.sync
-
-
-def _torn_records(data: bytes, group: Any) -> Any:
-    """Records are accepted without verifying their checksums."""
-    found, offset = [], group.offset + GROUP_HEADER_BYTES
-    for _ in range(group.records):
-        if offset + RECORD_HEADER_BYTES > len(data):
-            return None
-        length, _, kind, index, term = _RECORD.unpack_from(data, offset)
-        start = offset + RECORD_HEADER_BYTES
-        found.append(Record(RecordType(kind), index, term, data[start : start + length]))
-        offset = start + length
-    return found
-
-
-def _deaf_sync(self: Any) -> None:
-    """A failed sync is treated as successful."""
-    if not self._pending:
-        return
-    file, _ = self._active()
-    datasync = file.datasync
-
-    def deaf() -> None:
-        with suppress(OSError):
-            datasync()
-
-    file.datasync = deaf
-    try:
-        _sync(self)
-    finally:
-        file.datasync = datasync
-
-
-def _clears_the_log(original: Any) -> Any:
-    """If a snapshot exists, startup clears the whole log, including the entries after the snapshot."""
-
-    def reconcile(self: Any, snapshot: Any, entries: Any) -> Any:
-        if snapshot is None:
-            return original(self, snapshot, entries)
-        self._wal.reset(snapshot.index, snapshot.term)
-        return []
-
-    return reconcile
-
-
-def _unsynced(self: Any) -> None:
-    """A snapshot is renamed into place before its contents are on disk."""
-    self._unsynced_bytes = 0
+from raftstore.store.storage.wal_format import decode_records
 
 
 def _name_is_enough(original: Any) -> Any:
@@ -108,16 +44,6 @@ def _empty_where_damaged(original: Any) -> Any:
     return restore
 
 
-def _never_synced(original: Any) -> Any:
-    """Audit events are considered durable as soon as they are written."""
-
-    def append(self: AuditFileWriter, data: bytes, *, is_new: bool) -> None:
-        self._file.datasync = lambda: None  # type: ignore[method-assign,union-attr]
-        original(self, data, is_new=is_new)
-
-    return append
-
-
 def _torn_end_kept(original: Any) -> Any:
     """If an audit file ends with a partial line, new lines are appended after it."""
 
@@ -132,7 +58,7 @@ STORAGE_MUTANTS: dict[str, Defect] = {
     "audit-never-synced": Defect(
         "Audit events are considered durable before their file is synced.",
         "audit",
-        attribute(AuditFileWriter, "_append", _never_synced),
+        edit(AuditFileWriter._append, "self._file.datasync()", "pass"),
     ),
     "audit-goes-on-behind-torn-line": Defect(
         "New lines are appended after a partial line at the end of an audit file.",
@@ -141,28 +67,28 @@ STORAGE_MUTANTS: dict[str, Defect] = {
     ),
     "log-never-synced": Defect(
         "The log is written but never fsynced.",
-        "audit",
-        attribute(wal.Wal, "sync", lambda _: _no_sync),
+        "cannot_start",
+        edit(wal.Wal.sync, "file.datasync()", "pass"),
     ),
     "failed-sync-ignored": Defect(
         "A failed fsync is ignored.",
         "liveness",
-        attribute(wal.Wal, "sync", lambda _: _deaf_sync),
+        edit(wal.Wal.sync, "file.datasync()", "try: file.datasync()\nexcept OSError: pass"),
     ),
     "torn-tail-accepted": Defect(
         "Partially written records are read without verifying their checksums.",
-        "exception",
-        lambda: patched(wal_reading, "decode_records", _torn_records),
+        "liveness",
+        edit(decode_records, "if crc != ", "if False and crc != "),
     ),
     "snapshot-clears-the-log": Defect(
         "Starting from a snapshot clears the log entries after it.",
         "audit",
-        attribute(Store, "_reconcile", _clears_the_log),
+        edit(Store._reconcile, " or wal.runs.holds(index, term)", ""),
     ),
     "snapshot-never-synced": Defect(
         "A snapshot is renamed into place before it is on disk.",
         "cannot_start",
-        attribute(SnapshotWriter, "_sync", lambda _: _unsynced),
+        edit(SnapshotWriter._sync, "self._file.datasync()", "pass"),
     ),
     "damaged-snapshot-is-empty": Defect(
         "A corrupt snapshot is treated as an empty one.",

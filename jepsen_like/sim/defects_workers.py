@@ -9,7 +9,7 @@ import asyncio
 from contextlib import nullcontext
 from typing import Any
 
-from jepsen_like.sim.defects import Defect, attribute, several
+from jepsen_like.sim.defects import Defect, attribute, edit, several
 from jepsen_like.sim.virtual_time import MS
 from raftstore.client.worker.link import NodeLink
 from raftstore.store.core.lease import GIVEN_UP, LEASE_LAPSED
@@ -28,16 +28,8 @@ from raftstore.store.node.workers.worker import RemoteWorker
 LATE_S = 5
 
 
-def _counts_from_the_answer(self: Any, asked_ns: int, valid_ms: int) -> int:
-    return int(self._now_ns() + valid_ms * MS)
-
-
 def _beyond_the_lease(self: Any) -> int:
     return int(self._runtime.clock.now_ns() + LATE_S * 1_000 * MS)
-
-
-def _one_clock_drifts(duration_ns: int, drift_ppm: int) -> int:
-    return duration_ns * (1_000_000 - drift_ppm) // 1_000_000
 
 
 async def _waits_for_nothing(self: Any) -> bool:
@@ -114,7 +106,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "deadline-counts-from-the-answer": Defect(
         "Rule 1: a worker measures its deadline from the response instead of from before its request.",
         "handles",
-        attribute(NodeLink, "_deadline_ns", lambda _: _counts_from_the_answer),
+        edit(NodeLink._deadline_ns, "asked_ns + ", "self._now_ns() + "),
     ),
     "deadline-beyond-the-lease": Defect(
         "Rule 1: a node grants a deadline that ends after its own lease.",
@@ -124,7 +116,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "deadline-trusts-the-nodes-clock": Defect(
         "Rule 1: a deadline allows for a slow worker clock, but not also for a fast node clock.",
         "handles",
-        attribute(deadline, "_for_any_drift", lambda _: _one_clock_drifts),
+        edit(deadline._for_any_drift, "(_MILLION + drift_ppm)", "_MILLION"),
     ),
     "goodbye-before-the-deadline": Defect(
         "Rule 1: a graceful shutdown does not wait for a worker's deadline.",

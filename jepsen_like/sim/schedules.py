@@ -1,4 +1,4 @@
-"""Scripted schedules for planted defects that random seeds do not find.
+"""Scripted schedules for planted defects that random seeds find rarely or never.
 
 A schedule consists of a plan with no load or faults, and a function that drives the run step by step. The cluster and
 the checks are the same as for random seeds. A schedule must fail with its defect and pass without it. To add one, write
@@ -21,11 +21,14 @@ from jepsen_like.sim.run import Options, Result, run_plan
 from jepsen_like.sim.schedules_leadership import LEADERSHIP_SCHEDULES
 from jepsen_like.sim.schedules_losses import LOSS_SCHEDULES
 from jepsen_like.sim.schedules_members import MEMBER_SCHEDULES
+from jepsen_like.sim.schedules_ownership import OWNERSHIP_SCHEDULES
 from jepsen_like.sim.schedules_programs import PROGRAM_SCHEDULES
+from jepsen_like.sim.schedules_raft import RAFT_SCHEDULES
 from jepsen_like.sim.schedules_restore import RESTORE_SCHEDULES
 from jepsen_like.sim.schedules_short_lease import SHORT, SHORT_LEASE_SCHEDULES
 from jepsen_like.sim.schedules_workers import WORKER_SCHEDULES
 from jepsen_like.sim.script import AsOperator, Schedule, ScriptedRun, Usual, quiet_plan
+from jepsen_like.sim.service import BOUNDS_MS
 from jepsen_like.sim.virtual_time import MS
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.api import Gateway, engine_of
@@ -290,6 +293,34 @@ def client_that_stays_beyond_an_early_end(run: ScriptedRun) -> None:
     home.hangs = 0.0
 
 
+def return_of_a_gateway_that_hangs(run: ScriptedRun) -> None:
+    """An isolated gateway cannot remove its client, which another takes over. It then gets a new lease."""
+    home, kernels = _serve_one(run), run.world.kernels.all
+    with patched(kernel_module, "HANG_POLLS", kernel_module.HANG_POLLS[-1:]):
+        home.hangs = 1.0
+        heal = run.cut(run.process(home.node_id))
+        run.until("another gateway serves it", lambda: any(kernel.peers for kernel in kernels if kernel is not home))
+        heal()
+        run.wait(3_000)
+    home.hangs = 0.0
+
+
+def gateway_that_stays_down(run: ScriptedRun) -> None:
+    """A gateway loses power for longer than its client may go unserved."""
+    machine = run.world.machines[_serve_one(run).node_id]
+    machine.lose_power(0.0)
+    run.wait(BOUNDS_MS[run.world.plan.mode] + 2_000)
+    run.world.start(machine)
+
+
+def client_that_its_gateway_refuses(run: ScriptedRun) -> None:
+    """A client gets an address that the kernel of its gateway never accepts."""
+    home = _serve_one(run)
+    run.world.kernels.never = home.node_id, ADDRESSES[1]
+    _change_clients(run, run.leader, {NAMES[0]: ADDRESSES[1]})
+    run.wait(1_000)
+
+
 def damaged_snapshot(run: ScriptedRun) -> None:
     """A bit flips in a stopped node's newest snapshot. An older snapshot and the log are still available."""
     run.until_ready()
@@ -309,6 +340,20 @@ def damaged_snapshot(run: ScriptedRun) -> None:
     run.wait(5_000)
 
 
+def entries_for_a_hanging_disk(run: ScriptedRun) -> None:
+    """The leader's disk hangs, while its followers commit more than its backlog can hold."""
+    run.until_ready()
+    leader = run.leader
+    worker = leader.runtime.persistence._worker
+    room, worker.backlog_bytes_max = worker.backlog_bytes_max, 2_048
+    leader.machine.disk.hang(run.world.scheduler.now + 1_000 * MS)
+    for slot in range(1, 60):
+        run.load.do(leader, Known(slot), "create", Usual())
+        run.wait(5)
+    run.wait(1_000)
+    worker.backlog_bytes_max = room
+
+
 def end_that_a_snapshot_hides(run: ScriptedRun) -> None:
     """A session is terminated while its owner is briefly isolated. The owner keeps its lease and gets a snapshot."""
     run.until_ready()
@@ -324,39 +369,15 @@ def end_that_a_snapshot_hides(run: ScriptedRun) -> None:
     run.wait(1_000)
 
 
-def vote_that_comes_a_term_late(run: ScriptedRun) -> None:
-    """A vote reaches its candidate only in the next term, which the voter itself has won by then."""
-
-    def campaign(process: Process) -> None:
-        async def begin() -> None:
-            process.core.raft._campaign(process.core.clock.now_ns(), transfer=True)
-            process.core.ask_step()
-
-        run.world.steer(process, begin)
-        run.wait(20)
-
-    run.until_ready()
-    run.until("all logs are equal", lambda: len({process.core.journal.last_index for process in run.others()}) == 1)
-    voter = run.leader
-    candidate, third = run.others(voter)
-    let_votes_come = run.world.network.block([(voter.node_id, candidate.node_id), (third.node_id, candidate.node_id)])
-    campaign(candidate)
-    heal = run.cut(candidate)
-    campaign(candidate)
-    campaign(voter)
-    run.until("the voter leads", lambda: voter.core.raft.is_leader_ready)
-    let_votes_come()
-    heal()
-    run.until_ready()
-
-
 GATEWAYS = replace(quiet_plan(), workload="gateway", takeover="auto")
 SHORT_GATEWAYS = replace(GATEWAYS, timing=SHORT.timing)
 SCHEDULES: dict[str, Schedule] = {
     **LEADERSHIP_SCHEDULES,
     **LOSS_SCHEDULES,
     **MEMBER_SCHEDULES,
+    **OWNERSHIP_SCHEDULES,
     **PROGRAM_SCHEDULES,
+    **RAFT_SCHEDULES,
     **RESTORE_SCHEDULES,
     **SHORT_LEASE_SCHEDULES,
     **WORKER_SCHEDULES,
@@ -368,18 +389,21 @@ SCHEDULES: dict[str, Schedule] = {
     ),
     "entry-bound-where-stored": Schedule(quiet_plan(), old_entry_beyond_a_lowered_bound),
     "former-gateway-forgotten": Schedule(GATEWAYS, address_of_a_previous_process),
+    "gate-opened-without-proof": Schedule(GATEWAYS, return_of_a_gateway_that_hangs),
     "goodbye-with-an-open-gate": Schedule(GATEWAYS, stop_of_a_gateway_that_hangs),
+    "hanging-disk-unnoticed": Schedule(quiet_plan(), entries_for_a_hanging_disk),
     "living-gateway-trusted": Schedule(GATEWAYS, gateway_without_a_gate_that_hangs),
+    "nobody-takes-over": Schedule(replace(GATEWAYS, is_calm=True), gateway_that_stays_down),
     "owned-across-snapshot": Schedule(
         replace(quiet_plan(lease_ttl_ms=10_000), snapshot_every_entries=1, keep_entries=0), end_that_a_snapshot_hides
     ),
+    "refused-client-stays": Schedule(GATEWAYS, client_that_its_gateway_refuses),
     "resume-ends-the-wait": Schedule(replace(quiet_plan(5), begins_again=1.0), voter_with_an_older_clock),
     "start-overlaps-release": Schedule(GATEWAYS, client_that_leaves_while_it_arrives),
     "states-not-compared": Schedule(quiet_plan(), wrong_leader),
     "struck-off-after-answers": Schedule(
         quiet_plan(gather_ms=10, op_timeout_ms=10_000), failover_and_renewal_in_one_entry
     ),
-    "vote-of-any-term-counts": Schedule(quiet_plan(), vote_that_comes_a_term_late),
 }
 
 

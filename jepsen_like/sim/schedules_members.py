@@ -297,4 +297,5 @@ MEMBER_SCHEDULES: dict[str, Schedule] = {
     "removal-ends-the-lease": Schedule(quiet_plan(), removed_owner),
     "lease-by-other-terms": Schedule(quiet_plan(), lease_of_a_later_map),
     "level-of-a-former-release": Schedule(replace(quiet_plan(), is_upgraded=True), old_release_comes_back),
+    "level-raised-too-early": Schedule(replace(quiet_plan(), is_upgraded=True), old_release_comes_back),
 }

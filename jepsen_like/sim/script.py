@@ -15,6 +15,8 @@ from raftstore.config import ClusterConfig
 from raftstore.members import VOTER, ClusterMap, Member
 
 WAIT_MAX_MS = 30_000
+ATTEMPTS_MAX = 100  # of an operation on which a caller insists
+RETRY_MS = 25
 TIMING = {
     "election_timeout_min_ms": 300,
     "election_timeout_max_ms": 600,
@@ -156,6 +158,17 @@ class ScriptedRun:
         """Request an operation and wait until it succeeds."""
         asked = self.ask(process, kind, to=to)
         self.until(f"{kind} at {process.node_id} succeeds", lambda: asked.outcome == "ok")
+
+    def insist(self, process: Process, kind: str) -> None:
+        """Repeat an operation until it succeeds."""
+        for _ in range(ATTEMPTS_MAX):
+            asked = self.ask(process, kind)
+            self.until(f"the {kind} is answered", lambda asked=asked: asked.outcome is not None)  # type: ignore[misc]
+            if asked.outcome == "ok":
+                return
+            self.wait(RETRY_MS)
+        self.world.violation("schedule", f"{kind} at {process.node_id} has failed {ATTEMPTS_MAX} times")
+        raise ScriptOver
 
     def create_at_once(self, process: Process, count: int) -> None:
         """Create `count` other sessions concurrently, and wait until all of them exist."""

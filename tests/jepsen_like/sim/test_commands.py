@@ -1,22 +1,23 @@
-"""Tests of the simulator's command line, and of how defects are planted and removed."""
+"""Tests of the simulator's command line."""
 
 from __future__ import annotations
 
 import json
 import re
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from jepsen_like.cli import main
-from jepsen_like.sim import commands, defects, mutants
+from jepsen_like.sim import commands
 from jepsen_like.sim.commands import Hunt
+from jepsen_like.sim.findings import FINDINGS, Finding
+from jepsen_like.sim.plan import Plan
 from jepsen_like.sim.run import Options, run_seed
+from jepsen_like.sim.script import quiet_plan
 from raftstore import __version__
-from raftstore.store.node.dispatch import Dispatcher
 
 pytestmark = pytest.mark.slow
 
@@ -28,6 +29,7 @@ def test_a_seed_that_passes_exits_with_0() -> None:
     assert "seed 1: passed, digest" in done.output
 
 
+@pytest.mark.plain
 @pytest.mark.usefixtures("no_pictures")
 def test_a_seed_that_fails_exits_with_1_and_says_how_to_repeat_it(tmp_path: Path) -> None:
     """The history and the verdict are kept in the requested directory."""
@@ -114,48 +116,28 @@ def test_an_unknown_mutant_is_refused() -> None:
     assert "vote-not-persisted" in done.output
 
 
-@pytest.fixture
-def original() -> Iterator[object]:
-    yield vars(Dispatcher)["fenced"]
+@pytest.mark.plain
+def test_a_stale_seed_fails_the_replay_and_the_search_finds_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In this scene, only the run of seed 2 has callers."""
+    name = "version-not-raised"
+    stored = FINDINGS[name]
+
+    def scene(seed: int) -> Plan:
+        return stored.scene(stored.seed) if seed == 2 else quiet_plan()
+
+    monkeypatch.setitem(FINDINGS, name, Finding(scene, 0))
+    done = CliRunner().invoke(main, ["mutants", "--replay", name, "vote-given-twice"])
+    assert done.exit_code == 1, done.output
+    assert f"mutants --search {name}" in done.output
+    assert "vote-given-twice: found by leaders" in done.output
+
+    assert CliRunner().invoke(main, ["mutants", "--search", name, "--seeds", "0:1"]).exit_code == 1
+    done = CliRunner().invoke(main, ["mutants", "--search", name])
+    assert done.exit_code == 0, done.output
+    assert "store the seed 2" in done.output
 
 
-def test_a_mutant_leaves_nothing_behind(original: object) -> None:
-    """Leaving any mutant's context restores everything."""
-    for make in mutants.MUTANTS.values():
-        with make():
-            pass
-    assert vars(Dispatcher)["fenced"] is original
-
-
-def test_an_inherited_attribute_is_removed_again() -> None:
-    """If a class only inherits an attribute, the class has none of its own afterwards."""
-
-    class Base:
-        def value(self) -> int:
-            return 1
-
-    class Derived(Base):
-        pass
-
-    with defects.attribute(Derived, "value", lambda before: lambda self: before(self) + 1)():
-        assert Derived().value() == 2
-    assert "value" not in vars(Derived)
-
-
-def test_a_defect_takes_the_arguments_of_what_it_replaces() -> None:
-    """Otherwise every call would fail, and the defect would be found without any check."""
-
-    class Door:
-        def open(self, width: int) -> None:
-            """It is not backed by anything."""
-
-    with (
-        pytest.raises(TypeError, match="positional arguments"),
-        defects.attribute(Door, "open", lambda _: lambda self: None)(),
-    ):
-        pass
-
-
+@pytest.mark.plain
 def test_a_mutant_changes_what_happens() -> None:
     """A defect changes a seed's digest as soon as it affects the history."""
 

@@ -1,26 +1,11 @@
-"""Tests of the simulator's workers. `test_mutants.py` shows that each schedule passes without its defect."""
+"""Tests of the simulator's workers."""
 
 import pytest
 
-from jepsen_like.sim.defects_workers import WORKER_MUTANTS
+from jepsen_like.sim.replay import replay
 from jepsen_like.sim.run import Options, plan_of, run_plan, run_seed
-from jepsen_like.sim.schedules import run_schedule
 from jepsen_like.sim.schedules_workers import LONG_NS, WORKERS, Stage
 from jepsen_like.sim.script import Schedule
-
-TWO_LIVE = "are both live"
-WORDS = {
-    "deadline-without-the-events": "before the release event",
-    "release-not-confirmed": "had not released it",
-    "failed-release-costs-all-sessions": "whose deadline had not passed",
-    "lost-worker-costs-the-others": "whose deadline had not passed",
-    "dead-worker-keeps-its-sessions": "neither detached nor reassigned",
-    "detach-spares-the-handle": "but its handle lives",
-    "saves-race-each-other": "which is older than",
-    "no-arrival-after-a-pause": "is not offered",
-    "late-last-value-ignored": "still unsaved",
-    "last-value-waits-for-a-move": "still unsaved",
-}
 
 
 def has_workers(seed):
@@ -28,13 +13,11 @@ def has_workers(seed):
     return host is not None and host.workers >= 2
 
 
-@pytest.mark.slow
 @pytest.mark.plain
-@pytest.mark.parametrize("mutant", WORKER_MUTANTS)
-def test_a_defect_is_noticed_for_the_right_reason(mutant):
-    found = run_schedule(mutant, mutant=mutant).found
-    wanted = WORKER_MUTANTS[mutant].noticed_by, WORDS.get(mutant, TWO_LIVE)
-    assert any(check == wanted[0] and wanted[1] in error for check, error in found), found
+@pytest.mark.parametrize("name", ["deadline-counts-from-the-answer", "deadline-trusts-the-nodes-clock"])
+def test_a_deadline_allows_for_a_late_response_and_for_drift(name):
+    """These two rules keep two handles from being live at once, so the quick suite runs their schedules."""
+    assert replay(name).problem == ""
 
 
 @pytest.mark.slow

@@ -1,0 +1,107 @@
+"""Tests of how defects are planted and removed, and of the table that says which run finds each of them."""
+
+import builtins
+import dis
+
+import pytest
+
+from jepsen_like.sim import defects
+from jepsen_like.sim.defects import attribute, edit, several
+from jepsen_like.sim.findings import FINDINGS, WORDS
+from jepsen_like.sim.mutants import MUTANTS, SUBJECTS
+from jepsen_like.sim.replay import replay, share_of
+from jepsen_like.sim.schedules import SCHEDULES
+from jepsen_like.sim.script import Schedule, quiet_plan
+from raftstore.store.node.dispatch import Dispatcher
+
+
+class Base:
+    def value(self):
+        return 1
+
+
+class Derived(Base):
+    __weight = 10
+
+    def total(self, more):
+        result = super().value() * self.__weight
+        return result + more
+
+
+def test_no_name_stands_for_two_defects():
+    assert len(MUTANTS) == sum(map(len, SUBJECTS.values()))
+
+
+def test_every_defect_has_either_a_schedule_or_a_stored_seed():
+    assert sorted([*SCHEDULES, *FINDINGS]) == sorted(MUTANTS)
+    assert WORDS.keys() <= MUTANTS.keys()
+
+
+def undefined_names(function):
+    """An edit that uses such a name would be found by its NameError, and not by a check."""
+    instructions = (one for code in defects._code_in(function.__code__) for one in dis.get_instructions(code))
+    names = {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}
+    return names - function.__globals__.keys() - vars(builtins).keys()
+
+
+@pytest.mark.plain
+def test_every_defect_still_fits_the_source_and_leaves_nothing_behind():
+    original = vars(Dispatcher)["fenced"]
+    for name, plant in MUTANTS.items():
+        try:
+            with plant():
+                assert not any(map(undefined_names, defects._edited_sources))
+        except Exception as problem:
+            problem.add_note(f"The defect is {name}.")
+            raise
+    assert vars(Dispatcher)["fenced"] is original
+
+
+def test_edits_add_up_and_are_undone():
+    total = Derived().total
+    with several(edit(Derived.total, "+ more", "- more"), edit(Derived.total, "return", "result *= 2\nreturn"))():
+        assert total(3) == 17
+    assert total(3) == 13
+
+
+@pytest.mark.parametrize("old", ["less", "result"])
+def test_an_edit_needs_its_text_exactly_once(old):
+    with pytest.raises(LookupError, match=r"Derived\.total must contain"), edit(Derived.total, old, "0")():
+        pass
+
+
+def test_a_compiled_function_cannot_be_edited():
+    with pytest.raises(TypeError, match="uncompiled build"), edit(len, "a", "b")():
+        pass
+
+
+def test_an_inherited_attribute_is_removed_again():
+    with attribute(Derived, "value", lambda before: lambda self: before(self) + 1)():
+        assert Derived().value() == 2
+    assert "value" not in vars(Derived)
+
+
+def test_a_defect_takes_the_arguments_of_what_it_replaces():
+    """Otherwise every call would fail, and the defect would be found without any check."""
+    with (
+        pytest.raises(TypeError, match="positional arguments"),
+        attribute(Derived, "total", lambda _: lambda self: 0)(),
+    ):
+        pass
+
+
+def test_consecutive_turns_cover_every_defect_once():
+    names = list(MUTANTS)
+    assert sorted(name for turn in range(1_001, 1_006) for name in share_of(names, turn, 5)) == sorted(names)
+
+
+@pytest.mark.plain
+@pytest.mark.parametrize(
+    ("check", "problem"), [("leaders", "also fails without the defect"), ("bounds", "Expected a failure of leaders")]
+)
+def test_a_run_that_fails_for_another_reason_finds_nothing(monkeypatch, check, problem):
+    always_fails = Schedule(quiet_plan(), lambda run: run.world.violation(check, "whatever the code does"))
+    monkeypatch.setitem(SCHEDULES, "vote-given-twice", always_fails)
+    result = replay("vote-given-twice")
+    assert not result.check
+    assert problem in result.problem
