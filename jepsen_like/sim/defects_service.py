@@ -15,6 +15,7 @@ from raftstore.store.node.attach import Attachment
 from raftstore.store.node.drain import Drain
 from raftstore.store.node.outages import Outages
 from raftstore.store.node.releases import Releases
+from raftstore.store.node.server import Servers
 from raftstore.store.node.session_lists import usable
 from raftstore.store.ownership import gateway_reports, sweep, ungated
 from raftstore.store.ownership.records import TERMINATED
@@ -142,7 +143,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
     "moved-in-bulk-without-a-release": Defect(
         "A drain moves sessions in bulk, although the gateway has not released them.",
         "fenced or two_gateways",
-        attribute(Releases, "are_needed", lambda _: False),
+        attribute(Servers, "needs_release", lambda _: False),
     ),
     "drain-into-an-unfit-gateway": Defect(
         "The only working gateway is drained without force, although no other one can serve.",

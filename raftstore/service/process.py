@@ -23,6 +23,7 @@ from raftstore.status import GatewayStatus
 from raftstore.store.admin.health_port import HealthPort
 from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.store.node.node import Node
+from raftstore.store.node.service_api import extend_status, resume_arrivals_with
 from raftstore.store.storage.pinned_disk import DIRECTORY_CHANGED
 from raftstore.store.transport.tls import TlsFiles
 from raftstore.system.gc_tuning import calm_collector
@@ -102,8 +103,7 @@ async def serve(
 async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -> Node | Gateway | Hook:
     """Start the node, and its gateway if it has one. Returns the one that serves. On error, nothing is left running."""
     if gateway is None:
-        node.on_assigned(Resumer(node))
-        node._runtime.comeback.is_wanted = False  # API callers get no notifications, so they must reattach.
+        resume_arrivals_with(node, Resumer(node))
         await node.start(wait_ms=None)  # do not wait, so that the API can tell operators that the node is catching up
         return node
     serving = gateway(node)
@@ -130,9 +130,8 @@ async def _with_doctor_findings(node: Node, gateway: Gateway | Hook, devices: Se
     """Add the findings of `raftstore doctor` to a gateway's status."""
     from raftstore.doctor import Check, watch  # A node without a gateway starts faster without these.
 
-    of_gateway = node._runtime.gateway.status
     of_doctor = GatewayStatus(doctor=[])
-    node._runtime.gateway.status = lambda: {**of_gateway(), **of_doctor}
+    extend_status(node, of_doctor)
 
     kept = None if node.config.wireguard is None else watch.NetworkFindings(node.config.wireguard)
 

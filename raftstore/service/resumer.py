@@ -31,8 +31,6 @@ class Resumer:
     def __call__(self, session: Session) -> None:
         if session.state is not SessionState.FROZEN or len(self._tasks) >= RESUMES_MAX:
             return  # A gateway in this process handles the sessions that stay here.
-        if self._node._runtime.dispatcher.take_up is not None:
-            return  # A worker resumes it, with its binding.
         task = asyncio.get_running_loop().create_task(self._take_up(session))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -8,6 +8,7 @@ import os
 import signal
 
 from raftstore.store.node.node import Node
+from raftstore.store.node.service_api import certificates_in_use
 from raftstore.system.signals import survive_routine_signals
 
 log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.
@@ -38,7 +39,7 @@ class Signals:
     def _reload(self) -> None:
         if self.node is None:
             log.info("received SIGHUP during startup, which uses the current certificates anyway")
-        elif (certificates := self.node._runtime.links.certificates) is None:
+        elif (certificates := certificates_in_use(self.node)) is None:
             log.info("received SIGHUP, but this node uses no certificates")
         else:
             log.info("received SIGHUP, reloading the certificates (changes to cluster.conf need a restart)")

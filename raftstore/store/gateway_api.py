@@ -118,16 +118,12 @@ class GatewayApi:
         be flowing, because a previous process may have left its data path behind.
         """
         gateway = self._runtime.gateway
-        if self._runtime.bindings.is_used:
-            raise InvalidArgument("node", "has a SessionHost or workers; a node can serve its sessions in only one way")
         if not gateway.may_say_goodbye:  # Two would share the gate, and one could open it while the other is stopping.
             raise InvalidArgument("node", "already has a gateway; use one gateway for all clients")
-        gateway.is_attached = True
+        self._runtime.server.admit("gateway")
         gateway.may_say_goodbye = False
         gateway.status = status
         gateway.why_not_serving = why_not_serving
-        # After an outage, a gateway rebinds the clients that it still serves itself.
-        self._runtime.comeback.is_wanted = False
 
     def allow_goodbye(self) -> None:
         """Declare that forwarding has stopped for good, so that others can take over as soon as the node stops."""

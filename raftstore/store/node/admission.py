@@ -23,9 +23,11 @@ safety argument for those.
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from raftstore import ops
@@ -35,28 +37,39 @@ from raftstore.members import ClusterMap
 from raftstore.routing import Placement, mint
 from raftstore.store.converted import LegacyMapping
 from raftstore.store.core.core import Core
-from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Request, Ticket, error_of
+from raftstore.store.core.lease import Owned
+from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Request, Requests, Ticket, error_of
 from raftstore.store.node.bridge import settle
+from raftstore.store.node.environment import Environment
+from raftstore.store.node.event_log import EventLog
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import StateMachine
+from raftstore.system.clock import Clock
 from raftstore.types import OpId, Reason
+
+log = logging.getLogger("raftstore.node")
 
 ASK_AGAIN_S = 0.02  # how long a read waits before retrying if the leader could not confirm it
 
 
 class Admission:
-    """The part of a running node that deals with callers. `Runtime` adds the rest.
+    """The part of a running node that deals with requests. `ServingNode` and `Runtime` add the rest.
 
     The methods run on the node's event loop, unless they say otherwise.
     """
 
     core: Core
+    owned: Owned  # the sessions that this process may act for
     incarnation: int  # the random id of this process
     _loop: asyncio.AbstractEventLoop
 
-    def __init__(self, config: ClusterConfig, node_id: str) -> None:
+    def __init__(self, config: ClusterConfig, node_id: str, clock: Clock, environment: Environment) -> None:
         self.config = config
         self.node_id = node_id
+        self.clock = clock
+        self.environment = environment
+        self.requests = Requests(config, self.current_map)  # for the node's own operations
+        self.event_log = EventLog(clock)
         self.counters: Counter[str] = Counter()
         self.is_open = False
         self.is_draining = False  # whether this sticky node has stopped renewing sessions because it is draining
@@ -75,6 +88,25 @@ class Admission:
         Any thread may call this.
         """
         return self.machine.cluster_map if self.is_open else None
+
+    def is_node_live(self, node_id: str) -> bool:
+        """Return whether that node can be given sessions: it has joined, holds its lease and is not draining."""
+        machine = self.machine
+        node = machine.nodes.get(node_id)
+        if node is None or node.left or node.draining:
+            return False
+        return bool(node.lease_until_ms > self.core.cluster_clock.now_ms())
+
+    def post(self, task: Callable[[], object]) -> None:
+        """Call `task` on the node's event loop, unless that is closed. Any thread may call this."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(task)
+
+    def report(self, kind: str, detail: str) -> None:
+        """Report an unusual event to the operator, in the log, the status and the metrics."""
+        self.counters[f"event:{kind}"] += 1
+        self.event_log.add(kind, detail)
+        log.warning("%s: %s: %s", self.node_id, kind, detail)
 
     def id_of_new_session(self, chosen: str | None, entropy: Callable[[int], bytes]) -> str:
         """Return the caller's chosen id, or generate one that names this node. Any thread may call this.

@@ -18,18 +18,16 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raftstore.errors import Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.caller import Caller
 from raftstore.store.node.claim import AGAIN_S, Claim
 from raftstore.store.node.fetch import TRANSIENT
 from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.transitions import standing
 from raftstore.types import Binding, Reason, Session, SessionState
-
-if TYPE_CHECKING:
-    from raftstore.store.node.node import Node
 
 
 class AttachOptions(NamedTuple):
@@ -51,7 +49,7 @@ class Attachment(Claim[Session]):
 
     def __init__(
         self,
-        node: Node,
+        node: Caller,
         session_id: str,
         binding: Binding,
         nonce: int | None,

@@ -32,7 +32,6 @@ class AttachedGateway:
 
     status: Callable[[], GatewayStatus] = GatewayStatus  # extra fields for the node's status; thread-safe
     why_not_serving: Callable[[], str | None] = lambda: None
-    is_attached: bool = False
     may_say_goodbye: bool = True  # Others may serve its clients as soon as the node announces that it has left.
     lacks_gate: bool = False  # If so, `attach` admits clients only while the other nodes know it.
     steering: Steering = field(default_factory=Steering)

@@ -8,8 +8,9 @@ that case the backup includes the whole log, as `recover` does. The entries are 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
+from raftstore.store.core.core import Core
+from raftstore.store.node.persistence import Persistence
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.raft.entries import check_entries
 from raftstore.store.raft.journal import NO_OP
@@ -17,17 +18,14 @@ from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.store.storage.wal_format import digest16
 from raftstore.system.threads import in_thread
 
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
-
 
 class Backup:
     """A node's state at one moment. Create it on the node's loop, and call `release` there afterwards."""
 
-    def __init__(self, runtime: Runtime, *, is_local: bool) -> None:
-        raft = runtime.core.raft
-        self._cluster = digest16(runtime.config.cluster)
-        self._index, self._term, self._frozen = runtime.persistence.freeze()
+    def __init__(self, core: Core, persistence: Persistence, *, is_local: bool) -> None:
+        raft = core.raft
+        self._cluster = digest16(core.config.cluster)
+        self._index, self._term, self._frozen = persistence.freeze()
         is_alone = is_local and not raft.has_quorum
         self._unapplied = raft.journal.entries_between(self._index, raft.journal.durable_index) if is_alone else []
 

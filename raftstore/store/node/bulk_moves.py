@@ -23,13 +23,10 @@ No session waits for another one's release: an operation takes those that become
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from raftstore import ops
 from raftstore.store.core.proposals import Answer, Request, Requests
-
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
+from raftstore.store.node.admission import Admission
 
 # Each session takes two transitions, and every node's event loop applies a whole entry without yielding.
 BULK_SESSIONS_MAX = ops.SWEEP_MAX // 2
@@ -41,7 +38,7 @@ _Waiting = tuple[Request, asyncio.Future[Answer]]
 class BulkMoves:
     """The operations of one drain. Only the node's event loop uses it."""
 
-    def __init__(self, node: Runtime, requests: Requests) -> None:
+    def __init__(self, node: Admission, requests: Requests) -> None:
         self._node = node
         self._requests = requests
         self._gathering: dict[str, list[_Waiting]] = {}  # for each target, the sessions of its next operation

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.caller import Caller
 from raftstore.store.node.fetch import Fetch, lease_left_ms, lease_recheck_ms
 from raftstore.store.node.holds import advice
 from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
@@ -24,9 +25,6 @@ from raftstore.store.ownership.transitions import standing, succession
 from raftstore.store.ownership.ungated import hold_of
 from raftstore.types import Binding, Reason, Session, SessionState
 
-if TYPE_CHECKING:
-    from raftstore.store.node.node import Node
-
 T = TypeVar("T")
 
 AGAIN_S = 0.05  # how long a call waits between checks, for example of whether the owner's lease has expired
@@ -36,7 +34,7 @@ TIMER_SLACK_MS = 3  # how long before the deadline a read can time out, because 
 class Claim(ABC, Generic[T]):
     """One call that brings a session here. `request` is what it sends to an owner, without deadline and epoch."""
 
-    def __init__(self, node: Node, request: HandOverRequest) -> None:
+    def __init__(self, node: Caller, request: HandOverRequest) -> None:
         self._node = node
         self._runtime = node._runtime
         self._session_id = request.session_id

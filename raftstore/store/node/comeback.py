@@ -16,18 +16,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.replica import LATE_BINDINGS_MAX
+from raftstore.store.node.admission import Admission
+from raftstore.store.node.server import Server
 from raftstore.store.node.session_lists import living, living_sessions
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.store.ownership.transitions import standing
-
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
 
 UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giving up when its lease came back
 
@@ -35,9 +33,11 @@ UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giv
 class Comeback:
     """Reports the sessions that are still here after each gap in the lease. Only the node's event loop uses it."""
 
-    def __init__(self, node: Runtime) -> None:
+    def __init__(self, node: Admission, server: Server, assigned: Callable[[SessionRecord], None]) -> None:
+        """`assigned` reports a session that is waiting here without a binding."""
         self._node = node
-        self.is_wanted = True  # False if `on_assigned` belongs to the library itself, so no program is notified
+        self._server = server
+        self._assigned = assigned
         self._gaps_seen: int | None = None  # None before the first lease
         self._task: asyncio.Task[None] | None = None
         self._late: OrderedDict[str, int] = OrderedDict()  # the versions of bindings that the program has not accepted
@@ -51,8 +51,8 @@ class Comeback:
         is_back = self._gaps_seen is not None
         self._gaps_seen = gaps
         if not is_back:
-            self._node.bindings.arrivals.offer_all()  # Only now is this node's copy of the sessions up to date.
-        elif self._is_heard():
+            self._server.offer_all()  # Only now is this node's copy of the sessions up to date.
+        elif self._server.follows_gaps():
             self.cancel()
             self._task = asyncio.get_running_loop().create_task(self._name_all())
 
@@ -60,8 +60,8 @@ class Comeback:
         """Restore sessions that the node lost even though it kept its lease. Call this after `on_fenced`."""
         if reason == LOOP_STALLED:
             self.tick()
-        elif reason == TTL_EXPIRED and self._is_heard() and self._may_act():  # A renewal may have arrived late.
-            for session_id, _ in lost:
+        elif reason == TTL_EXPIRED and self._server.follows_gaps() and self._may_act():
+            for session_id, _ in lost:  # A renewal may have arrived late.
                 if record := living(self._node, session_id, self._node.node_id):
                     self._name(record)
 
@@ -69,9 +69,6 @@ class Comeback:
         """Decide again about a session that is not being served, because a write has voided its queued detach."""
         if self._may_act():
             self._name(record)
-
-    def _is_heard(self) -> bool:
-        return self._node.bindings.is_used or (self.is_wanted and bool(self._node.dispatcher.on_assigned))
 
     def cancel(self) -> None:
         """Stop reporting sessions."""
@@ -117,19 +114,19 @@ class Comeback:
         if standing(node.machine, record, core.cluster_clock.now_ms()) is not None:
             return True  # It has expired.
         if core.replica.waits_here(record):
-            node.assigned(record)  # The program may have tried to resume it and failed.
+            self._assigned(record)  # The program may have tried to resume it and failed.
         elif self._is_left_bound(record):
             self._bring_back(record)
-        elif node.dispatcher.take_up is not None and node.bindings.arrivals.is_waiting(record):
-            node.bindings.offer(record.session_id)  # An earlier offer may have timed out without a lease.
+        else:
+            self._server.offer_again(record)  # An earlier offer may have timed out without a lease.
         return True
 
     def _bring_back(self, record: SessionRecord) -> None:
         node = self._node
-        if not (self.is_wanted and node.dispatcher.on_assigned) and node.dispatcher.take_up is None:
+        if not self._server.takes_back():
             node.core.replica.detach_later(record, LEASE_LAPSED)  # Its handle has ended, so its client must reconnect.
         elif node.core.replica.confirm(record):
-            node.dispatcher.assigned(to_session(record), taken_over=True)
+            self._server.accept([to_session(record)])
 
     def _is_left_bound(self, record: SessionRecord) -> bool:
         """Return whether this process bound the session but is not acting for it."""

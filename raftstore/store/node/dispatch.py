@@ -21,7 +21,7 @@ from typing import Any
 
 from raftstore.store.node.callback_threads import CallbackThreads, Work
 from raftstore.store.node.callbacks import Calls
-from raftstore.types import OpId, Session, SessionState, Table
+from raftstore.types import OpId, Session, Table
 
 log = logging.getLogger("raftstore.callbacks")
 
@@ -43,7 +43,6 @@ class Dispatcher:
     def __init__(self) -> None:
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
-        self.take_up: Callable[[str], None] | None = None  # like `on_assigned`, but synchronous, for a host
         self.on_node_gone: list[NodeCallback] = []
         self.on_node_back: list[NodeCallback] = []
         self.on_late_commit: LateCommitCallback | None = None
@@ -75,20 +74,9 @@ class Dispatcher:
         """Call `then` where callbacks run, once the pending ones have started. Returns False if that loop is closed."""
         return self.post(partial(self._begin, None, then))
 
-    def assigned(self, session: Session, *, taken_over: bool = False) -> None:
-        """Notify the application that a session is waiting for it here.
-
-        An application that does not release sessions is not notified of one that has merely lost its binding here.
-        """
-        if self.on_release or self.take_up or taken_over or session.state is not SessionState.RECOVERING:
-            self.arrived([session])
-
-    def arrived(self, sessions: Sequence[Session]) -> None:
-        """Notify the application unconditionally that these sessions are waiting here. Call this on the node's loop."""
+    def assigned(self, sessions: Sequence[Session]) -> None:
+        """Notify the application that these sessions are waiting for it here."""
         self._notify_all(self.on_assigned, lambda: [(session,) for session in sessions], self._calls)
-        if self.take_up is not None:
-            for session in sessions:
-                self.take_up(session.session_id)
 
     def node_seen(self, node_id: str, is_gone: bool) -> None:
         """Notify the application that another node is gone or back."""

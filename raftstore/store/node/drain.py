@@ -16,7 +16,6 @@ import asyncio
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
@@ -25,6 +24,7 @@ from raftstore.status import DrainProgress
 from raftstore.store.core.proposals import Request, Requests
 from raftstore.store.node.bulk_moves import BulkMoves, Candidate
 from raftstore.store.node.migration import migrate, resume_unclaimed, unclaimed_session
+from raftstore.store.node.serving_node import ServingNode
 from raftstore.store.node.session_lists import (
     for_each,
     living,
@@ -37,9 +37,6 @@ from raftstore.store.ownership import to_session
 from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 from raftstore.store.ownership.records import FROZEN, SessionRecord
 from raftstore.types import Reason
-
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
 
 # How many times a drain tries to move a session that keeps changing, or whose target does, before counting it as
 # failed.
@@ -60,7 +57,7 @@ HOW_TO_FORCE = "Fix that first, or drain it anyway with --force (`force` in the 
 class DrainBase(ABC):
     """The drain interface that both strategies implement."""
 
-    def __init__(self, node: Runtime) -> None:
+    def __init__(self, node: ServingNode) -> None:
         self._node = node
         self._is_stopping = False
         # `drain` and `undrain` are proposed under this lock, so that the last request wins.
@@ -98,7 +95,7 @@ class DrainBase(ABC):
 class Drain(DrainBase):
     """Moves every session of this node to the other nodes. It can be run repeatedly."""
 
-    def __init__(self, node: Runtime) -> None:
+    def __init__(self, node: ServingNode) -> None:
         super().__init__(node)
         self._requests = node.requests
         self._bulk = BulkMoves(node, node.requests)
@@ -231,7 +228,7 @@ class Drain(DrainBase):
         progress["remaining"] = len(mine)
         if node.gateway.steering.anchor is None:
             left = await self._await_fetches(progress, mine)
-            if self._bulk.is_possible and not node.releases.are_needed:
+            if self._bulk.is_possible and not node.server.needs_release():
                 left = await self._move_in_parts(progress, left)
             await for_each(left, partial(self._hand_over, progress))
         else:
@@ -402,7 +399,7 @@ class Drain(DrainBase):
         raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
 
 
-def _fitness_of(node: Runtime, node_id: str) -> Fitness:
+def _fitness_of(node: ServingNode, node_id: str) -> Fitness:
     """Return the fitness that a node's current process reported. A node without a gateway counts as unable."""
     record = node.machine.nodes.get(node_id)
     report = GatewayReport.read(node.machine.table, node_id)
@@ -416,7 +413,7 @@ def _refusal(why: str) -> Unavailable:
 class StickyDrain(DrainBase):
     """Drains a sticky node. Its sessions cannot move, so they end when their TTL expires, or at a given time."""
 
-    def __init__(self, node: Runtime) -> None:
+    def __init__(self, node: ServingNode) -> None:
         super().__init__(node)
         self._has_begun = False  # whether the node has stopped accepting new sessions
         self._last_end_ms = 0  # when the last TTL expires, in cluster time

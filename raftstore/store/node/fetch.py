@@ -14,11 +14,7 @@ At level 1, an owner's silence proves nothing.
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
-from weakref import WeakValueDictionary
+from collections.abc import Awaitable, Callable
 
 from raftstore import ops
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
@@ -30,14 +26,11 @@ from raftstore.store.core.peer_exchange import (
 )
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Request
 from raftstore.store.core.renewals import pulse_interval_ms
+from raftstore.store.node.admission import Admission
+from raftstore.store.node.caller import Caller
 from raftstore.store.ownership import TERMINATED, SessionRecord
-from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
 from raftstore.store.ownership.records import may_act_ms, why_stale
 from raftstore.types import Reason, Session
-
-if TYPE_CHECKING:
-    from raftstore.store.node.node import Node
-    from raftstore.store.node.runtime import Runtime
 
 # How long `attach` may exceed its timeout to find out whether a silent owner has acted. After that the outcome is
 # unknown.
@@ -57,15 +50,13 @@ TRANSIENT = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
     Reason.TOKENS_EXHAUSTED,
 }
 
-_KIND_AT, _SESSION_AT, _TARGET_AT = (FIELDS.index(name) for name in ("event", "session_id", "detail"))
 
-
-def lease_left_ms(runtime: Runtime, owner: str) -> int:
+def lease_left_ms(runtime: Admission, owner: str) -> int:
     """Return how long that node may still act for its sessions, by this node's estimate of cluster time."""
     return may_act_ms(runtime.machine.nodes.get(owner), runtime.core.cluster_clock.now_ms())
 
 
-def lease_recheck_ms(runtime: Runtime, owner: str) -> int:
+def lease_recheck_ms(runtime: Admission, owner: str) -> int:
     """Return how long to wait before rechecking whether that node may still act, or 0 if it may not.
 
     A lease that can end early may do so at any moment.
@@ -75,40 +66,10 @@ def lease_recheck_ms(runtime: Runtime, owner: str) -> int:
     return min(left_ms, pulse_interval_ms(short_lease_ms)) if short_lease_ms else left_ms
 
 
-@dataclass
-class FreezeCount:
-    """How many times the cluster has frozen a session for a move to this node while it was being watched."""
-
-    freezes: int = 0
-
-
-class Freezes:
-    """Watches the audit events for the start of moves to this node."""
-
-    def __init__(self, node_id: str) -> None:
-        self._node_id = node_id
-        self._lock = threading.Lock()
-        self._watched: WeakValueDictionary[str, FreezeCount] = WeakValueDictionary()
-
-    def watch(self, session_id: str) -> FreezeCount:
-        """Count this session's freezes for as long as the caller keeps the result. Any thread may call this."""
-        with self._lock:
-            return self._watched.setdefault(session_id, FreezeCount())
-
-    def note(self, events: Iterable[Event]) -> None:
-        """Process the events of an applied entry."""
-        if not self._watched:
-            return
-        for event in events:
-            is_for_us = event[_KIND_AT] == EVENT_CODES["Frozen"] and event[_TARGET_AT] == self._node_id
-            if is_for_us and (tally := self._watched.get(event[_SESSION_AT])) is not None:
-                tally.freezes += 1
-
-
 class Fetch:
     """The requests that one call sends to owners. Each is a copy of `wanted` with its own deadline and epoch."""
 
-    def __init__(self, node: Node, wanted: HandOverRequest) -> None:
+    def __init__(self, node: Caller, wanted: HandOverRequest) -> None:
         self._node = node
         self._runtime = runtime = node._runtime
         self._wanted = wanted

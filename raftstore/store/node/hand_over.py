@@ -3,33 +3,26 @@
 It is an ordinary migration: the application releases the session first, and only then can the cluster reassign it. A
 hand-over waits for its turn like a call to `attach`. A call that has brought the session here therefore spends its
 nonce before the next request is checked, and only one of two concurrent requests interrupts the client.
-
-A hand-over takes its turn like a call of `attach`. So a call that has brought the session here uses its nonce up before
-the next request is judged, and of two requests that come together only one interrupts the client.
 """
 
 from __future__ import annotations
-
-from typing import TYPE_CHECKING
 
 from raftstore import ops
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HAND_OVER_AGAIN_MS, HandOverAnswer, HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Requests
 from raftstore.store.node.migration import move, resume_unclaimed, unclaimed_session
+from raftstore.store.node.serving_node import ServingNode
 from raftstore.store.node.session_lists import usable
 from raftstore.store.ownership.records import why_stale
 from raftstore.types import Reason
-
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
 
 # How long a request waits for its turn. The call that has the turn may be waiting for the requesting node, which then
 # retries.
 HAND_OVER_TURN_MAX_S = 0.25
 
 
-async def hand_over(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer:
+async def hand_over(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
     """Hand one of this node's sessions over to node `to`, unless there is a reason to keep it.
 
     All possible checks happen before the application releases the session, because that interrupts its client.
@@ -43,7 +36,7 @@ async def hand_over(node: Runtime, to: str, asked: HandOverRequest) -> HandOverA
         return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} is currently binding or moving the session")
 
 
-def _why_kept(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer | None:
+def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer | None:
     unclaimed = unclaimed_session(node, asked.session_id)
     record = unclaimed or usable(node, asked.session_id)
     if record is None or asked.epoch not in (None, record.epoch):
@@ -61,7 +54,7 @@ def _why_kept(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer 
     return None
 
 
-async def _move(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer:
+async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
     """The freeze carries the request's deadline, so no move starts after the caller of `attach` has been refused."""
     requests = Requests(node.config, node.current_map, f"node:{to}")
     try:

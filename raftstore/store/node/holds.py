@@ -7,21 +7,17 @@ adds the advice.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from raftstore import ops
 from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.node.admission import Admission
 from raftstore.store.ownership import TERMINATED
 from raftstore.store.ownership.ungated import Hold, hold_of, ungated_nodes
 from raftstore.types import Reason
 
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
-
 TAKES = (*ops.CREATES, *ops.REVIVES, ops.failover)  # These acquire a session without asking its last owner.
 
 
-def why_held(node: Runtime, request: Request) -> Answer | None:
+def why_held(node: Admission, request: Request) -> Answer | None:
     """Return the refusal for an operation in TAKES, or None to let the machine decide.
 
     For an existing session, the answer does not depend on whether the owner's lease has expired, because it may expire

@@ -12,21 +12,17 @@ session itself when the session has to move again. It does not do so earlier, be
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from raftstore import ops
 from raftstore.errors import Rejected
 from raftstore.store.core.proposals import Request, Requests
+from raftstore.store.node.serving_node import ServingNode
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.types import Session
 
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
-
 
 async def migrate(
-    node: Runtime, requests: Requests, session_id: str, version: int, to: str, reason: str, timeout_ms: int | None
+    node: ServingNode, requests: Requests, session_id: str, version: int, to: str, reason: str, timeout_ms: int | None
 ) -> Session:
     """Move a session to node `to`, which must resume it. Returns the session as the transfer left it.
 
@@ -42,7 +38,7 @@ async def migrate(
     return await move(node, requests, freeze, is_own_version=reason == "DRAIN")
 
 
-async def move(node: Runtime, requests: Requests, freeze: Request, *, is_own_version: bool) -> Session:
+async def move(node: ServingNode, requests: Requests, freeze: Request, *, is_own_version: bool) -> Session:
     """Like `migrate`, starting with this freeze.
 
     `is_own_version` means that the node, not a caller, chose the version.
@@ -61,13 +57,13 @@ async def move(node: Runtime, requests: Requests, freeze: Request, *, is_own_ver
     return to_session(moved.record)
 
 
-def unclaimed_session(node: Runtime, session_id: str) -> SessionRecord | None:
+def unclaimed_session(node: ServingNode, session_id: str) -> SessionRecord | None:
     """Return the session if it was moved here, is still frozen, and there is no `on_assigned` to resume it."""
     record = living(node, session_id, node.node_id)
-    return record if record is not None and record.transferred and not node.dispatcher.on_assigned else None
+    return record if record is not None and record.transferred and not node.server.resumes_every_arrival() else None
 
 
-async def resume_unclaimed(node: Runtime, requests: Requests, session_id: str) -> None:
+async def resume_unclaimed(node: ServingNode, requests: Requests, session_id: str) -> None:
     """Resume an unclaimed session without a binding, so that it can move again. No node acts for it."""
     if record := unclaimed_session(node, session_id):
         await node.execute(requests.make(ops.resume, (session_id, record.state_version, None)))

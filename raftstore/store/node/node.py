@@ -23,7 +23,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.members import ClusterMap, plain_settings
 from raftstore.routing import Placement
-from raftstore.session_ops import CONSISTENCY, PROMISE_MS, PROMISED_FOR, SessionOps
+from raftstore.session_ops import CONSISTENCY, PROMISE_MS, PROMISED_FOR
 from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Ownership, Status
 from raftstore.store.audit.lines import Line
 from raftstore.store.converted import is_converted
@@ -34,6 +34,7 @@ from raftstore.store.node.attached_gateway import of_gateway
 from raftstore.store.node.backup import Backup
 from raftstore.store.node.bridge import INBOX_MAX, Bridge
 from raftstore.store.node.callbacks import checked
+from raftstore.store.node.caller import Caller
 from raftstore.store.node.dispatch import (
     AssignedCallback,
     FencedCallback,
@@ -45,6 +46,8 @@ from raftstore.store.node.dispatch import (
 from raftstore.store.node.environment import PRODUCTION, Environment
 from raftstore.store.node.migration import migrate
 from raftstore.store.node.runtime import Runtime
+from raftstore.store.node.serving_node import ServingNode
+from raftstore.store.node.session_lists import get_session, peek_session
 from raftstore.store.node.successors import placement_of, successors
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.gateway_reports import check_names
@@ -65,7 +68,7 @@ ASKED_BY = ops.Word("asked_by")
 STOPPED_BEFORE_ANSWER = Answer(False, Reason.NODE_STOPPING)  # what a caller gets if the node's loop ends first
 
 
-class Node(SessionOps):
+class Node(Caller):
     """One node of the cluster, running inside your program. For example::
 
         async with Node(ClusterConfig.load("cluster.conf"), "vpn-1") as node:
@@ -89,6 +92,8 @@ class Node(SessionOps):
     With `wait_for_address`, the node starts even if its machine does not have the node's address yet, for example after
     a power failure. It logs this, and starts listening as soon as the address appears.
     """
+
+    _runtime: Runtime
 
     def __init__(
         self,
@@ -121,7 +126,6 @@ class Node(SessionOps):
         self._group_problem: str | None = None
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
         self._requests = self._runtime.requests
-        self._bridge: Bridge  # set by `start`
 
     # --- lifecycle ---------------------------------------------------------------------------------------------
     async def __aenter__(self) -> Self:
@@ -279,7 +283,7 @@ class Node(SessionOps):
             session_id, binding, nonce, *options = request.fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
             return Attachment(self, session_id, Binding(*binding), nonce, AttachOptions(*options)).run(timeout)
-        if request.gives_up and (runtime.dispatcher.on_release or runtime.bindings.is_used or request.asked_by):
+        if request.gives_up and (runtime.server.needs_release() or request.asked_by):
             return self._give_up(runtime, request)  # The program must be notified.
         if request.gives_up and runtime.promises.would_break(request):
             return self._give_up(runtime, request)
@@ -288,7 +292,7 @@ class Node(SessionOps):
     async def _give_up(self, runtime: Runtime, request: Request) -> Session:
         return to_session((await self._bridge.run(runtime.give_up(request))).record)
 
-    async def _propose(self, runtime: Runtime, request: Request) -> Any:
+    async def _propose(self, runtime: ServingNode, request: Request) -> Any:
         """Propose an operation to the cluster. When it is committed, return its session, or None if it has none."""
         refusal = runtime.core.known_refusal
         if refusal is not None:
@@ -390,9 +394,7 @@ class Node(SessionOps):
         if elsewhere := self._runtime.why_elsewhere(session_id):
             raise elsewhere
         runtime = await self._ready_to_read(consistency, timeout_ms)
-        return status.peek_session(runtime, session_id) or await self._bridge.run(
-            status.get_session(runtime, session_id)
-        )
+        return peek_session(runtime, session_id) or await self._bridge.run(get_session(runtime, session_id))
 
     async def _ready_to_read(self, consistency: str, timeout_ms: int | None = None) -> Runtime:
         """Return the runtime once its replica reflects every change that completed before this call.
@@ -418,7 +420,7 @@ class Node(SessionOps):
         the node does not know to be committed.
         """
         runtime = await self._ready_to_read(consistency)
-        backup = self._bridge.call(lambda: Backup(runtime, is_local=consistency == "local"))
+        backup = self._bridge.call(lambda: Backup(runtime.core, runtime.persistence, is_local=consistency == "local"))
         try:
             for piece in await backup.pieces():
                 yield piece

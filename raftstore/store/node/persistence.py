@@ -23,11 +23,15 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import Protocol, TypeVar
 
+from raftstore.config import ClusterConfig
 from raftstore.errors import DirectoryInUseError, StorageError, Unavailable
+from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import Conversion, read_conversion
+from raftstore.store.core.core import Core
 from raftstore.store.core.replica import Histogram
+from raftstore.store.node.environment import Environment
 from raftstore.store.node.snapshot_keeper import SnapshotKeeper
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.sessions import ReplicaDiverged
@@ -42,13 +46,12 @@ from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
 from raftstore.store.storage.worker import CLOSE_MAX_S, BaseStorageWorker
+from raftstore.system.clock import Clock
 from raftstore.system.descriptors import ADVICE, RESERVE
 from raftstore.system.disk import Disk, OsDisk
+from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
-
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
 
 T = TypeVar("T")
 
@@ -74,13 +77,40 @@ STALLED_AFTER_S = 5  # without progress for this long, the disk counts as stalle
 HAND_OVER_EVERY_S = 2  # A leader accepts no operations during a leadership transfer, so it pauses between attempts.
 
 
+class StoringNode(Protocol):
+    """What storage needs from its node. `core` and `audit` exist only after `Persistence.open` has returned."""
+
+    config: ClusterConfig
+    node_id: str
+    clock: Clock
+    environment: Environment
+    file_threads: DaemonExecutor
+    is_stop_wanted: bool
+    failed: tuple[str, str] | None
+    core: Core
+    audit: AuditTrail
+
+    @property
+    def machine(self) -> StateMachine:
+        """The node's copy of the ownership machine."""
+
+    def post(self, task: Callable[[], object]) -> None:
+        """Call `task` on the node's event loop."""
+
+    def report(self, kind: str, detail: str) -> None:
+        """Report an unusual event to the operator."""
+
+    def fail_soon(self, reason: str, detail: str) -> None:
+        """Stop serving."""
+
+
 class Persistence:
     """The storage of one running node. Only the node's event loop uses it."""
 
     watch: DiskWatch
     files: Disk  # for access to the data directory and the audit files
 
-    def __init__(self, node: Runtime) -> None:
+    def __init__(self, node: StoringNode) -> None:
         self._node = node
         self._config = node.config
         self._directory = str(node.config.node(node.node_id).data_dir)

@@ -10,8 +10,8 @@ waiting.
 - A takeover, a new process of this node, and a revival after another node has ended the session all wait until this
   node's lease expires. No promise extends beyond that, so a crash, a pause or a partition cannot break it.
 - This process may freeze the session for a transfer, or end it. `Releases.give_up` first takes the session off the
-  list, so that no further promise is made, and then waits for the last one. `Runtime.submit` refuses any operation that
-  has not waited. `Releases.give_up_at_once` skips every session with an unexpired promise.
+  list, so that no further promise is made, and then waits for the last one. `ServingNode.submit` refuses any operation
+  that has not waited. `Releases.give_up_at_once` skips every session with an unexpired promise.
 - This process may leave, which ends its lease immediately. Before that it empties the list, and waits for all promises.
 
 Promises are made and checked on the node's event loop, so none can be made between a check and the proposal. The caller
@@ -23,15 +23,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from typing import TYPE_CHECKING
 
 from raftstore import ops
 from raftstore.status import Ownership
 from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.node.admission import Admission
 from raftstore.types import Reason
-
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
 
 PROMISED = Answer(
     True, Reason.NOT_RELEASED, detail="this node has just promised a program to keep the session; try again"
@@ -44,7 +41,7 @@ _MILLION = 1_000_000
 class Promises:
     """The promises of one process that may still be valid. For the node's event loop, unless noted otherwise."""
 
-    def __init__(self, node: Runtime) -> None:
+    def __init__(self, node: Admission) -> None:
         self._node = node
         # Ordered oldest first. An entry is removed at the latest when a promise is made more than PROMISE_MAX_MS after
         # it.

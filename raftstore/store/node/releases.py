@@ -29,7 +29,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from raftstore import ops
@@ -37,14 +36,13 @@ from raftstore.errors import Unavailable
 from raftstore.status import UnreleasedSession
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node import dispatch, waiting
-from raftstore.store.node.host.unreleased import LastValueNotSavedError
+from raftstore.store.node.admission import Admission
+from raftstore.store.node.promises import Promises
+from raftstore.store.node.server import LastValueNotSavedError, Server
 from raftstore.store.node.session_lists import for_each, living_sessions
 from raftstore.store.node.upkeep import why_not_taken
-from raftstore.store.ownership import ATTACHED, to_session
+from raftstore.store.ownership import ATTACHED
 from raftstore.types import Reason
-
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
 
 log = logging.getLogger("raftstore.callbacks")
 
@@ -57,7 +55,7 @@ Propose = Callable[[Request], Awaitable[Answer]]
 class Release:
     """One release in progress, with the writes that its operation must account for."""
 
-    def __init__(self, node: Runtime, session_id: str, follows_any_write: bool) -> None:
+    def __init__(self, node: Admission, session_id: str, follows_any_write: bool) -> None:
         self.node = node
         self.session_id = session_id
         self.follows_any_write = follows_any_write
@@ -82,7 +80,7 @@ class Release:
 _current: ContextVar[Release | None] = ContextVar("release", default=None)  # set inside `on_release`
 
 
-def is_inside_release(node: Runtime, session_id: str | None) -> bool:
+def is_inside_release(node: Admission, session_id: str | None) -> bool:
     """Return whether the caller is an `on_release` callback for this session. Any thread may call this."""
     release = _current.get()
     return release is not None and release.is_running and release.node is node and release.session_id == session_id
@@ -91,8 +89,11 @@ def is_inside_release(node: Runtime, session_id: str | None) -> bool:
 class Releases:
     """Tracks releases that are in progress or have failed. Only the node's event loop uses it."""
 
-    def __init__(self, node: Runtime) -> None:
+    def __init__(self, node: Admission, server: Server, promises: Promises) -> None:
         self._node = node
+        self._server = server
+        self._promises = promises
+        self.check_still_wanted: Callable[[Request], None] = lambda request: None  # raises if it has waited in vain
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._problems: dict[str, str] = {}
         self._running: dict[str, Release] = {}
@@ -118,15 +119,15 @@ class Releases:
     def unreleased(self) -> list[UnreleasedSession]:
         """Return the sessions that stay here because the application could not release them, for the node's status."""
         owned = self._node.core.owned
-        holder_of = self._node.bindings.unreleased.holder_of
-        self._problems = {one: why for one, why in self._problems.items() if one in owned or holder_of(one)}
+        is_unreleased = self._server.is_unreleased
+        self._problems = {one: why for one, why in self._problems.items() if one in owned or is_unreleased(one)}
         return [{"session_id": session_id, "problem": why} for session_id, why in self._problems.items()]
 
     async def give_up(self, request: Request, propose: Propose | None = None) -> Answer:
         """Execute an operation that ends this node's right to a session, after the application has released it.
 
         Raises Unavailable (NOT_RELEASED), with no effect, if the application could not release it. If `propose` is
-        given, it is called instead of `Runtime.execute` once the session is released.
+        given, it is called instead of `Admission.execute` once the session is released.
         """
         session_id = request.session_id
         assert session_id is not None
@@ -150,29 +151,24 @@ class Releases:
         if refusal := why_not_taken(node.core, request):
             node.count_refusal(refusal.reason)
             raise refusal
-        node.drain.check_still_wanted(request)
+        self.check_still_wanted(request)
         if node.core.replica.will_refuse(request):
             stop_timer()
             return await node.execute(request)  # The session stays, so the application need not notice.
         reason = "MOVED" if request.op is ops.freeze else request.field("reason")
-        reason = node.bindings.why_lapsed(session_id) or reason
+        reason = self._server.why_lapsed(session_id) or reason
         node.core.owned.begin_release(session_id, reason)
         try:
             with self._writes_noted(session_id, request.is_own_version) as release:
-                node.bindings.end(session_id, reason)
+                self._server.end(session_id, reason)
                 await self._release(session_id)
                 stop_timer()
-                await node.promises.wait_for(request)
+                await self._promises.wait_for(request)
                 version = await release.version_after_writes(request.field("expected_version"))
             request.fields = (session_id, version, *request.fields[2:])
             return await (propose or node.execute)(request)
         finally:
             node.core.replica.end_giving_up(session_id)
-
-    @property
-    def are_needed(self) -> bool:
-        """Whether the application has callbacks or handles that must end before a session leaves."""
-        return bool(self._node.dispatcher.on_release) or self._node.bindings.is_used
 
     @contextmanager
     def give_up_at_once(self, session_ids: Iterable[str]) -> Iterator[list[str]]:
@@ -182,8 +178,8 @@ class Releases:
         """
         node = self._node
         owned = node.core.owned
-        candidates = () if self.are_needed else session_ids
-        ready = [one for one in candidates if not owned.is_giving_up(one) and not node.promises.is_running(one)]
+        candidates = () if self._server.needs_release() else session_ids
+        ready = [one for one in candidates if not owned.is_giving_up(one) and not self._promises.is_running(one)]
         for session_id in ready:
             owned.begin_release(session_id)
         try:
@@ -213,23 +209,20 @@ class Releases:
     def _lock(self, session_id: str) -> asyncio.Lock:
         return self._locks.setdefault(session_id, asyncio.Lock())
 
-    async def _release(self, session_id: str) -> None:
-        """Return when the application has released the session. One without `on_release` releases nothing.
+    async def _release(self, session_id: str) -> bool:
+        """Return when the application has released the session, and whether that stands in for `on_fenced`.
 
         The application is asked even if this node is not currently acting for the session. The node may have briefly
         lost its lease, or have just started, while the data path kept running.
         """
-        node = self._node
         try:
-            await node.bindings.unreleased.release(session_id)
-            if not node.dispatcher.on_release:
-                return  # `on_fenced` reports the loss, unless the cluster rejects the operation.
-            record = node.machine.sessions.get(session_id)
-            await node.dispatcher.release(None if record is None else to_session(record))
+            is_told = await self._server.release(session_id)
         except Exception as problem:
             raise self.failure(session_id, problem) from None
-        node.core.owned.end_release(session_id)
-        self.forget_problem(session_id)
+        if is_told:  # Otherwise `on_fenced` reports the loss, unless the cluster rejects the operation.
+            self._node.core.owned.end_release(session_id)
+            self.forget_problem(session_id)
+        return is_told
 
     def failure(self, session_id: str, problem: Exception) -> Unavailable:
         """Record that the application could not release the session, and return the error for the requester."""
@@ -248,7 +241,7 @@ class Releases:
             why = f"on_release did not finish within {dispatch.RELEASE_MAX_S:g} s"
         elif isinstance(problem, LastValueNotSavedError):
             why = str(problem)
-        elif not node.bindings.has_workers:  # A worker logs its own traceback.
+        elif not self._server.logs_own_failures():
             raised = problem
         if not (isinstance(problem, LastValueNotSavedError) and node.core.is_stopping):  # The stop logs that loss.
             log.warning("%s keeps session %s, because %s", node.node_id, session_id, why, exc_info=raised)
@@ -266,11 +259,11 @@ class Releases:
 
         If not, the node does not announce that it has left, and `on_fenced` reports the remaining sessions.
         """
-        if not self._node.dispatcher.on_release and self._node.bindings.unreleased.on_release is None:
+        if not self._server.has_release_callback():
             return True
         # The node may have briefly lost its lease and not be acting for all of them, while the data path keeps running.
         mine = living_sessions(self._node, self._node.node_id)
-        must_release = self._node.bindings.unreleased.must_release
+        must_release = self._server.must_release
         sessions = {one.session_id async for one in mine if one.state == ATTACHED or must_release(one.session_id)}
         sessions |= {session_id for session_id, lock in self._locks.items() if lock.locked()}
         # In-flight bindings may have been committed in the meantime, so repeat until none is left.
@@ -285,12 +278,12 @@ class Releases:
         await asyncio.sleep(0)  # A session without a handle needs no waiting, and there may be very many.
         try:
             async with self._lock(session_id):
-                reason = self._node.bindings.why_lapsed(session_id) or Reason.NODE_STOPPING
+                reason = self._server.why_lapsed(session_id) or Reason.NODE_STOPPING
                 owned.begin_release(session_id, reason)
                 with self._writes_noted(session_id, follows_any_write=False):
-                    self._node.bindings.end(session_id, reason)
-                    await self._release(session_id)
-                if self._node.dispatcher.on_release:
+                    self._server.end(session_id, reason)
+                    is_told = await self._release(session_id)
+                if is_told:
                     owned.strike(session_id)  # The application needs no further notification about it.
         except Unavailable:
             return False

@@ -1,8 +1,8 @@
 """Assembles a node from storage, audit files, connections and the core, and starts and stops them in the right order.
 
-`Runtime` also passes events between these components, which are explained in their own modules. Everything here runs on
-the event loop that calls `open`. The storage worker, the audit writer and the watchdog have their own threads, and post
-their events to that loop.
+`Runtime` also passes events between these components. Only `Node` and the status see all of it. The other parts get one
+of its bases, `Admission` or `ServingNode`. Everything here runs on the event loop that calls `open`. The storage
+worker, the audit writer and the watchdog have their own threads, and post their events to that loop.
 
 The shutdown order matters for "never two owners". A stopping node first gives up all sessions, then makes sure that the
 application knows this, and only then tells the cluster that it has left (`_stop`). From that moment on, other nodes may
@@ -16,7 +16,6 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from random import Random
 from weakref import WeakSet
 
@@ -26,35 +25,21 @@ from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import LegacyMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
-from raftstore.store.core.lease import GIVEN_UP, LOOP_STALLED, Owned
+from raftstore.store.core.lease import LOOP_STALLED
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
-from raftstore.store.core.proposals import Requests, Ticket
-from raftstore.store.core.replica import LATE_COMMIT
 from raftstore.store.node import cluster_changes, waiting
-from raftstore.store.node.admission import Admission
-from raftstore.store.node.attached_gateway import AttachedGateway
-from raftstore.store.node.comeback import Comeback
-from raftstore.store.node.dispatch import Dispatcher
 from raftstore.store.node.drain import Drain, StickyDrain
 from raftstore.store.node.environment import Environment
-from raftstore.store.node.event_log import EventLog
-from raftstore.store.node.fetch import Freezes
 from raftstore.store.node.first_start import begin_if_marked
 from raftstore.store.node.hand_over import hand_over
-from raftstore.store.node.holds import TAKES, why_held
-from raftstore.store.node.host.bindings import SERVED_BY_A_WORKER, Bindings
+from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.server import HandleServer
 from raftstore.store.node.listing import EventStream, Listings
 from raftstore.store.node.persistence import POLLS_PER_S, Persistence
-from raftstore.store.node.promises import PROMISED, Promises
-from raftstore.store.node.releases import WRITES, Releases
-from raftstore.store.node.session_lists import living
-from raftstore.store.node.session_turns import SessionTurns
+from raftstore.store.node.serving_node import ServingNode
 from raftstore.store.node.takeover import Takeovers
-from raftstore.store.node.upkeep import why_not_taken
-from raftstore.store.ownership import ATTACHED, SessionRecord, StateMachine, to_session
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.events import Event
-from raftstore.store.ownership.records import FROZEN
-from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.store.storage.worker import CLOSE_MAX_S
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import is_authority_of_format_1
@@ -62,9 +47,6 @@ from raftstore.system.clock import Clock
 from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
-
-# Any other loss is a requested move, end or stop, or a node failure, which is logged separately.
-_UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
 
 log = logging.getLogger("raftstore.node")
 
@@ -74,36 +56,25 @@ FILE_THREADS_MAX = 2  # for opening and closing files; the second cleans up afte
 _RUNTIMES: WeakSet[Runtime] = WeakSet()  # all runtimes in this process, so that a forked child can disable its copies
 
 
-class Runtime(Admission):
+class Runtime(ServingNode):
     """A running node, created by `Node`. The methods run on the node's event loop, unless they say otherwise."""
 
     def __init__(
         self, config: ClusterConfig, node_id: str, insecure: bool, clock: Clock, environment: Environment
     ) -> None:
-        super().__init__(config, node_id)
-        self.environment = environment
-        self.clock = clock
-        self.requests = Requests(config, self.current_map)
+        super().__init__(config, node_id, clock, environment)
         self.listings = Listings(lambda: self.machine)
-        self.event_log = EventLog(clock)
         self.failed: tuple[str, str] | None = None
-        self.answers_ready: Callable[[], None] = lambda: None  # sends the queued answers to the callers
         self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
         self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They persist, so a stop starts none.
         self.is_stop_wanted = False
         self._handing_over: set[asyncio.Task[None]] = set()
         self._insecure = insecure
-        self.gateway = AttachedGateway()
-        self.dispatcher = Dispatcher()
         self.bindings = Bindings(self)
-        self.promises = Promises(self)
-        self.releases = Releases(self)
-        self.give_up = self.releases.give_up
-        self.turns = SessionTurns()
-        self.freezes = Freezes(node_id)
+        self.server.handles = HandleServer(self.bindings)
         self.takeovers = Takeovers(self)
-        self.comeback = Comeback(self)
         self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
+        self.releases.check_still_wanted = self.drain.check_still_wanted
         self._opening = asyncio.Lock()
         self._stop_task: asyncio.Task[None] | None = None
         self._first_start: asyncio.Task[None] | None = None
@@ -174,7 +145,7 @@ class Runtime(Admission):
         self.core.membership.certificate_start = self.links.certificate_start
         self.core.exchange.on_hand_over = self._hand_over
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
-        self.owned: Owned = self.core.owned
+        self.owned = self.core.owned
         self.core.replica.on_detach_over = self.bindings.note_detach_over
         self.core.why_storage_refuses = persistence.watch.why_refused
         self.core.lease.on_extended = self._follow_lease
@@ -341,43 +312,6 @@ class Runtime(Admission):
             self.is_open = False
             self.core.forget_after_fork()
 
-    # --- operations ------------------------------------------------------------------------------------------------
-    def submit(self, ticket: Ticket) -> None:
-        """Propose a caller's operation, unless it would break a promise or take a client that is still being served.
-
-        A worker or a gateway without a gate may still be serving it. Never raises.
-        """
-        is_taking = ticket.request.op in TAKES and why_not_taken(self.core, ticket.request) is None
-        refusal = why_held(self, ticket.request) if is_taking else None
-        if ticket.request.gives_up and self.promises.would_break(ticket.request):
-            refusal = PROMISED
-        if self.bindings.would_bypass_worker(ticket.request):
-            refusal = SERVED_BY_A_WORKER
-        if refusal is not None:
-            assert refusal.reason is not None
-            self.count_refusal(refusal.reason)
-            ticket.answered(refusal)
-            return
-        if ticket.request.op in WRITES:
-            self.releases.note_write(ticket)
-        core = self.core
-        if ticket.request.is_in_release and core.is_stopping and core.stopped is None and core.raft.has_quorum:
-            core.submit(ticket)  # A stopping node accepts no other operations, but it waits for a last value.
-        else:
-            super().submit(ticket)
-
-    def submit_ordered(self, ticket: Ticket) -> None:
-        """Propose a failover that an operator has ordered. The order is committed, but may not be applied here yet."""
-        super().submit(ticket)
-
-    def is_node_live(self, node_id: str) -> bool:
-        """Return whether that node can be given sessions: it has joined, holds its lease and is not draining."""
-        machine = self.machine
-        node = machine.nodes.get(node_id)
-        if node is None or node.left or node.draining:
-            return False
-        return bool(node.lease_until_ms > self.core.cluster_clock.now_ms())
-
     def _hand_over(self, to: str, request: HandOverRequest, answer: Callable[[HandOverAnswer], None]) -> None:
         """Hand a session over to another node at its request."""
 
@@ -393,25 +327,6 @@ class Runtime(Admission):
         task.add_done_callback(self._handing_over.discard)
 
     # --- events from the core (Observer) -------------------------------------------------------------------------
-    def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
-        """Notify the application that this node may no longer act for these (session id, epoch) pairs."""
-        if lost:
-            self.answers_ready()  # A caller must learn that it has a session before it learns that it has lost it.
-            self._notify_fenced(lost, reason)
-            if reason in (LOOP_STALLED, TTL_EXPIRED):
-                self._loop.call_soon(self.comeback.note_lost, lost, reason)
-
-    def _notify_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
-        """Log and deliver the loss of sessions. Any thread may call this."""
-        if lost:
-            is_unwanted = reason in _UNWANTED_LOSSES
-            if is_unwanted:
-                self.counters["fenced_sessions"] += len(lost)
-                self.event_log.note_fenced()
-            level = logging.WARNING if is_unwanted else logging.INFO
-            log.log(level, "%s may no longer act for %s: %s", self.node_id, counted(len(lost), "session"), reason)
-            self.dispatcher.fenced(lost, reason)
-
     def _stalled(self, stalled_ms: int) -> None:
         """Fence all sessions and notify the application, because the event loop is stalled.
 
@@ -430,72 +345,10 @@ class Runtime(Admission):
         held = self.core.owned.epoch_held
         self.dispatcher.fenced([(s, epoch) for s, epoch in lost if held(s) != epoch], "LOOP_STALLED")
 
-    def assigned(self, record: SessionRecord) -> None:
-        """Notify the application that a session is waiting for it here.
-
-        If `attach` is fetching the session, it also resumes it, so the application is notified after that.
-        """
-        later = partial(self.post, partial(self._arrived, record))
-        if record.state != FROZEN or not self.turns.defer(record.session_id, later):
-            self.dispatcher.assigned(to_session(record))
-
-    def _arrived(self, moved: SessionRecord) -> None:
-        """Notify the application of a session that was moved here, in its current state, unless it has moved on."""
-        record = living(self, moved.session_id, self.node_id) if self.is_open else None
-        if record is None or record.epoch != moved.epoch:
-            return
-        if record.state == FROZEN:
-            if record.transferred:
-                self.assigned(record)
-        elif record.state != ATTACHED or self.owned.owns(record.session_id, record.epoch):
-            self.dispatcher.assigned(to_session(record), taken_over=True)
-
     def node_seen(self, node_id: str, is_gone: bool) -> None:
         """Notify the application that another node is gone or back, and take over from it if configured to."""
         self.dispatcher.node_seen(node_id, is_gone)
         self._loop.call_soon(self.takeovers.tick)  # Not now, because the entry is still being applied.
-
-    def committed_late(self, seq: int, record: SessionRecord) -> None:
-        """Ask the application what to do with a session that was bound after its caller had given up."""
-        op_id = self.op_id(seq)
-        self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
-        self.comeback.note_late(record)
-
-        def decide(confirmed: bool) -> None:
-            self.post(lambda: self._decide_late(record, confirmed))
-
-        self.dispatcher.committed_late(op_id, to_session(record), decide)
-
-    def caller_left(self, ticket: Ticket) -> None:
-        """Handle a caller that was cancelled and will never get its answer.
-
-        A session that is bound for this caller must not be owned. If it already is, it is taken off the list again. If
-        the caller was giving a session up, the program is notified of the loss, because it may have been told the
-        opposite between the cancellation and the moment this node first saw the operation.
-        """
-        ticket.deliver = None
-        session_id = ticket.request.session_id
-        if session_id and ticket.epoch is not None and ticket.epoch != self.core.owned.epoch_held(session_id):
-            self.fenced([(session_id, ticket.epoch)], GIVEN_UP)
-        if ticket.answer is None:
-            self.core.proposals.give_up(ticket.seq)
-        elif ticket.request.binds and ticket.answer.decided and ticket.answer.reason is None:
-            record = ticket.answer.record
-            if self.core.owned.strike(record.session_id, LATE_COMMIT):
-                # Other callers may know that it was owned: they bound or renewed it since, or `attach` found it here.
-                self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
-            self.committed_late(ticket.seq, record)
-
-    def _decide_late(self, record: SessionRecord, confirmed: bool) -> None:
-        core = self.core
-        if confirmed:
-            if core.stopped is None and core.replica.confirm(record):
-                self.comeback.note_accepted(record)
-                return
-            if record.session_id not in core.owned:  # Otherwise a newer binding owns it under the same epoch.
-                self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
-        if core.stopped is None:
-            core.replica.detach(record)
 
     def audited(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
         """Queue the audit events of one applied entry, and send the answers of its operations."""
@@ -522,12 +375,6 @@ class Runtime(Admission):
         """
         return max(self.machine.event_seq, self.audit.durable_number)
 
-    def report(self, kind: str, detail: str) -> None:
-        """Report an unusual event to the operator, in the log, the status and the metrics."""
-        self.counters[f"event:{kind}"] += 1
-        self.event_log.add(kind, detail)
-        log.warning("%s: %s: %s", self.node_id, kind, detail)
-
     def failed_for_good(self, reason: str, detail: str) -> None:
         """Record that the core has stopped serving. `wait_failed` now returns the reason."""
         if self.failed is None:
@@ -539,11 +386,6 @@ class Runtime(Admission):
     def fail_soon(self, reason: str, detail: str) -> None:
         """Stop serving on the next iteration of the event loop. Any thread may call this."""
         self.post(lambda: self.core.fail(reason, detail) if self.is_open else self.failed_for_good(reason, detail))
-
-    def post(self, task: Callable[[], object]) -> None:
-        """Call `task` on the node's event loop, unless that is closed. Any thread may call this."""
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(task)
 
 
 def _forget_after_fork() -> None:

@@ -11,21 +11,20 @@ from typing import TYPE_CHECKING
 
 from raftstore.compat.mapping import sticky_mapping
 from raftstore.config.timings import keys_of
-from raftstore.errors import Rejected, Unavailable
+from raftstore.errors import Unavailable
 from raftstore.ops import SESSION_ID
 from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
 from raftstore.store.core.proposals import BEFORE_PROPOSAL
 from raftstore.store.node import holds
-from raftstore.store.node.session_lists import living
+from raftstore.store.node.session_lists import living, swept
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.nodes import FORMER_CLUSTER
 from raftstore.store.ownership.records import is_lost, may_act_ms
-from raftstore.store.ownership.sweep import as_swept, ended_with_owner
 from raftstore.store.ownership.ungated import Hold, may_serve
 from raftstore.store.raft.seams import CANDIDATE, LEADER
 from raftstore.store.transport.revocations import Revocations, shown_names
 from raftstore.system.wording import counted
-from raftstore.types import OpId, Reason, Session
+from raftstore.types import OpId, Reason
 from raftstore.version import __version__
 
 if TYPE_CHECKING:
@@ -41,42 +40,6 @@ EXPLANATIONS: dict[Reason, str] = {
     Reason.NODE_FENCED: "a newer process is running with this node's id",
     Reason.OWNER_STILL_LIVE: "an older process of this node may still act for it; wait until its lease has expired",
 }
-
-
-def _read(runtime: Runtime, session_id: str) -> SessionRecord | None:
-    machine = runtime.machine
-    record = machine.sessions.get(session_id)
-    return None if record is None else as_swept(machine, record)
-
-
-def peek_session(runtime: Runtime, session_id: str) -> Session | None:
-    """Return the session from any thread, or None if only `get_session` on the node's loop can answer.
-
-    Another thread can see an entry half applied. An owner may look lost then, although the entry gives it a lease.
-    """
-    machine = runtime.machine
-    record = machine.sessions.get(session_id)
-    if record is None:
-        raise _missing(runtime, session_id)
-    return None if ended_with_owner(machine, record, machine.clock_ms) else to_session(record)
-
-
-async def get_session(runtime: Runtime, session_id: str) -> Session:
-    """Return the session from this replica. This is a coroutine only so that it can run on the node's loop.
-
-    Raises Rejected (SESSION_NOT_FOUND) if there is none, or Unavailable if this node cannot know that yet.
-    """
-    record = _read(runtime, session_id)
-    if record is None:
-        raise _missing(runtime, session_id)
-    return to_session(record)
-
-
-def _missing(runtime: Runtime, session_id: str) -> Rejected | Unavailable:
-    if not runtime.core.replica.is_joined:
-        detail = f"{runtime.node_id} has not caught up since it started, so it does not know whether the session exists"
-        return Unavailable(Reason.NO_QUORUM, detail)
-    return Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
 
 
 def role(runtime: Runtime) -> Role:
@@ -102,7 +65,7 @@ def _why_unready(runtime: Runtime) -> Unavailable | None:
     core = runtime.core
     refusal = core.why_refused()
     is_of_disk = refusal is not None and refusal.reason is Reason.OVERLOADED and not core.proposals.is_full
-    return None if is_of_disk and runtime.gateway.is_attached else refusal
+    return None if is_of_disk and runtime.server.kind == "gateway" else refusal
 
 
 def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
@@ -276,7 +239,7 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
     SESSION_ID.validate(session_id)
     core = runtime.core
     machine = runtime.machine
-    record = _read(runtime, session_id)
+    record = swept(runtime, session_id)
     elsewhere = runtime.why_elsewhere(session_id)
     refusal = core.why_refused() or elsewhere
     owner = elsewhere.owner if elsewhere is not None else None if record is None else record.owner

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from raftstore.routing import Placement
+from raftstore.store.node.serving_node import ServingNode
 from raftstore.store.ownership import TERMINATED
 from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
 
-
-def successors(node: Runtime, without: str = "", well_for_ms: int | None = None) -> Placement:
+def successors(node: ServingNode, without: str = "", well_for_ms: int | None = None) -> Placement:
     """Return the nodes that get the sessions of a stopping or lost node. All nodes agree, unless one is lagging.
 
     These are the nodes that can currently accept sessions, with their weights. If all weights are 0, the shares are
@@ -26,7 +23,7 @@ def successors(node: Runtime, without: str = "", well_for_ms: int | None = None)
     return fittest(node, (without,), lambda report: True)
 
 
-def fittest(node: Runtime, without: Container[str], counts: Callable[[GatewayReport], bool]) -> Placement:
+def fittest(node: ServingNode, without: Container[str], counts: Callable[[GatewayReport], bool]) -> Placement:
     """Return the healthiest of the nodes that can be given sessions now, and whose reports count.
 
     Only the report of a node's current process is meaningful. A node without one ranks last.
@@ -46,7 +43,7 @@ def fittest(node: Runtime, without: Container[str], counts: Callable[[GatewayRep
     return placement_of(tuple(weights.items()))
 
 
-def successor_rule(node: Runtime, placement: Placement) -> Callable[[str], str | None]:
+def successor_rule(node: ServingNode, placement: Placement) -> Callable[[str], str | None]:
     """Return a function that gives each session's successor. With an anchor it is the same for all (`Steering`)."""
     anchor = node.gateway.steering.anchor
     if anchor is None:
@@ -56,7 +53,7 @@ def successor_rule(node: Runtime, placement: Placement) -> Callable[[str], str |
     return lambda session_id: successor
 
 
-def owner_of(node: Runtime, session_id: str) -> str | None:
+def owner_of(node: ServingNode, session_id: str) -> str | None:
     """Return who owns a session, or None if there is none or it has ended."""
     record = node.machine.sessions.get(session_id)
     return None if record is None or record.state == TERMINATED else record.owner

@@ -24,7 +24,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftstore import ops
 from raftstore.errors import InvalidArgument, Rejected
@@ -32,6 +32,7 @@ from raftstore.status import FailoverResult
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Request, Ticket
 from raftstore.store.node.bridge import settle
 from raftstore.store.node.outages import Outages
+from raftstore.store.node.serving_node import ServingNode
 from raftstore.store.node.session_lists import (
     for_each,
     living,
@@ -44,9 +45,6 @@ from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.store.ownership.ungated import may_serve
 from raftstore.types import Reason
 
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
-
 STALLED_TAKEOVER_S = 1.0  # When no session has been taken for this long, any node takes what is left.
 POLL_S = 0.1  # how often a node that is waiting after an outage checks whether it may start
 BULKS_AT_ONCE = 2  # With more in flight, they would be batched into one entry, which is slow to apply.
@@ -56,7 +54,7 @@ TABLE_TRIES = 20  # maximum attempts to change the shared table, which others ma
 class Takeovers:
     """Takes over from nodes that are gone. Only the node's event loop uses it."""
 
-    def __init__(self, node: Runtime) -> None:
+    def __init__(self, node: ServingNode) -> None:
         self._node = node
         self._under_way: dict[str, asyncio.Task[None]] = {}
         self._asked_by: dict[str, str | None] = {}  # who ordered the last takeover from each node
@@ -250,7 +248,7 @@ class Takeovers:
             # Notify the application right now, so that if the session is lost or given up a moment later, the
             # notifications arrive in the right order.
             if answer.decided and answer.reason is None:
-                self._node.dispatcher.arrived([to_session(record) for record in taken(answer)])
+                self._node.server.accept([to_session(record) for record in taken(answer)])
             settle(future, answer)
 
         ticket = Ticket(request, deliver)

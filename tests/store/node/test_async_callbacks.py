@@ -36,7 +36,7 @@ async def test_each_callback_runs_to_completion_and_an_error_is_logged(is_wrappe
     for name in ("fenced", "assigned", "node_gone", "node_back", "table_changed"):
         getattr(dispatcher, f"on_{name}").append((lambda *news: hear(*news)) if is_wrapped else hear)
     dispatcher.fenced([("alice", 1)], "POLICY")
-    dispatcher.assigned("session", taken_over=True)
+    dispatcher.assigned(["session"])
     dispatcher.node_seen("gone", True)
     dispatcher.node_seen("back", False)
     dispatcher.table_changed(table := Table(7))
@@ -55,7 +55,7 @@ async def test_plain_and_async_callbacks_start_in_event_order_and_none_waits_for
     dispatcher.on_assigned.append(hangs)
     dispatcher.on_fenced.append(lambda session_id, epoch, reason: heard.append(session_id))
     for number in range(0, 6, 2):
-        dispatcher.assigned(number, taken_over=True)
+        dispatcher.assigned([number])
         dispatcher.fenced([(number + 1, 1)], "POLICY")
     dispatcher.post(done.set)
     await done.wait()

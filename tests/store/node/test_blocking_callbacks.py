@@ -145,7 +145,7 @@ def test_a_release_for_a_callback_follows_what_is_due_for_its_session(node: Bloc
     node.on_release(lambda session: heard.append(f"released {session.session_id}"))
 
     def give_up() -> None:
-        node._node._runtime.dispatcher.arrived([other, mine])
+        node._node._runtime.dispatcher.assigned([other, mine])
         detach(node, mine)
         heard.append("detached")
 
@@ -159,7 +159,7 @@ def test_many_callbacks_each_give_up_their_session(node: BlockingNode) -> None:
     ended: SimpleQueue[Session] = SimpleQueue()
     node.on_release(lambda session: None)
     node.on_assigned(lambda it: ended.put(node.terminate(it.session_id, expected_version=it.state_version)))
-    node._node._runtime.dispatcher.arrived(sessions)
+    node._node._runtime.dispatcher.assigned(sessions)
     assert [ended.get(timeout=PATIENCE_S).session_id for _ in sessions] == [it.session_id for it in sessions]
 
 

@@ -156,7 +156,7 @@ async def test_callbacks_come_in_the_order_of_their_events() -> None:
     dispatcher.on_fenced.append(lambda *_: news.append("fenced"))
     dispatcher.on_assigned.append(lambda _: news.append("assigned"))
     dispatcher.fenced([("s", 1)], "OWNER_CHANGED")
-    dispatcher.assigned(Session("s", SessionState.FROZEN, "vpn-1", 3, 7, None, 0, 1, None, 1, "vpn-1", None, "deny"))
+    dispatcher.assigned([Session("s", SessionState.FROZEN, "vpn-1", 3, 7, None, 0, 1, None, 1, "vpn-1", None, "deny")])
     await until(lambda: len(news) == 2)
     assert news == ["fenced", "assigned"]
 

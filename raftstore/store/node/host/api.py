@@ -20,7 +20,7 @@ class _Host(HandleHolder):
 
     def __init__(self, node: Node, make_handle: MakeHandle, options: Options) -> None:
         options.validate()
-        super().__init__(node, options.ttl_ms, options.keep_alive)
+        super().__init__(node, node._runtime.bindings, options.ttl_ms, options.keep_alive)
         self._make_handle = make_handle
         self._callbacks = HostCallbacks(self._runtime.dispatcher, options, self._drop)
         self.bindings.serve_host(node, None if options.on_release is None else self._callbacks.release)

@@ -38,22 +38,23 @@ class Arrivals:
         self._scan: asyncio.Task[None] | None = None
         self._refused: dict[str, None] = {}  # sessions to offer again. A timer runs while there are any.
 
+    @property
+    def has_takers(self) -> bool:
+        """Whether any holder accepts arrivals. Any thread may read it."""
+        return bool(self._takers)
+
     def add_taker(self, holder: HandleHolder) -> None:
         """Give this holder a share of the arrivals. Any thread may add the first one, even before the node starts."""
         if holder in self._takers:
             return
         self._takers.append(holder)
-        if len(self._takers) == 1:
-            self._runtime.dispatcher.take_up = self._bindings.offer
-            if self._runtime.is_open:
-                self._runtime.post(self.offer_all)
+        if len(self._takers) == 1 and self._runtime.is_open:
+            self._runtime.post(self.offer_all)
 
     def remove_taker(self, holder: HandleHolder) -> None:
         """Stop giving arrivals to this holder."""
         if holder in self._takers:
             self._takers.remove(holder)
-        if not self._takers:
-            self._runtime.dispatcher.take_up = None
 
     def offer(self, session_id: str) -> None:
         """Queue a session for a new handle, if any holder accepts arrivals."""

@@ -8,10 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from raftstore import ops
-from raftstore.errors import InvalidArgument
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
-from raftstore.store.core.proposals import Answer, Request, Requests
+from raftstore.store.core.proposals import Requests
+from raftstore.store.node.caller import Caller
 from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
@@ -20,6 +19,7 @@ from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
 from raftstore.store.node.host.unreleased import Release, Unreleased
 from raftstore.store.node.host.writes import HandleWrites, is_same_binding
+from raftstore.store.node.serving_node import ServingNode
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.sweep import TTL_EXPIRED
@@ -27,22 +27,14 @@ from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.holder import HandleHolder
-    from raftstore.store.node.node import Node
-    from raftstore.store.node.runtime import Runtime
-
-SERVED_BY_A_WORKER = Answer(
-    True,
-    Reason.NOT_RELEASED,
-    detail="a worker of this node has the session; reconnect through a worker, or detach it first",
-)
 
 
 class Bindings:
     """The handles of one node. The methods run on the node's event loop, unless they say otherwise."""
 
-    node: Node
+    node: Caller
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: ServingNode) -> None:
         self.runtime = runtime
         self.is_used = False  # whether the node has a host, or has had a worker
         self.has_workers = False  # whether it has had a worker
@@ -61,24 +53,19 @@ class Bindings:
         self._fences: list[str] = []  # the reason of each fence whose handles have not all been ended yet
         self._remembered: WeakValueDictionary[str, BaseHandle] = WeakValueDictionary()  # see `remember`
 
-    def serve_host(self, node: Node, release: Release | None) -> None:
+    def serve_host(self, node: Caller, release: Release | None) -> None:
         """Serve an embedded host from now on. Any thread may call this, before or after the node starts."""
-        if self.is_used or self.runtime.gateway.is_attached:
-            problem = "already has a SessionHost, workers or a gateway; a node can serve its sessions in only one way"
-            raise InvalidArgument("node", problem)
+        self.runtime.server.admit("host")
         self._serve(node, release)
 
     def serve_worker(self, worker: HandleHolder, release: Release) -> None:
         """Serve one more worker."""
-        if self.runtime.gateway.is_attached:
-            raise InvalidArgument("node", "is a gateway, which serves its sessions itself; use a node without one")
-        if self.is_used and not self.has_workers:
-            raise InvalidArgument("node", "has a SessionHost in its own process; use a node without one")
+        self.runtime.server.admit("workers")
         self.has_workers = True
         self.workers[worker] = None
         self._serve(worker.node, release)
 
-    def _serve(self, node: Node, release: Release | None) -> None:
+    def _serve(self, node: Caller, release: Release | None) -> None:
         self.node = node
         self.requests: Requests = self.runtime.requests
         self.unreleased.on_release = release
@@ -122,16 +109,6 @@ class Bindings:
     def is_remembered(self, handle: BaseHandle) -> bool:
         """Return whether this node has not bound the session since `remember`."""
         return self._remembered.get(handle.session_id) is handle
-
-    def would_bypass_worker(self, request: Request) -> bool:
-        """Return whether the operation would rebind a session that a worker has not released.
-
-        Workers' calls wait for the release. Other callers do not, and would serve the session at the same time as the
-        worker.
-        """
-        if not self.has_workers or (request.op is not ops.attach and request.op is not ops.reattach):
-            return False
-        return request.session_id is not None and self.unreleased.must_release(request.session_id)
 
     def is_taken(self, session_id: str) -> bool:
         """Return whether the session has a handle, or the program is currently closing one."""

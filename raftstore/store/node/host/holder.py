@@ -5,22 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftstore import ops
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.caller import Caller
 from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, checked_proof
 from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
+from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient
-from raftstore.store.node.status import peek_session
+from raftstore.store.node.session_lists import peek_session
 from raftstore.types import Binding, Reason, Session, SessionState
-
-if TYPE_CHECKING:
-    from raftstore.store.node.node import Node
 
 log = logging.getLogger("raftstore.node")
 
@@ -32,13 +31,13 @@ _PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST)  # refusals 
 class HandleHolder(ABC):
     """Any event loop may await `login`, `get` and `reconnect`. All other methods run on the node's loop."""
 
-    def __init__(self, node: Node, ttl_ms: int | None, keep_alive: bool) -> None:
+    def __init__(self, node: Caller, bindings: Bindings, ttl_ms: int | None, keep_alive: bool) -> None:
         TTL_MS.validate(ttl_ms)
         KEEP_ALIVE.validate(keep_alive)
         self.node = node
         self.requests = node._requests  # They identify the holder in the audit trail.
         self._runtime = node._runtime
-        self.bindings = self._runtime.bindings
+        self.bindings = bindings
         self._ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
         self.keep_alive_ms = self._ttl_ms if keep_alive else None
         self._calls = 0  # logins and reconnects in progress
@@ -85,17 +84,20 @@ class HandleHolder(ABC):
         self.requests.make(ops.create, (session_id, binding, ttl_ms, policy))
         BINDING.validate(binding)
         MAYBE_VALUE.validate(value)
-        time = CallTime(self.node, timeout_ms)
+        time = self._time(timeout_ms)
         return await self._bind(Login(self, session_id, binding, ttl_ms, policy, value), session_id, time)
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the session if it has not ended."""
-        time = CallTime(self.node, timeout_ms)
+        time = self._time(timeout_ms)
         ops.SESSION_ID.validate(session_id)
         session = self._peek(session_id) or await time.read(self._get(session_id, time))
         if session.state is SessionState.TERMINATED:
             raise Rejected(Reason.SESSION_TERMINATED, session)
         return session
+
+    def _time(self, timeout_ms: int | None) -> CallTime:
+        return CallTime(self.node, timeout_ms, self.bindings.writes.default_timeout_ms)
 
     def _peek(self, session_id: str) -> Session | None:
         """Return the session if this thread can read it linearizably, without the node's loop."""
@@ -130,7 +132,7 @@ class HandleHolder(ABC):
         """Continue a life, identified by the session id and its creation time. Returns the new handle."""
         session_id, created_at_ms = life
         digest = checked_proof(counter, token)
-        time = CallTime(self.node, timeout_ms)
+        time = self._time(timeout_ms)
         self.requests.make(ops.reconnect, (session_id, 0, binding, counter, digest, ttl_ms, value))
         request = HandOverRequest(session_id, counter, token=digest)
         binder = Reconnect(self, request, created_at_ms, binding, ttl_ms, value)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from raftstore.store.core.proposals import why_unread
 from raftstore.store.node import waiting
+from raftstore.store.node.admission import Admission
 from raftstore.store.node.bridge import settle
 from raftstore.store.node.fetch import lease_left_ms
 from raftstore.store.node.host import slots
@@ -24,7 +25,6 @@ from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.errors import Unavailable
-    from raftstore.store.node.runtime import Runtime
 
 BACK_OFF_MIN_MS = 50  # how long a host's call first sleeps if the node cannot see what it is waiting for
 BACK_OFF_MAX_MS = 800  # That time doubles with each attempt, up to this.
@@ -42,7 +42,7 @@ class Blocker(NamedTuple):
 _READS, _WRITES, _PREDECESSOR = Blocker("reads"), Blocker("writes"), Blocker("predecessor")
 
 
-def may_recover(runtime: Runtime, refusal: Unavailable | None) -> bool:
+def may_recover(runtime: Admission, refusal: Unavailable | None) -> bool:
     """Return whether this refusal is worth waiting out. A node that is cut off from the majority refuses at once."""
     if refusal is None or refusal.reason not in (Reason.NO_QUORUM, Reason.LEASE_LOST):
         return False
@@ -53,7 +53,7 @@ def may_recover(runtime: Runtime, refusal: Unavailable | None) -> bool:
 class Sleepers:
     """The sleeping calls of one node. Only the node's event loop uses it."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Admission) -> None:
         self._runtime = runtime
         self._blocked: dict[Blocker, OrderedDict[asyncio.Future[None], None]] = {}
         self._by_session: dict[str, dict[asyncio.Future[None], SessionRecord | None]] = {}  # with what each has seen

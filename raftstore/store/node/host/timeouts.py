@@ -7,15 +7,13 @@ While the loop runs, the call enforces its own timeout, and knows best what has 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown, Unavailable
+from raftstore.store.node.caller import Caller
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
 from raftstore.types import Reason
-
-if TYPE_CHECKING:
-    from raftstore.store.node.node import Node
 
 T = TypeVar("T")
 
@@ -34,12 +32,12 @@ class CallTime:
 
     __slots__ = ("_clock", "_node", "_until_ns")
 
-    def __init__(self, node: Node, timeout_ms: int | None) -> None:
+    def __init__(self, node: Caller, timeout_ms: int | None, default_ms: Callable[[], int]) -> None:
         node._requests.timeout_ms.validate(timeout_ms)
         runtime = node._opened()
         self._node = node
         self._clock = runtime.clock
-        timeout_ms = timeout_ms or runtime.bindings.writes.default_timeout_ms()
+        timeout_ms = timeout_ms or default_ms()
         self._until_ns = self._clock.now_ns() + timeout_ms * _NS_PER_MS
 
     @property

@@ -28,6 +28,7 @@ from raftstore.store.node.host.backlog import Backlog, in_slices
 from raftstore.store.node.host.callbacks import Pacer
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.writes import may_succeed_later
+from raftstore.store.node.server import LastValueNotSavedError
 from raftstore.store.node.session_lists import living
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import TERMINATED
@@ -40,14 +41,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.callbacks")
 
 Release = Callable[[Any], Awaitable[object]]  # releases a handle, and returns its last value
-
-
-class LastValueNotSavedError(Exception):
-    """`on_release` has succeeded, but the cluster has not saved the value that it returned."""
-
-    def __init__(self, problem: RaftstoreError) -> None:
-        outcome = "may not have been saved" if isinstance(problem, OutcomeUnknown) else "was not saved"
-        super().__init__(f"the last value from on_release {outcome} ({problem})")
 
 
 @dataclass(slots=True)

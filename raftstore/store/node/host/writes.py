@@ -25,6 +25,7 @@ from raftstore.store.node.fetch import TRANSIENT
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, WORKER_LOST, BaseHandle
 from raftstore.store.node.host.sleepers import may_recover
 from raftstore.store.node.host.timeouts import CallTime
+from raftstore.store.node.serving_node import ServingNode
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import RECOVERING, lease_length_ms
@@ -32,7 +33,6 @@ from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
-    from raftstore.store.node.runtime import Runtime
 
 HANDLE_SAVES_MAX = 4_096  # How many saves of one handle may be in progress. The next one is refused with OVERLOADED.
 
@@ -41,14 +41,14 @@ _VALUE = ops.Value()
 Find = Callable[[BaseHandle], SessionRecord | None]  # returns the session if the handle may still write to it
 
 
-def is_transient(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
+def is_transient(runtime: ServingNode, refusal: Rejected | Unavailable) -> bool:
     """Return whether a call should try again. A node that is cut off from the majority refuses immediately."""
     if isinstance(refusal, Rejected):
         return refusal.reason in TRANSIENT or refusal.reason in (Reason.NODE_NOT_LIVE, Reason.REQUEST_EXPIRED)
     return may_recover(runtime, refusal)
 
 
-def may_succeed_later(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
+def may_succeed_later(runtime: ServingNode, refusal: Rejected | Unavailable) -> bool:
     """Return whether a handle's write is worth another attempt."""
     is_over = refusal.reason in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
     return not is_over and is_transient(runtime, refusal)
@@ -110,7 +110,7 @@ class HandleWrites:
         return min(lease_length_ms(self._runtime.machine.params) + 2 * timing.op_timeout_ms, timing.op_timeout_max_ms)
 
     def _time(self, timeout_ms: int | None = None) -> CallTime:
-        return CallTime(self._bindings.node, timeout_ms)
+        return CallTime(self._bindings.node, timeout_ms, self.default_timeout_ms)
 
     # --- the program's calls ---------------------------------------------------------------------------------------
     async def save(self, handle: BaseHandle, value: bytes, timeout_ms: int | None) -> None:

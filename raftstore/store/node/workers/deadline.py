@@ -30,10 +30,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from raftstore.store.node.runtime import Runtime
+from raftstore.store.node.admission import Admission
 
 # A worker that has asked for a deadline counts as alive for this long, even if the node had no lease to give.
 WORKER_HEARD_MS = 250
@@ -50,7 +48,7 @@ class Deadline:
     It calls `on_passed` once the worker is guaranteed to have stopped serving.
     """
 
-    def __init__(self, runtime: Runtime, on_passed: Callable[[], None]) -> None:
+    def __init__(self, runtime: Admission, on_passed: Callable[[], None]) -> None:
         self._runtime = runtime
         self._on_passed = on_passed
         self._granted_ns = 0  # No deadline that the worker may have received ends later than this.

@@ -69,7 +69,7 @@ class RemoteWorker(HandleHolder):
         keep_alive: bool,
         arrivals: bool,
     ) -> None:
-        super().__init__(node, ttl_ms, keep_alive)
+        super().__init__(node, node._runtime.bindings, ttl_ms, keep_alive)
         self._send = send
         self._name = f"a worker of {self.requests.asked_by}" + (f" (process {pid})" if pid else "")
         self._losses = 0  # how many calls of `lose` are still going through their handles

@@ -192,7 +192,8 @@ def test_threads_get_the_same_handles_and_a_forked_child_gets_none(tmp_path):
 @pytest.mark.parametrize("other", ["gateway", "SessionHost"])
 async def test_a_node_that_serves_its_sessions_itself_refuses_workers(other):
     async with servers(1) as (server,):
-        server.node._runtime.gateway.is_attached = other == "gateway"
+        if other == "gateway":
+            server.node._runtime.server.kind = "gateway"
         await serve_api(server.node)
         with pytest.raises(InvalidArgument, match=other):
             async with WorkerHost(socket_of(server.node)):

@@ -1,0 +1,78 @@
+"""Handles as the node sees them: one of its servers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftstore import ops
+from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.server import Server
+from raftstore.store.ownership import SessionRecord
+from raftstore.types import Reason, Session
+
+SERVED_BY_A_WORKER = Answer(
+    True,
+    Reason.NOT_RELEASED,
+    detail="a worker of this node has the session; reconnect through a worker, or detach it first",
+)
+
+
+class HandleServer(Server):
+    """A `SessionHost`, or all workers of the node."""
+
+    def __init__(self, bindings: Bindings) -> None:
+        self._bindings = bindings
+        self._unreleased = bindings.unreleased
+        self._arrivals = bindings.arrivals
+
+    def needs_release(self) -> bool:
+        return self._bindings.is_used
+
+    follows_gaps = needs_release
+
+    def has_release_callback(self) -> bool:
+        return self._unreleased.on_release is not None
+
+    def must_release(self, session_id: str) -> bool:
+        return self._unreleased.must_release(session_id)
+
+    def is_unreleased(self, session_id: str) -> bool:
+        return self._unreleased.holder_of(session_id) is not None
+
+    def why_refused(self, request: Request) -> Answer | None:
+        """Workers' calls wait for the release. Other callers do not, and would serve the session beside the worker."""
+        if not self._bindings.has_workers or (request.op is not ops.attach and request.op is not ops.reattach):
+            return None
+        is_served = request.session_id is not None and self._unreleased.must_release(request.session_id)
+        return SERVED_BY_A_WORKER if is_served else None
+
+    def why_lapsed(self, session_id: str) -> str | None:
+        return self._bindings.why_lapsed(session_id)
+
+    def end(self, session_id: str, reason: str) -> None:
+        self._bindings.end(session_id, reason)
+
+    async def release(self, session_id: str) -> bool:
+        await self._unreleased.release(session_id)
+        return False
+
+    def logs_own_failures(self) -> bool:
+        return self._bindings.has_workers
+
+    def accept(self, sessions: Sequence[Session]) -> None:
+        if self._arrivals.has_takers:
+            for session in sessions:
+                self._bindings.offer(session.session_id)
+
+    def accepts_unbound(self) -> bool:
+        return self._arrivals.has_takers
+
+    takes_back = accepts_unbound
+
+    def offer_again(self, record: SessionRecord) -> None:
+        if self._arrivals.has_takers and self._arrivals.is_waiting(record):
+            self._bindings.offer(record.session_id)
+
+    def offer_all(self) -> None:
+        self._arrivals.offer_all()

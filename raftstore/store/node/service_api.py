@@ -1,0 +1,34 @@
+"""What `raftstore run` needs from its node beyond the public methods of `Node`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftstore.status import GatewayStatus
+from raftstore.store.node.node import Node
+from raftstore.store.transport.tls import TlsContexts
+from raftstore.types import Session
+
+
+def resume_arrivals_with(node: Node, resume: Callable[[Session], None]) -> None:
+    """Pass the sessions that arrive at a node without a gateway to `resume`, unless a worker asks for them."""
+    server = node._runtime.server
+
+    def resume_unless_taken(session: Session) -> None:
+        if not server.handles.takes_back():
+            resume(session)
+
+    node.on_assigned(resume_unless_taken)
+    server.leave_gaps_to_the_program()
+
+
+def extend_status(node: Node, more: GatewayStatus) -> None:
+    """Add these fields to the status of the node's gateway. Later changes to them show too."""
+    gateway = node._runtime.gateway
+    of_gateway = gateway.status
+    gateway.status = lambda: {**of_gateway(), **more}
+
+
+def certificates_in_use(node: Node) -> TlsContexts | None:
+    """Return the certificates that the node has loaded, or None if it uses none."""
+    return node._runtime.links.certificates
