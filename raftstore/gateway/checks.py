@@ -1,11 +1,12 @@
-"""The type shared by all of a gateway's health checks, and the faults that they find."""
+"""The types shared by all of a gateway's health checks, and the faults that they find."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
 
+from raftstore.gateway.loops import Work
 from raftstore.store.gateway_api import Fitness
 
 
@@ -15,6 +16,19 @@ class Fault(NamedTuple):
     why: str
     rank: Fitness = Fitness.DOUBTFUL
     is_way_in: bool = False  # whether it is a failed probe of the inbound path, from clients into the tunnel
+
+
+class Check(NamedTuple):
+    """One entry in a gateway's list of checks. Starting it, repeating it on demand and reporting it follow from this.
+
+    `faults` must not block, so it returns what `run` has found. A check without `run` looks when it is asked.
+    """
+
+    name: str  # appears in the log and in the status if `run` fails
+    faults: Callable[[], Iterable[Fault | None]]
+    run: Work | None = None
+    every_s: float = 0.0
+    rerun: Callable[[Work], Awaitable[None]] | None = None  # in place of one more `run`. It gets the engine's poll.
 
 
 class HealthCheck:

@@ -22,7 +22,7 @@ from raftstore.errors import Unavailable
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
 from raftstore.gateway.api import engine_of
-from raftstore.gateway.checks import Fault
+from raftstore.gateway.checks import Check, Fault
 from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.health import DATA_PATH, REPORT
 from raftstore.gateway.installed import FixedEndpoints
@@ -167,10 +167,11 @@ class WireguardGateway(Gateway, DataPath):
             self._engine.health.note_progress()
 
     async def start(self) -> None:
-        """Start serving clients, and start checking that the inner network is reachable."""
+        """Start serving clients, and start the checks."""
         await super().start()
-        self._loops.repeat(INSPECTION, self._inspect_if_due, ASK_EVERY_S)
-        self._loops.repeat(EGRESS, self._egress.poll, EGRESS_EVERY_S)
+        for check in self._checks():
+            if check.run is not None:
+                self._loops.repeat(check.name, check.run, check.every_s)
         self._loops.repeat("the endpoints of its clients", self._watch_endpoints, WATCH_EVERY_S)
         self._loops.repeat("the review of its clients", self._guard.watch, ASK_EVERY_S)
         self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
@@ -179,8 +180,6 @@ class WireguardGateway(Gateway, DataPath):
             self._loops.repeat("the announcement of its clients", self._refresh_addresses, REFRESH_EVERY_S)
         if self._settings.probe:
             self._loops.repeat("the probes", self._probes.run, COMPARE_S)
-        if self._settings.health_address:
-            self._loops.repeat(PINGS, self._health_address.ping, PING_EVERY_S)
         if self._side.check is not None:
             self._loops.repeat("the check of its announce program", self._side.check.poll, CHECK_POLL_S)
 
@@ -407,6 +406,47 @@ class WireguardGateway(Gateway, DataPath):
         found = [there[key] for key in keys if key in there and key not in self._path.handshakes.waiting]
         self._path.initiate([replace(peer, endpoint=usable_endpoint(peer.endpoint or "")) for peer in found])
 
+    # --- the checks of this machine -----------------------------------------------------------------------------------
+    def _checks(self) -> Iterator[Check]:
+        """Yield every check that can lower this gateway's rank, in the order in which the status names their faults."""
+        firewall, egress, pings = self._firewall, self._egress, self._health_address
+        yield Check("its mode", lambda: [self._side.fault])
+        yield Check("its links", self._link_faults)
+        yield Check(INSPECTION, lambda: [firewall.check.fault], self._inspect_if_due, ASK_EVERY_S, self._inspect_now)
+        yield Check("its settings", lambda: [self._comparison.fault])
+        yield Check(EGRESS, lambda: [egress.check.fault], egress.poll, EGRESS_EVERY_S)
+        if self._settings.health_address:
+            yield Check(PINGS, lambda: [pings.check.fault], pings.ping, PING_EVERY_S, self._ping_now)
+        yield Check("its setup", self._setup_faults, rerun=self._compare_until_sure)
+
+    def _link_faults(self) -> Iterator[Fault]:
+        for device in (self._settings.outer, self._settings.inner):
+            if not has_link(device):
+                yield Fault(f"{device} has no link", Fitness.UNABLE)
+        if (fault := self._setup_fault()) is not None and not has_link(self._settings.device):
+            yield Fault(fault.why, Fitness.UNABLE)
+
+    def _setup_fault(self) -> Fault | None:
+        return self._restorer.check.fault if self._broken is None else Fault(self._broken)
+
+    def _setup_faults(self) -> Iterator[Fault | None]:
+        if DATA_PATH not in self._loops.last_errors:  # Otherwise the engine reports the same failure.
+            yield self._setup_fault()
+
+    async def _compare_until_sure(self, poll: Work) -> None:
+        self._restorer.hurry()
+        await poll()
+        if self._restorer.check.is_unsure:
+            await poll()
+
+    async def _ping_now(self, _poll: Work) -> None:
+        if self._health_address.check.fault is None:
+            await self._loops.once_more(PINGS)
+
+    async def _inspect_now(self, _poll: Work) -> None:
+        self._firewall.schedule.hurry()
+        await self._loops.once_more(INSPECTION)
+
     async def _inspect_if_due(self) -> None:
         if self._firewall.is_due():
             await self._inspect()
@@ -422,18 +462,8 @@ class WireguardGateway(Gateway, DataPath):
         return [*self._local_faults(), *self._probes.faults]
 
     def _local_faults(self) -> Iterator[Fault]:
-        if self._side.fault is not None:
-            yield self._side.fault
-        for device in (self._settings.outer, self._settings.inner):
-            if not has_link(device):
-                yield Fault(f"{device} has no link", Fitness.UNABLE)
-        of_setup = self._restorer.check.fault if self._broken is None else Fault(self._broken)
-        if of_setup is not None and not has_link(self._settings.device):
-            yield Fault(of_setup.why, Fitness.UNABLE)
-        if DATA_PATH in self._loops.last_errors:
-            of_setup = None  # The engine reports the same failure.
-        checked = self._firewall.check.fault, self._comparison.fault, self._egress.check.fault
-        yield from filter(None, (*checked, self._health_address.check.fault, of_setup))
+        for check in self._checks():
+            yield from filter(None, check.faults())
 
     def is_disputed(self) -> bool:
         """Return whether a probe by or of this gateway is disputed."""
@@ -445,19 +475,15 @@ class WireguardGateway(Gateway, DataPath):
 
     async def run_checks(self, poll: Work) -> None:
         """Run all checks concurrently, and read the latest probe results."""
-        self._firewall.schedule.hurry()
-        checks = [self._loops.once_more(INSPECTION), self._loops.once_more(EGRESS), self._compare_until_sure(poll)]
-        if self._settings.health_address and self._health_address.check.fault is None:
-            checks.append(self._loops.once_more(PINGS))
-        await asyncio.gather(*checks)
+        await asyncio.gather(*(self._rerun(check, poll) for check in self._checks()))
         if self._settings.probe:
             self._probes.judge_again()
 
-    async def _compare_until_sure(self, poll: Work) -> None:
-        self._restorer.hurry()
-        await poll()
-        if self._restorer.check.is_unsure:
-            await poll()
+    async def _rerun(self, check: Check, poll: Work) -> None:
+        if check.rerun is not None:
+            await check.rerun(poll)
+        elif check.run is not None:
+            await self._loops.once_more(check.name)
 
     def traffic(self) -> Traffic:
         """Return what WireGuard's byte counters show."""
