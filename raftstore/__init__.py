@@ -81,14 +81,14 @@ if TYPE_CHECKING:
     from raftstore.local import blocking_local_cluster, local_cluster
     from raftstore.sealing import Seal, SealError
     from raftstore.store.node.blocking import BlockingNode
-    from raftstore.store.node.host.api import BlockingSessionHost, SessionHost
     from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
+    from raftstore.store.node.host_api import BlockingSessionHost, SessionHost
     from raftstore.store.node.node import Node
 else:
     _MODULE_OF = {
         "BlockingNode": "raftstore.store.node.blocking",
         "BlockingSessionHandle": "raftstore.store.node.host.handles",
-        "BlockingSessionHost": "raftstore.store.node.host.api",
+        "BlockingSessionHost": "raftstore.store.node.host_api",
         "BlockingWorkerHost": "raftstore.client.worker.api",
         "ClusterConfig": "raftstore.config",
         "Gateway": "raftstore.gateway",
@@ -96,7 +96,7 @@ else:
         "Seal": "raftstore.sealing",
         "SealError": "raftstore.sealing",
         "SessionHandle": "raftstore.store.node.host.handles",
-        "SessionHost": "raftstore.store.node.host.api",
+        "SessionHost": "raftstore.store.node.host_api",
         "WorkerHost": "raftstore.client.worker.api",
         "blocking_local_cluster": "raftstore.local",
         "local_cluster": "raftstore.local",

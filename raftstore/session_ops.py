@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.types import Binding, Session
 
 PROMISE_MS = 250  # how long `promise` holds a session by default

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import ConfigError, RaftstoreError, blocking_local_cluster, local_cluster, ops
+from raftstore import ConfigError, RaftstoreError, blocking_local_cluster, local_cluster
 from raftstore.local import LocalProcesses, NodeFailed
+from raftstore.protocol import ops
 from raftstore.store.node import runtime
 
 

@@ -5,8 +5,9 @@ import time
 
 import pytest
 
-from raftstore import BlockingNode, InvalidArgument, Node, ops
+from raftstore import BlockingNode, InvalidArgument, Node
 from raftstore.client import Client
+from raftstore.protocol import ops
 from raftstore.system.wording import counted
 
 BINDING = ("t1", "udp", "h:1")

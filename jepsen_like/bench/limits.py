@@ -25,8 +25,8 @@ from pathlib import Path
 
 import msgpack
 
-from raftstore import ops
 from raftstore.config import ClusterConfig
+from raftstore.protocol import ops
 from raftstore.store.ownership.batches import pack_op
 from raftstore.store.transport.tls import TlsFiles, client_context, server_context
 from raftstore.testing.child import EXIT_WAIT_S, dies_with_parent

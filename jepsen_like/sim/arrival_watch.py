@@ -14,7 +14,7 @@ from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore import SessionState
-from raftstore.ops import HANDLES_LEVEL
+from raftstore.protocol.ops import HANDLES_LEVEL
 from raftstore.store.ownership import SessionRecord
 
 OFFER_MAX_NS = 1_000 * MS

@@ -10,8 +10,8 @@ from jepsen_like.history_values import session_value
 from jepsen_like.sim.load import SimLoad, kind_of
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
-from raftstore import ops
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.protocol import ops
 from raftstore.store.node.node import Node
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event, event_as_dict

@@ -35,8 +35,8 @@ CONSTANTS: dict[str, tuple[int, ...]] = {  # the dotted path of each constant, a
     "raftstore.store.core.replica.TRIES_AT_ONCE_MAX": (1,),
     "raftstore.store.core.leader.ENTRIES_IN_FLIGHT_MAX": (1, 2),
     "raftstore.store.core.leader.FORWARDED_GROUPS_MAX": (1, 2),
-    "raftstore.store.node.session_lists.SESSIONS_AT_ONCE": (1,),
-    "raftstore.store.node.session_lists.SCAN_BATCH": (1,),
+    "raftstore.store.node.intake.session_lists.SESSIONS_AT_ONCE": (1,),
+    "raftstore.store.node.intake.session_lists.SCAN_BATCH": (1,),
     "raftstore.store.core.proposals.DECIDED_OPS_MAX": (1,),
     "raftstore.store.core.peer_exchange.READS_WAITING_MAX": (1, 3),
     "raftstore.store.core.replica.COMPARE_EVERY_MS": (100, 60_000),
@@ -67,15 +67,15 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.store.node.host.backlog.SLICE_HANDLES_MAX": (1, 2),
     "raftstore.store.node.host.callbacks.CALLBACKS_AT_ONCE_MAX": (1, 2),
     "raftstore.store.node.host.writes.HANDLE_SAVES_MAX": (1, 2),
-    "raftstore.store.node.bridge.INBOX_MAX": (4, 16),
-    "raftstore.store.node.bulk_moves.BULK_SESSIONS_MAX": (1, 3),
-    "raftstore.store.node.drain.PARTS_AT_ONCE": (1,),
-    "raftstore.store.node.takeover.BULKS_AT_ONCE": (1,),
-    "raftstore.store.node.listing.LISTINGS_MAX": (1,),
-    "raftstore.store.node.listing.IDS_AT_ONCE": (1, 3),
-    "raftstore.store.node.listing.RECORDS_AT_ONCE": (1, 3),
-    "raftstore.store.node.listing.EVENTS_AT_ONCE_MAX": (1, 3),
-    "raftstore.store.node.releases.UNRELEASED_SHOWN_MAX": (1,),
+    "raftstore.store.node.intake.bridge.INBOX_MAX": (4, 16),
+    "raftstore.store.node.moves.bulk_moves.BULK_SESSIONS_MAX": (1, 3),
+    "raftstore.store.node.moves.drain.PARTS_AT_ONCE": (1,),
+    "raftstore.store.node.moves.takeover.BULKS_AT_ONCE": (1,),
+    "raftstore.store.node.intake.listing.LISTINGS_MAX": (1,),
+    "raftstore.store.node.intake.listing.IDS_AT_ONCE": (1, 3),
+    "raftstore.store.node.intake.listing.RECORDS_AT_ONCE": (1, 3),
+    "raftstore.store.node.intake.listing.EVENTS_AT_ONCE_MAX": (1, 3),
+    "raftstore.store.node.serving.releases.UNRELEASED_SHOWN_MAX": (1,),
     "raftstore.store.node.event_log.SECURITY_EVENTS_MAX": (1,),
     "raftstore.store.core.membership.REQUESTS_MAX": (1,),
     "raftstore.store.core.peer_exchange.HAND_OVERS_MAX": (1, 2),
@@ -95,7 +95,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.store.node.host.slots.CALL_WAKES_MAX": (1, 2),
 }
 # Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
-KEPT_COPIES = ("raftstore.store.node.comeback.LATE_BINDINGS_MAX",)
+KEPT_COPIES = ("raftstore.store.node.serving.comeback.LATE_BINDINGS_MAX",)
 USUAL = {
     "raftstore.store.core.replica.COMPARE_EVERY_MS": 2_000
 }  # applied to all seeds, because runs last less than a minute

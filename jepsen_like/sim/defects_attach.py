@@ -6,10 +6,11 @@ from typing import Any
 
 from jepsen_like.sim.defects import Defect, Mutant, attribute
 from raftstore.errors import OutcomeUnknown
-from raftstore.store.node import attach, node
-from raftstore.store.node.attach import Attachment
+from raftstore.store.node import node
+from raftstore.store.node.intake.session_turns import SessionTurns
+from raftstore.store.node.moves import attach
+from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.node.runtime import Runtime
-from raftstore.store.node.session_turns import SessionTurns
 from raftstore.types import Reason
 
 OF_A_RACE = {Reason.OWNERSHIP_CONFLICT, Reason.VERSION_MISMATCH, Reason.SESSION_FROZEN}

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.defects import Defect, attribute, replaced, several
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
-from raftstore.store.node import hand_over
 from raftstore.store.node.host import binders
 from raftstore.store.node.host.binders import Binder, Login, Reconnect
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.unreleased import Unreleased
+from raftstore.store.node.moves import hand_over
 from raftstore.store.ownership import transitions
 
 

@@ -10,13 +10,14 @@ from raftstore.store.core import lease, peer_exchange, replica
 from raftstore.store.core.agreement import Agreement
 from raftstore.store.core.core import Core
 from raftstore.store.core.lease import ClusterClock
-from raftstore.store.node import dispatch, runtime
-from raftstore.store.node.attach import Attachment
-from raftstore.store.node.comeback import Comeback
-from raftstore.store.node.persistence import DiskWatch, Persistence
-from raftstore.store.node.promises import Promises
-from raftstore.store.node.releases import Releases
+from raftstore.store.node import runtime
+from raftstore.store.node.disk.persistence import DiskWatch, Persistence
+from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.node.runtime import Runtime
+from raftstore.store.node.serving import dispatch
+from raftstore.store.node.serving.comeback import Comeback
+from raftstore.store.node.serving.promises import Promises
+from raftstore.store.node.serving.releases import Releases
 from raftstore.store.ownership import nodes
 from raftstore.store.raft.election import Elections
 from raftstore.store.raft.hardened import HardenedSyncObj

@@ -7,7 +7,7 @@ from typing import Any
 
 from jepsen_like.sim.defects import Defect, Mutant, attribute, edit, patched, replaced, several
 from jepsen_like.sim.defects_node import NODE_MUTANTS
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core import leader
 from raftstore.store.core import replica as replicas
 from raftstore.store.node import status

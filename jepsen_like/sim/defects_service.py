@@ -9,14 +9,15 @@ from jepsen_like.sim.defects import Defect, attribute, patched, several
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.hook import Hook
 from raftstore.store.core import membership
-from raftstore.store.gateway_api import GatewayApi
-from raftstore.store.node import fetch, node
-from raftstore.store.node.attach import Attachment
-from raftstore.store.node.drain import Drain
-from raftstore.store.node.outages import Outages
-from raftstore.store.node.releases import Releases
-from raftstore.store.node.server import Servers
-from raftstore.store.node.session_lists import usable
+from raftstore.store.node import node
+from raftstore.store.node.gateway_api import GatewayApi
+from raftstore.store.node.intake.session_lists import usable
+from raftstore.store.node.moves import fetch
+from raftstore.store.node.moves.attach import Attachment
+from raftstore.store.node.moves.drain import Drain
+from raftstore.store.node.moves.outages import Outages
+from raftstore.store.node.serving.releases import Releases
+from raftstore.store.node.serving.server import Servers
 from raftstore.store.ownership import gateway_reports, sweep, ungated
 from raftstore.store.ownership.records import TERMINATED
 from raftstore.store.raft.election import Elections

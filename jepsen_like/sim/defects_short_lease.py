@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.defects import Defect, attribute, replaced
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core import short_lease
 from raftstore.store.core.replica import Replica
 from raftstore.store.core.short_lease import EarlyEnds, Pulses, Voter

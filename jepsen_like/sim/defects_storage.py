@@ -9,7 +9,7 @@ from jepsen_like.sim.defects import Defect, attribute, edit, several
 from raftstore.errors import CorruptionError
 from raftstore.store.audit import ending
 from raftstore.store.audit.files import AuditFileWriter
-from raftstore.store.node.persistence import Persistence
+from raftstore.store.node.disk.persistence import Persistence
 from raftstore.store.ownership import StateMachine
 from raftstore.store.storage import wal
 from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotWriter

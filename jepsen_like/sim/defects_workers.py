@@ -20,7 +20,7 @@ from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import HostCallbacks
 from raftstore.store.node.host.unreleased import Unreleased
-from raftstore.store.node.releases import Releases
+from raftstore.store.node.serving.releases import Releases
 from raftstore.store.node.workers import deadline, worker
 from raftstore.store.node.workers.deadline import Deadline
 from raftstore.store.node.workers.worker import RemoteWorker

@@ -26,8 +26,8 @@ from raftstore.errors import RaftstoreError, Rejected
 from raftstore.store.audit.lines import parse_line
 from raftstore.store.audit.read import list_files, open_lines
 from raftstore.store.audit.verify import verify_files
-from raftstore.store.node.dispatch import RELEASE_MAX_S
 from raftstore.store.node.node import Node
+from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.store.ownership.records import is_lost
 from raftstore.store.raft.seams import LEADER
 from raftstore.types import Binding, Reason, SessionState

@@ -23,7 +23,7 @@ from jepsen_like.sim.world import World
 from raftstore.config.tables import BALANCED
 from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
-from raftstore.store.gateway_api import Fitness
+from raftstore.store.node.gateway_api import Fitness
 from raftstore.store.ownership.events import Event, event_as_dict
 
 POLL_NS = 250 * MS

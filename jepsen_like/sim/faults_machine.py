@@ -11,7 +11,7 @@ from random import Random
 from jepsen_like.sim.faults_network import FaultBase
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.virtual_time import MS
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Request, Ticket
 
 KEEPS = (0.0, 0.3, 0.7, 1.0)  # the share of unsynced changes that survive a power loss

@@ -15,7 +15,7 @@ from jepsen_like.sim.mode_floating import FloatingWatch
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.tunnels import Client, Habit
 from jepsen_like.sim.virtual_time import MS
-from raftstore.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS
 
 AGAIN_MS = (300, 3_000)  # the delay before the network changes again
 SILENCE_MS = 9_000

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from jepsen_like.sim.scenes import Scene, ailing, busy_servers, callers, calm, races, under, usual
 from jepsen_like.sim.script import SESSIONS
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
-from raftstore.ops import BULK_ENTRY_BYTES_MIN
+from raftstore.protocol.ops import BULK_ENTRY_BYTES_MIN
 
 
 class Finding(NamedTuple):

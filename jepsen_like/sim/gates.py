@@ -22,7 +22,7 @@ from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.loops import COMPARE_S, GUARD_S
 from raftstore.gateway.modes.floating import Floating
-from raftstore.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.types import SessionState
 
 POLL_NS = 50 * MS

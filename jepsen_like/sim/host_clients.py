@@ -25,7 +25,7 @@ from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore import Binding, RaftstoreError, Reason, Session, SessionHandle, SessionState, Table
-from raftstore.ops import HANDLES_LEVEL
+from raftstore.protocol.ops import HANDLES_LEVEL
 
 WAYS = {  # relative weights
     "login": 1.5,

@@ -19,7 +19,7 @@ from jepsen_like.sim.process import RELEASE_FAILS, Process
 from jepsen_like.sim.virtual_time import MS, SimLoop
 from jepsen_like.sim.world import World
 from raftstore import SessionHandle, SessionHost, WorkerHost
-from raftstore.store.node.dispatch import RELEASE_MAX_S
+from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
 POLL_MS = 1_000  # the interval between checks for false handles that have not ended

@@ -19,8 +19,8 @@ from jepsen_like.history_values import session_value
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
-from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.protocol import ops
 from raftstore.store.node.node import Node
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 

@@ -36,7 +36,7 @@ from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import ModeContext
 from raftstore.gateway.standby import WarmClient, WarmPath
 from raftstore.gateway.traffic import Traffic
-from raftstore.gateway_names import ADDRESS, NOWHERE
+from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Session
 
 FAILURES_TO_PASS_ON = 2

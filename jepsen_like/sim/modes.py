@@ -25,7 +25,7 @@ from jepsen_like.sim.world import World
 from raftstore.errors import Rejected, Unavailable
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.modes.mode import ModeMaker
-from raftstore.gateway_names import NOWHERE
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.types import Binding, Session
 
 POLL_NS = 250 * MS

@@ -16,7 +16,7 @@ from jepsen_like.history_values import entries_value, table_value
 from jepsen_like.sim.load import SimLoad
 from jepsen_like.sim.process import Process
 from raftstore.errors import OutcomeUnknown, RaftstoreError
-from raftstore.ops import BULK_ENTRY_BYTES_MIN, TABLE_CHANGES_MAX
+from raftstore.protocol.ops import BULK_ENTRY_BYTES_MIN, TABLE_CHANGES_MAX
 from raftstore.types import Table
 
 SHARE = 0.15  # the number of operators per session operation

@@ -19,7 +19,7 @@ from jepsen_like.sim.releases import OLD
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import SHARED
 from raftstore.members import ClusterMap
-from raftstore.ops import BULK_ENTRY_BYTES_MIN
+from raftstore.protocol.ops import BULK_ENTRY_BYTES_MIN
 
 NETWORK_FAULTS = (
     *("isolate", "halves", "one_way", "bridge", "ring", "break", "slow_net", "loss", "bandwidth", "slow_peer"),

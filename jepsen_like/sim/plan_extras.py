@@ -13,7 +13,7 @@ from typing import NamedTuple
 from jepsen_like.sim.plan import RESTORE, UPGRADE, HostSettings, Moment, Plan
 from jepsen_like.sim.plan_overload import with_overload
 from raftstore.members import LEVEL_MAX
-from raftstore.ops import HANDLES_LEVEL
+from raftstore.protocol.ops import HANDLES_LEVEL
 
 SHORT_STALL = "short_stall"
 SHORT_STALLS = 8

@@ -11,7 +11,7 @@ from random import Random
 from jepsen_like.sim.bounds import BACKLOG_WORKERS, HOST_BOUNDS, draw_bounds
 from jepsen_like.sim.plan import RESTORE, Plan
 from jepsen_like.sim.plan_extras import upgraded_from
-from raftstore.ops import HANDLES_LEVEL
+from raftstore.protocol.ops import HANDLES_LEVEL
 
 STREAM = "varied hosts 38"  # This name keeps the seeds that `.ci/run` gives to the compiled build plain.
 VARIED = 0.8  # the share of seeds with hosts that get any of the following

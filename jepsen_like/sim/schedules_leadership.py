@@ -12,8 +12,8 @@ from jepsen_like.sim.schedules_short_lease import LOGGED_MS, SHORT
 from jepsen_like.sim.script import Schedule, ScriptedRun, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from raftstore.config.tables import FLOATING
-from raftstore.gateway_names import ADDRESS
 from raftstore.members import WITNESS
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.store.core.leadership import REST_NS, SETTLE_NS
 
 

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.script import Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.virtual_time import MS
-from raftstore import ops
 from raftstore.members import LEARNER, SHORT_LEASE
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Request, Ticket
 
 SHORT_MS = 500

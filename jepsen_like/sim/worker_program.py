@@ -20,8 +20,8 @@ from jepsen_like.sim.worker_socket import SocketEnd, join
 from jepsen_like.sim.world import World
 from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
 from raftstore.client.worker.worker import WorkerClient
-from raftstore.store.node.bridge import Bridge
 from raftstore.store.node.host.callbacks import Options
+from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.workers.link import WorkerLink
 from raftstore.store.node.workers.wire import Message
 

@@ -12,7 +12,7 @@ from jepsen_like.tunnel.networks import INTERFACE, VXLAN, Lan, RoutedNetwork, ad
 from jepsen_like.tunnel.site import LAN, ROUTED, TRANSLATING, ModeSite, Order, Setup
 from raftstore import deploy
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
-from raftstore.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.network import CLIENTS, GatewayNetwork
 
 ANNOUNCE_ROUTE = deploy.path("announce-route")

@@ -21,8 +21,8 @@ from jepsen_like.tunnel.user import Crowd, SlowPath, User
 from jepsen_like.tunnel.waiting import until
 from jepsen_like.tunnel.watch import Watch, moves
 from raftstore.gateway import NOWHERE
-from raftstore.store.gateway_api import HEALTHY_FOR_MS
-from raftstore.store.node.outages import WAIT_MAX_MS
+from raftstore.store.node.gateway_api import HEALTHY_FOR_MS
+from raftstore.store.node.moves.outages import WAIT_MAX_MS
 from raftstore.types import Session, SessionState
 
 FLOWING = 100  # This many answers show that traffic is flowing.

@@ -10,7 +10,7 @@ from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress, show, shown, table_of_one
 from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership, undrain_node
-from raftstore.ops import NUMBER_MAX
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.system.durations import format_duration
 from raftstore.system.time_options import Duration
 from raftstore.system.wording import counted

@@ -10,7 +10,7 @@ from raftstore.cli.output import show, table_of
 from raftstore.cli.target import Target, common_options, output_option
 from raftstore.compat.cli_route import json_map, weights_at_node, with_old_keys
 from raftstore.compat.options import certificate_options, from_node_option
-from raftstore.ops import Word
+from raftstore.protocol.ops import Word
 from raftstore.routing import FORMS, FORMULA, Placement
 
 _MAPS = {**FORMS, "json": json_map}

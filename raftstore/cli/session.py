@@ -28,7 +28,7 @@ from raftstore.client import Client, Forbidden, Placed
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
 from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
-from raftstore.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
+from raftstore.protocol.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson
 from raftstore.system.durations import format_exact_duration
 from raftstore.system.shell import quoted

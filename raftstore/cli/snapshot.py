@@ -23,7 +23,7 @@ from raftstore.install.machine import locked
 from raftstore.manage.backup.files import BackupFile
 from raftstore.manage.backup.recovery import CONFIRMATION, recover_cluster, restore_cluster
 from raftstore.manage.backup.saving import SavedState, UnreadBackup, download_backup, load_backup, stream_backup
-from raftstore.ops import NUMBER_MAX
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.store.ownership.records import STATE_NAMES
 from raftstore.store.storage.wal_format import digest16
 from raftstore.system.shell import quoted

@@ -15,7 +15,7 @@ from raftstore.cli.output import show
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import output_option
 from raftstore.members import read_map_entry
-from raftstore.ops import OP_NAMES
+from raftstore.protocol.ops import OP_NAMES
 from raftstore.store.ownership.batches import BATCH_FORMAT, decode_batch, who_asked
 from raftstore.store.raft.entries import check_entries, unknown_entry_format
 from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR

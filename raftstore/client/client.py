@@ -39,7 +39,7 @@ from raftstore.compat import client as compat
 from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
-from raftstore.ops import (
+from raftstore.protocol.ops import (
     CREATES,
     REVIVES,
     SESSION_ID,

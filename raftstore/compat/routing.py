@@ -17,7 +17,7 @@ from raftstore.compat.notices import warn
 from raftstore.config import WEIGHT_MAX
 from raftstore.config.placement import CHECK_CHARS, FORMS, FORMULA, MINTED_CHARS, Placement, is_minted, minted_prefix
 from raftstore.errors import InvalidArgument
-from raftstore.ops import Word
+from raftstore.protocol.ops import Word
 
 KEY_BYTES_MIN = 16  # A shorter key can be guessed.
 NODES_MAX = 64

@@ -17,7 +17,7 @@ from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.doctor.tcp_ports import OWN_PORT
 from raftstore.errors import ConfigError
 from raftstore.gate import BpfDeniedError, find_obstacle
-from raftstore.gate_order import describe, programs_before
+from raftstore.gate.order import describe, programs_before
 from raftstore.store.admin.health_port import BODIES
 from raftstore.store.transport.key_modes import advice_on_mode
 from raftstore.system.programs import which

@@ -3,7 +3,7 @@
 There are two kinds. `Gateway` serves the clients of the shared table with a data path that a subclass implements.
 `Hook` serves the clients that arrive at any VPN, by calling a program. docs/architecture.md says which one to build on.
 
-Both reach their node only through `raftstore/store/gateway_api.py`, and share these parts:
+Both reach their node only through `raftstore/store/node/gateway_api.py`, and share these parts:
 
 | file | job |
 |---|---|
@@ -36,7 +36,7 @@ Both reach their node only through `raftstore/store/gateway_api.py`, and share t
 
 from raftstore.gateway.api import Gateway
 from raftstore.gateway.user_space import UserSpaceGate
-from raftstore.gateway_names import ASLEEP, NOWHERE
-from raftstore.store.gateway_api import take_up
+from raftstore.protocol.gateway_names import ASLEEP, NOWHERE
+from raftstore.store.node.gateway_api import take_up
 
 __all__ = ["ASLEEP", "NOWHERE", "Gateway", "UserSpaceGate", "take_up"]

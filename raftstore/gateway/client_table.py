@@ -16,7 +16,14 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import chain
 
-from raftstore.store.gateway_api import GATEWAYS, GatewayApi, GatewayReport, Leases, entries_without_gate, with_changes
+from raftstore.store.node.gateway_api import (
+    GATEWAYS,
+    GatewayApi,
+    GatewayReport,
+    Leases,
+    entries_without_gate,
+    with_changes,
+)
 from raftstore.system.clock import SystemClock
 from raftstore.types import Table
 

@@ -16,7 +16,7 @@ from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import Work
 from raftstore.gateway.traffic import Traffic
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import DataPathInfo, Fitness
+from raftstore.store.node.gateway_api import DataPathInfo, Fitness
 from raftstore.types import Session
 
 if TYPE_CHECKING:

@@ -1,8 +1,8 @@
 """The gate's deadline, and why it is safe to advance it.
 
-The gate is an eBPF filter that drops the data path's packets after a deadline (`raftstore/gate.py`). It works even if
-the process has crashed or hangs. Only `GateDeadline.advance` extends the deadline. Ten times a second, a gateway runs
-this check:
+The gate is an eBPF filter that drops the data path's packets after a deadline (`raftstore/gate/__init__.py`). It works
+even if the process has crashed or hangs. Only `GateDeadline.advance` extends the deadline. Ten times a second, a
+gateway runs this check:
 
 1. It reads the expiry time of its node's lease. The node has applied everything that precedes that lease in the log.
 2. It finds the clients that are in its data path, but do not belong to this node. These must be removed.
@@ -65,7 +65,7 @@ from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway.closures import ClosureLog
 from raftstore.gateway.user_space import UserSpaceGate
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import GatewayApi, LoggedLease
+from raftstore.store.node.gateway_api import GatewayApi, LoggedLease
 from raftstore.system.clock import SystemClock
 
 GateOpener = Callable[[str], Gate]

@@ -6,7 +6,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from raftstore.gateway.installed import InstalledClient
-from raftstore.gateway_names import ASLEEP, NOWHERE, UNANSWERED
+from raftstore.protocol.gateway_names import ASLEEP, NOWHERE, UNANSWERED
 from raftstore.types import Binding, Session, SessionState
 
 ASLEEP_NS = 180 * 10**9  # A client that is silent this long is idle, and says nothing about the gateway.

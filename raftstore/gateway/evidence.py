@@ -32,7 +32,7 @@ from raftstore.gateway.installed import DialledEndpoint, InstalledClient, Instal
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.gateway.traffic import ASKING_NS
-from raftstore.gateway_names import has_no_answer
+from raftstore.protocol.gateway_names import has_no_answer
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 

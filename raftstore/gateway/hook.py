@@ -55,7 +55,7 @@ from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import LEASE_LAPSED, Fitness, GatewayApi, Node, take_up
+from raftstore.store.node.gateway_api import LEASE_LAPSED, Fitness, GatewayApi, Node, take_up
 from raftstore.types import Session, SessionState
 
 PROGRAMS_AT_ONCE = 32  # concurrent `acquire` calls, and as many `release` calls. Further calls queue.

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import orjson
 
 from raftstore.errors import RaftstoreError
-from raftstore.store.gateway_api import RELEASE_MAX_S
+from raftstore.store.node.gateway_api import RELEASE_MAX_S
 from raftstore.system.programs import start_program, wait_or_kill
 
 DECLARATION_BYTES_MAX = 65_536  # A program must declare its optional commands within this many bytes of its start.

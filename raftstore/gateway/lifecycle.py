@@ -20,7 +20,7 @@ import logging
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.loops import Loops, Work
-from raftstore.store.gateway_api import RELEASE_MAX_S, GatewayApi
+from raftstore.store.node.gateway_api import RELEASE_MAX_S, GatewayApi
 
 log = logging.getLogger("raftstore.gateway")
 

@@ -45,7 +45,7 @@ from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.sessions import GatewaySessions, refusers_of
 from raftstore.gateway.standby import WarmStandby
 from raftstore.routing import Placement
-from raftstore.store.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
+from raftstore.store.node.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session, SessionState, Table
 

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from raftstore.gate import FOR_GOOD, Gate
-from raftstore.gate_order import USES
+from raftstore.gate.order import USES
 from raftstore.install.machine import locked
 from raftstore.system.steps import PlannedStep
 from raftstore.wireguard.kernel.gate_filters import gated_devices

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 
-from raftstore import ops
 from raftstore.client import Client
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.manage.cluster import Cluster
@@ -14,6 +13,7 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
 from raftstore.members import why_level_too_low
+from raftstore.protocol import ops
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer, UndrainAnswer
 from raftstore.system.wording import counted, sessions_wait
 from raftstore.types import Reason

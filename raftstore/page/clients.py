@@ -13,10 +13,10 @@ from ipaddress import ip_address
 from typing import Any, NamedTuple
 
 from raftstore.errors import RaftstoreError
-from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_clients
 from raftstore.page.lanes import Phase, TrailCache
+from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import printable
 

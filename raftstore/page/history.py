@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftstore.gateway_names import NOWHERE
+from raftstore.protocol.gateway_names import NOWHERE
 
 Event = Mapping[str, Any]
 

@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.page.history import Event, address_in, is_takeover
 from raftstore.page.leases import LeaseHistory, LeaseState
+from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Session
 
 EVENTS_MAX = 10_000  # how many recent audit events are kept

@@ -15,7 +15,6 @@ from raftstore.client import Client
 from raftstore.config import NodeConfig
 from raftstore.config.tables import FLOATING
 from raftstore.errors import InvalidArgument, RaftstoreError
-from raftstore.gateway_names import ADDRESS
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.links import ask_until_settled
 from raftstore.manage.remarks import remarks
@@ -28,6 +27,7 @@ from raftstore.page.clients import ClientList, Selection
 from raftstore.page.headline import summary
 from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Phase, SessionHistory, TrailCache, lane
 from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.status import Status
 from raftstore.types import Session, SessionState
 

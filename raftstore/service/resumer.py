@@ -10,7 +10,7 @@ import asyncio
 import logging
 
 from raftstore.errors import RaftstoreError
-from raftstore.store.gateway_api import Node, take_up
+from raftstore.store.node.gateway_api import Node, take_up
 from raftstore.types import Session, SessionState
 
 log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftstore import ops
 from raftstore.members import ClusterMap
+from raftstore.protocol import ops
 
 
 def greatest_change(cluster_map: ClusterMap | None) -> ops.TableChanges:

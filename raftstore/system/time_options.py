@@ -6,7 +6,7 @@ import time
 
 import click
 
-from raftstore.ops import NUMBER_MAX
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.system.durations import UNITS_MS, format_exact_duration, parse_duration, tidied
 from raftstore.system.times import format_time, parse_coming_time, parse_time
 

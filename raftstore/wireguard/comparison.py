@@ -22,7 +22,7 @@ from raftstore.config import WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.gateway.checks import Fault
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import Fitness, GatewayApi
+from raftstore.store.node.gateway_api import Fitness, GatewayApi
 from raftstore.system.wording import counted
 from raftstore.wireguard.kernel.forwarding import ExtraLan
 from raftstore.wireguard.shared_settings import (

@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.gateway.checks import HealthCheck
-from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
+from raftstore.protocol.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.types import Session
 from raftstore.wireguard.kernel import next_hops
 from raftstore.wireguard.kernel import state as kernel

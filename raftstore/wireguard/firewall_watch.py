@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 
 from raftstore.config import WireguardTable
 from raftstore.gateway.checks import HealthCheck
-from raftstore.store.gateway_api import Fitness
+from raftstore.store.node.gateway_api import Fitness
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.findings import Finding, Impact

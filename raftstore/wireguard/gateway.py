@@ -30,7 +30,7 @@ from raftstore.gateway.loops import COMPARE_S, Work
 from raftstore.gateway.standby import WarmPath
 from raftstore.gateway.traffic import Traffic
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import DataPathInfo, Fitness, Node
+from raftstore.store.node.gateway_api import DataPathInfo, Fitness, Node
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.types import Session, Table

@@ -4,11 +4,12 @@ import json
 
 import pytest
 
-from raftstore import Binding, ops
+from raftstore import Binding
 from raftstore.cli.audit import line_of
 from raftstore.config.tables import AuditTable
-from raftstore.gateway_names import ASLEEP, NOWHERE
 from raftstore.members import CLIENT_ADDRESSES, Member
+from raftstore.protocol import ops
+from raftstore.protocol.gateway_names import ASLEEP, NOWHERE
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.events import event_as_dict

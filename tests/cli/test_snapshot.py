@@ -9,7 +9,7 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from raftstore import manage, ops
+from raftstore import manage
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import AuditTable
@@ -17,6 +17,7 @@ from raftstore.errors import Unavailable
 from raftstore.manage.backup import recovery
 from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import Member, read_map_entry
+from raftstore.protocol import ops
 from raftstore.store.audit.read import read_events
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.audit.verify import verify_files

@@ -5,7 +5,8 @@ import time
 
 import pytest
 
-from raftstore import Table, ops
+from raftstore import Table
+from raftstore.protocol import ops
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry
 from raftstore.wireguard.clients.expiry import Expiry, expiring, expiry_of, storing
 from raftstore.wireguard.clients.keys import new_key, public_key

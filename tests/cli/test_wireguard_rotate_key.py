@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from raftstore.cli.main import main
 from raftstore.errors import OutcomeUnknown, Unavailable
-from raftstore.gateway_names import ROTATED_KEY
 from raftstore.install import read_bundle
 from raftstore.manage.wireguard.key_files import KeyFiles
+from raftstore.protocol.gateway_names import ROTATED_KEY
 from raftstore.store.transport.certs import create_ca, issue_node
 from raftstore.types import OpId, Reason, Table
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, all_clients_in

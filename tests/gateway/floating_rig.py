@@ -6,7 +6,7 @@ import asyncio
 
 from raftstore.gateway.modes import announcement
 from raftstore.gateway.modes.floating import Floating
-from raftstore.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     POLL_S,

@@ -11,8 +11,8 @@ import pytest
 
 from raftstore import Binding, Reason, SessionState, Unavailable, local_cluster
 from raftstore.gateway import ASLEEP, NOWHERE, engine, health, installed, reconciler
-from raftstore.store import gateway_api
-from raftstore.store.node import dispatch
+from raftstore.store.node import gateway_api
+from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     PATIENCE_S,

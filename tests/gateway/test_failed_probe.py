@@ -6,8 +6,8 @@ from raftstore.gateway import NOWHERE, evidence, health
 from raftstore.gateway.checks import Fault
 from raftstore.manage.causes import Condition
 from raftstore.manage.verdict import verdict
-from raftstore.store import gateway_api
-from raftstore.store.gateway_api import Fitness, GatewayReport
+from raftstore.store.node import gateway_api
+from raftstore.store.node.gateway_api import Fitness, GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, cut_off, gateways, names_for, serve, until_session
 

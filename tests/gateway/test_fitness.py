@@ -9,8 +9,8 @@ from raftstore.gateway import health, loops
 from raftstore.gateway.checks import Fault
 from raftstore.manage.causes import Condition
 from raftstore.manage.verdict import verdict
-from raftstore.store import gateway_api
-from raftstore.store.gateway_api import Fitness, GatewayReport
+from raftstore.store.node import gateway_api
+from raftstore.store.node.gateway_api import Fitness, GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     TIMING,

@@ -24,7 +24,7 @@ import pytest
 
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, OPEN_MAX_NS, Gate, GateError
-from raftstore.gate_links import pinned_links
+from raftstore.gate.links import pinned_links
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.testing.child import python_environment

@@ -7,12 +7,12 @@ import sys
 
 import pytest
 
-from raftstore import gate_order
 from raftstore.doctor.gateway import check_order
 from raftstore.doctor.report import Verdict
 from raftstore.gate import FOR_GOOD, Gate
-from raftstore.gate_links import pinned_links
-from raftstore.gate_order import DISPLACEMENT_WINDOW_NS, DISPLACEMENTS_MAX, Displacements
+from raftstore.gate import order as gate_order
+from raftstore.gate.links import pinned_links
+from raftstore.gate.order import DISPLACEMENT_WINDOW_NS, DISPLACEMENTS_MAX, Displacements
 from raftstore.system import bpf
 from raftstore.testing.child import python_environment
 from tests.gateway.gate_rig import AGENT, FAR, NEAR, PORT, passes

@@ -1,6 +1,6 @@
 """Reading the output of `tc`, for qdiscs that the test machine's kernel may lack."""
 
-from raftstore import gate_placement
+from raftstore.gate import placement as gate_placement
 
 FILTER = "filter protocol all pref 1 bpf chain 0 handle 0x1 raftstore-vpn-1 direct-action\n"
 QDISCS = (

@@ -12,7 +12,7 @@ import pytest
 from raftstore import InvalidArgument, Node, Unavailable, local_cluster
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway import NOWHERE, lifecycle
-from raftstore.store.node import dispatch
+from raftstore.store.node.serving import dispatch
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import (

@@ -8,8 +8,8 @@ import pytest
 
 from raftstore import Reason, Unavailable, local_cluster
 from raftstore.gateway import NOWHERE
-from raftstore.store import gateway_api
 from raftstore.store.core import proposals
+from raftstore.store.node import gateway_api
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     carrier,

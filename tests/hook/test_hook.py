@@ -11,8 +11,8 @@ import uvloop
 from raftstore import RaftstoreError, Reason, Rejected, SessionState, Unavailable, local_cluster
 from raftstore.gateway import hook
 from raftstore.hook import Hook, HookError
-from raftstore.store import gateway_api
-from raftstore.store.node import dispatch
+from raftstore.store.node import gateway_api
+from raftstore.store.node.serving import dispatch
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
 from tests.hook.rig import PHONE, SCRIPT, Vpn, gateways

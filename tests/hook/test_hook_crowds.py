@@ -14,8 +14,8 @@ import pytest
 from raftstore import Node, SessionState, local_cluster
 from raftstore.gateway import hook, hook_program
 from raftstore.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
-from raftstore.store import gateway_api
-from raftstore.store.node import dispatch
+from raftstore.store.node import gateway_api
+from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
 from tests.hook.rig import PHONE, TestGate
 from tests.support.data_path import cut_off, end, fill_disk, now, order_failover

@@ -10,7 +10,7 @@ import pytest
 
 from raftstore.config import ClusterConfig
 from raftstore.gate import FOR_GOOD, Gate
-from raftstore.gate_links import tcx_programs
+from raftstore.gate.links import tcx_programs
 from raftstore.install import InstallError
 from raftstore.install.uninstalling import clear_kernel
 from raftstore.system.clock import SystemClock

@@ -9,7 +9,7 @@ from raftstore.install import lookup
 from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import Member
-from raftstore.ops import change_table, join
+from raftstore.protocol.ops import change_table, join
 from raftstore.store.ownership.snapshot import FrozenState
 from raftstore.store.storage import inspect
 from raftstore.store.storage.store import Store

@@ -6,8 +6,8 @@ import time
 import pytest
 
 from raftstore.errors import Unavailable
-from raftstore.gateway_names import ADDRESS
 from raftstore.page import clients, lanes, watch
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.system.wording import byte_size
 from raftstore.types import Reason, Table
 from raftstore.wireguard.clients.expiry import Expiry, expiring, storing

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from raftstore.gate_links import pinned_links
+from raftstore.gate.links import pinned_links
 from tests.gateway.gate_rig import PORT, passes
 from tests.released import trees
 from tests.released.releases import RELEASES

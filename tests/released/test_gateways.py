@@ -8,8 +8,8 @@ import pytest
 
 from jepsen_like.tunnel.networks import Lan
 from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore.gateway_names import ADDRESS
 from raftstore.members import LEVEL_MAX
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import CLIENTS, INNER_NETWORKS, SHARED, GatewayNetwork
 from tests.released import audit_files

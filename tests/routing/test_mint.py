@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftstore.ops import SESSION_ID
+from raftstore.protocol.ops import SESSION_ID
 from raftstore.routing import MINTED_CHARS, is_minted, mint, minted_prefix
 
 

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from typing import Any
 
-from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.members import ClusterMap, Member
+from raftstore.protocol import ops
 from raftstore.routing import Placement
 from raftstore.session_ops import PROMISE_MS, SessionOps
 from raftstore.status import Ownership

@@ -13,7 +13,7 @@ from typing import Any
 import msgpack
 
 from raftstore.members import ClusterMap, MapEntry, Member, Setting, pack_map_entry
-from raftstore.ops import Flag, Operation
+from raftstore.protocol.ops import Flag, Operation
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import join_batch, pack_group, pack_op
 from raftstore.store.ownership.machine import StateMachine, Step, Tally

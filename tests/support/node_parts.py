@@ -8,8 +8,8 @@ from typing import Any
 
 import msgpack
 
-from raftstore import ops
 from raftstore.members import Member
+from raftstore.protocol import ops
 from raftstore.store.core.agreement import Agreement
 from raftstore.store.core.lease import ClusterClock, Owned
 from raftstore.store.core.proposals import Answer, Proposals, Request, Requests, Ticket

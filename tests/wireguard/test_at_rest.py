@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from jepsen_like.tunnel.user import SERVER
-from raftstore.gate_order import programs_before
+from raftstore.gate.order import programs_before
 from raftstore.system.programs import which
 from raftstore.testing.network import SHARED
 from raftstore.testing.waiting import wait_until

@@ -29,7 +29,7 @@ from jepsen_like.cluster.installation import Installation
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel.answering import AnsweringCrowd, client_address
 from raftstore.config.tables import FLOATING, SHARED
-from raftstore.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.devices import implementation, why_no_tunnel
 from raftstore.testing.network import SERVER_KEY
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry

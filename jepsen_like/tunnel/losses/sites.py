@@ -21,8 +21,8 @@ from jepsen_like.tunnel.losses.network import INNER, OUTER, LossesNetwork, addre
 from raftstore.config.tables import FLOATING, TimingTable
 from raftstore.config.timings import DEDICATED
 from raftstore.errors import RaftstoreError
-from raftstore.gateway_names import ADDRESS
 from raftstore.members import WITNESS
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.testing.devices import UserspaceDevice, make_device
 from raftstore.testing.network import PEER_PORT, PORT, SERVER_KEY

@@ -13,10 +13,10 @@ from typing import Self, TypeVar
 from raftstore.client.worker.dial import dial
 from raftstore.client.worker.worker import WorkerClient, on_this_loop
 from raftstore.errors import InvalidArgument, Unavailable
-from raftstore.store.node.bridge import Bridge
-from raftstore.store.node.callback_threads import CallbackThreads
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import BlockingSessionHandle, MakeHandle, SessionHandle
+from raftstore.store.node.intake.bridge import Bridge
+from raftstore.store.node.serving.callback_threads import CallbackThreads
 from raftstore.system.clock import SystemClock
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.system.threads import LoopThread, NoThreadError

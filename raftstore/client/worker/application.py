@@ -24,12 +24,12 @@ from contextvars import Context
 from functools import partial
 from typing import NamedTuple
 
-from raftstore.store.node.bridge import Inbox
-from raftstore.store.node.dispatch import Dispatcher
 from raftstore.store.node.host.arguments import last_value_from
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.callbacks import HostCallbacks, Options, Pacer
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.intake.bridge import Inbox
+from raftstore.store.node.serving.dispatch import Dispatcher
 from raftstore.system.clock import Clock
 
 log = logging.getLogger("raftstore.worker")

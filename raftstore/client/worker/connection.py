@@ -20,11 +20,11 @@ from raftstore.client.worker.application import WORKER_STUCK_MS, Application
 from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import WORKER_SILENCE_MAX_S, NodeLink
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Unavailable
-from raftstore.store.node import dispatch
-from raftstore.store.node.bridge import settle
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.intake.bridge import settle
+from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.wire import CallCount, Message, too_many_calls
 from raftstore.system.clock import Clock
 from raftstore.types import OpId, Reason

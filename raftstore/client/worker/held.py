@@ -17,8 +17,8 @@ from functools import partial
 from raftstore.client.reading import session_from
 from raftstore.client.worker.application import Application
 from raftstore.client.worker.link import NodeLink
-from raftstore.store.node.bridge import Bridge
 from raftstore.store.node.host.handles import DETACHED, BaseHandle, MakeHandle, Writes
+from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.workers.wire import Message, encoded
 from raftstore.system.wording import counted
 

@@ -14,18 +14,18 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from raftstore import ops
 from raftstore.client.reading import raise_outcome, session_from
 from raftstore.client.worker.application import Application
 from raftstore.client.worker.connection import Call, Connect, Connection, stopped
 from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import NodeLink
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
-from raftstore.store.node import dispatch
-from raftstore.store.node.bridge import Bridge
+from raftstore.protocol import ops
 from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, TTL_MS, checked_life, checked_proof
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle, MakeHandle
+from raftstore.store.node.intake.bridge import Bridge
+from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.wire import Message, encoded, too_many_calls
 from raftstore.system.clock import Clock
 from raftstore.system.log_queue import LOG_QUEUE

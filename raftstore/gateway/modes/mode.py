@@ -27,7 +27,7 @@ from raftstore.gateway.traffic import Traffic
 from raftstore.members import ClusterMap, why_level_too_low
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import Steering
+from raftstore.store.node.gateway_api import Steering
 from raftstore.types import Binding, Session
 
 MODES_LEVEL = 2  # A level 1 gateway would terminate a mode's own sessions, and refuse to hand over clients.

@@ -35,7 +35,7 @@ from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unspecified
 from raftstore.members.lineage import successor_id
-from raftstore.ops import NUMBER_MAX
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.store.audit.read import read_events
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import as_converted, is_converted

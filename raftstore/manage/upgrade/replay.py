@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from raftstore import ops
 from raftstore.errors import StorageError
 from raftstore.manage.upgrade.old_directory import OldDirectory
 from raftstore.manage.upgrade.old_state import OldState, load_state
-from raftstore.ops import FIELDS_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT
+from raftstore.protocol import ops
+from raftstore.protocol.ops import FIELDS_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT
 from raftstore.store.audit.layouts import DATA_FORMAT_1
 from raftstore.store.audit.lines import GAP_EVENT, Line, Stretch
 from raftstore.store.audit.read import read_events

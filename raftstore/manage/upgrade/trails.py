@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.manage.upgrade.exchange import give_to_owner
-from raftstore.ops import NUMBER_MAX
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.store.audit.files import AuditFileWriter
 from raftstore.store.audit.layouts import DATA_FORMAT_1
 from raftstore.store.audit.lines import GAP_EVENT, Stretch, event_line, gap_line

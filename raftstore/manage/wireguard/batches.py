@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftstore.config import ClusterConfig
 from raftstore.members import ClusterMap
-from raftstore.ops import FEW_CHANGES, TableChanges
+from raftstore.protocol.ops import FEW_CHANGES, TableChanges
 from raftstore.store.table_limits import greatest_change
 
 

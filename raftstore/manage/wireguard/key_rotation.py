@@ -22,7 +22,6 @@ import orjson
 
 from raftstore.client import Client
 from raftstore.errors import Rejected, Unavailable
-from raftstore.gateway_names import ROTATED_KEY
 from raftstore.manage.bundles.writing import bundle_path, offer_bundle, write_bundle
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
@@ -33,7 +32,8 @@ from raftstore.manage.wireguard.hosts import statuses_in_reach
 from raftstore.manage.wireguard.key_files import KeyFiles
 from raftstore.manage.wireguard.server_key import check_server_key, key_digests, rotated_key
 from raftstore.members import WITNESS, ClusterMap
-from raftstore.ops import TABLE_ENTRIES_MAX
+from raftstore.protocol.gateway_names import ROTATED_KEY
+from raftstore.protocol.ops import TABLE_ENTRIES_MAX
 from raftstore.status import Status
 from raftstore.store.ownership.table_room import RESERVE_LEVEL, has_reserve
 from raftstore.system.programs import CommandError

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
 from raftstore.client import Client
-from raftstore.gateway_names import NOWHERE
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.views import answers
 from raftstore.manage.wireguard.clients import gateways_of
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.status import ClientStatus, Status
 from raftstore.types import Session, SessionState
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, all_clients_in

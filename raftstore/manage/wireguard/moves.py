@@ -9,12 +9,12 @@ from functools import partial
 from raftstore.client import Client
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import Rejected
-from raftstore.gateway_names import ADDRESS
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import Unanswered, is_lost_to_majority, lease_of
 from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_session, unknown_client
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.system.shell import shell_command
 from raftstore.types import Reason, Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED

@@ -25,7 +25,7 @@ from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_expiry
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.members import why_level_too_low
-from raftstore.ops import TABLE_ENTRIES_MAX, TableChanges
+from raftstore.protocol.ops import TABLE_ENTRIES_MAX, TableChanges
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.store.ownership.table_room import room_left
 from raftstore.system.programs import CommandError

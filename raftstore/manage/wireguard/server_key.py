@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftstore.config import WireguardTable
-from raftstore.gateway_names import ROTATED_KEY
 from raftstore.manage.errors import RefusedError
+from raftstore.protocol.gateway_names import ROTATED_KEY
 from raftstore.status import Status
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.types import Table

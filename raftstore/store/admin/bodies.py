@@ -9,7 +9,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 from raftstore.members import MEMBERS_MAX, SETTINGS_MAX, TEXT_MAX
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
-from raftstore.ops import NUMBER_MAX
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.status import SessionJson
 from raftstore.types import Reason
 

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from raftstore import ops
 from raftstore.errors import Unavailable
 from raftstore.members import ClusterMap, map_as_dict
+from raftstore.protocol import ops
 from raftstore.status import FailoverAnswer, TransferAnswer
 from raftstore.store.admin import bodies, values
 from raftstore.store.admin.answers import answer
 from raftstore.store.admin.roles import asked
 from raftstore.store.admin.routes import BYTES, REJECTED, UNKNOWN, ApiAnswer, Handlers, route
 from raftstore.store.admin.values import CONSISTENCY_OF_READ, Argument, checked
-from raftstore.store.node.listing import Turns
+from raftstore.store.node.intake.listing import Turns
 from raftstore.store.transport.certs import OPERATOR, READ
 from raftstore.types import Reason
 

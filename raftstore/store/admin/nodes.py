@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import orjson
 from aiohttp import web
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.status import DrainAnswer, IsolateAnswer, Status, UndrainAnswer
 from raftstore.store.admin import bodies, values
 from raftstore.store.admin.answers import answer
@@ -17,7 +17,7 @@ from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.store.admin.roles import asked
 from raftstore.store.admin.routes import REJECTED, TEXT, UNAVAILABLE, UNKNOWN, ApiAnswer, Handlers, route
 from raftstore.store.admin.values import Argument, checked
-from raftstore.store.node.listing import Turns
+from raftstore.store.node.intake.listing import Turns
 from raftstore.store.transport.certs import OPERATOR, READ
 from raftstore.system.threads import in_thread
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from aiohttp import web
 
-from raftstore.ops import is_id
+from raftstore.protocol.ops import is_id
 from raftstore.store.admin.callers import ApiConnection, ExtraInfo
 from raftstore.store.transport.certs import GATEWAY, OPERATOR, ROLES
 from raftstore.store.transport.tls import ApiUser, TlsContexts

@@ -43,7 +43,7 @@ from raftstore.store.admin.roles import identify
 from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.admin.worker_sockets import GroupSocket, WorkerSocket
 from raftstore.store.admin.workers import WorkerHandlers
-from raftstore.store.node.listing import Turns
+from raftstore.store.node.intake.listing import Turns
 from raftstore.store.transport.counters import LinkEvent, Notices
 from raftstore.store.transport.interfaces import AcceptLimits
 from raftstore.store.transport.listener import Listener

@@ -1,7 +1,7 @@
 """Handlers for session requests: reads, ownership checks and operations.
 
-Each method of `SessionOps` automatically becomes a route. Its arguments come from `raftstore/ops.py`. Their defaults
-and the description of the operation come from the method in `raftstore/session_ops.py`.
+Each method of `SessionOps` automatically becomes a route. Its arguments come from `raftstore/protocol/ops.py`. Their
+defaults and the description of the operation come from the method in `raftstore/session_ops.py`.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 import orjson
 from aiohttp import web
 
-from raftstore import ops
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
+from raftstore.protocol import ops
 from raftstore.session_ops import PROMISE_MAX_MS, PROMISE_MS, SESSION_OPS, SessionOps
 from raftstore.status import Explanation, Outcome, Ownership, SessionJson
 from raftstore.store.admin import bodies, values
@@ -41,7 +41,7 @@ from raftstore.store.admin.values import (
     checked,
     number_text,
 )
-from raftstore.store.node.listing import LIST_LIMIT_MAX, Turns
+from raftstore.store.node.intake.listing import LIST_LIMIT_MAX, Turns
 from raftstore.store.transport.certs import GATEWAY, OPERATOR, READ
 from raftstore.types import Binding, OpId, Reason, Session, SessionState
 

@@ -12,14 +12,14 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from raftstore import ops
 from raftstore.config import NODE_ID as NODE_ID_FORM
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_from_dict
+from raftstore.protocol import ops
 from raftstore.session_ops import CONSISTENCY
 from raftstore.store.admin.bodies import ClusterMapJson
 from raftstore.store.audit.lines import FILE_NAME
-from raftstore.store.node.listing import STATE, state_of
+from raftstore.store.node.intake.listing import STATE, state_of
 from raftstore.types import OP_ID_FORM, OpId
 
 ISOLATED_PEERS_MAX = 16

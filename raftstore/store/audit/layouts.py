@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from types import NoneType
 from typing import Any
 
-from raftstore.ops import BY_NUMBER, OP_NAMES
+from raftstore.protocol.ops import BY_NUMBER, OP_NAMES
 from raftstore.store.ownership.events import EVENT_CODES, EVENT_NAMES, FIELDS, REMOTE_AT, Event, time_of
 from raftstore.store.ownership.records import STATE_NAMES
 

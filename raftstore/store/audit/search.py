@@ -15,7 +15,7 @@ from typing import BinaryIO, NamedTuple
 
 import orjson
 
-from raftstore.ops import NUMBER_MAX
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.store.audit.layouts import Layout
 from raftstore.store.audit.lines import GAP_EVENT, LINE_BYTES_MAX, TIME_ENDS, Line, first_of
 from raftstore.store.audit.read import OS_DISK, Source, Trail, event_in, lines_of, open_lines, read_layout

@@ -27,10 +27,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from raftstore import ops
 from raftstore.config import Address, ClusterConfig
 from raftstore.errors import StorageError, Unavailable
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, later_defaults, why_level_too_low
+from raftstore.protocol import ops
 from raftstore.store.codec import MalformedMessage
 from raftstore.store.core.agreement import Agreement
 from raftstore.store.core.leader import LeaderDuties

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.lease import OWN_TIMEOUT_MS, AnyCore
 from raftstore.store.core.proposals import Request, Ticket
 from raftstore.store.core.renewals import are_frequent

@@ -24,8 +24,8 @@ import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from raftstore.gateway_names import ADDRESS
 from raftstore.members import ClusterMap
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 from raftstore.store.ownership.records import ATTACHED, TERMINATED, NodeRecord, may_act_ms
 

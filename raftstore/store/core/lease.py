@@ -5,7 +5,7 @@ is on this node's list and this node's lease is still valid by its own clock. A 
 this process requested the binding, its own replica has applied the binding, and the caller is notified at that same
 moment. If the caller has given up by then, the application must confirm the binding first (see replica.py). Any doubt
 removes the session from the list. It is added back only while the state still shows that same binding, and the
-application is notified again (`Replica.end_giving_up`, and raftstore/store/node/comeback.py).
+application is notified again (`Replica.end_giving_up`, and raftstore/store/node/serving/comeback.py).
 
 While the answer is yes, no one else can own the session. There are three ways for someone else to get it:
 
@@ -41,7 +41,7 @@ from __future__ import annotations
 from collections.abc import Callable, KeysView, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.core.renewals import are_frequent, renewal_interval_ms, until_next_round_ms
 from raftstore.system.clock import Clock

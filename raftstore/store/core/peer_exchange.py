@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from raftstore.config import Address
 from raftstore.members import SHORT_LEASE_LEVEL
-from raftstore.ops import HANDLES_LEVEL
+from raftstore.protocol.ops import HANDLES_LEVEL
 from raftstore.store.codec import MessageCodec, Schemas, is_bytes
 from raftstore.store.core.agreement import StateSum
 from raftstore.store.ownership.batches import pack_group

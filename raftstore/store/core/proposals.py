@@ -28,10 +28,10 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.members import ClusterMap
+from raftstore.protocol import ops
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.batches import pack_op
 from raftstore.types import OpId, Reason
@@ -143,8 +143,8 @@ class Request:
         self.session_id: str | None = fields[0] if op.is_of_session else None
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
-        self.is_upkeep = False  # whether it is for a gateway, drain or takeover (raftstore/store/node/upkeep.py)
-        # These two are for raftstore/store/node/releases.py.
+        self.is_upkeep = False  # whether it is for a gateway, drain or takeover (raftstore/store/node/intake/upkeep.py)
+        # These two are for raftstore/store/node/serving/releases.py.
         self.is_in_release = False  # whether the program asks from inside `on_release` for the same session
         self.is_own_version = False  # whether the node, rather than a caller, chose the expected version
 
@@ -510,7 +510,7 @@ def why_refused(core: Core) -> Unavailable | None:
 
     If there are several reasons, this returns the one that an operator must deal with first. It checks the process, the
     quorum, the lease, the disk and the queue, in that order. The exceptions to the last two are in
-    raftstore/store/node/upkeep.py.
+    raftstore/store/node/intake/upkeep.py.
     """
     node_id = core.node_id
     if core.is_stopping and core.stopped is None:

@@ -28,7 +28,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.status import HistogramStatus
 from raftstore.store.core.lease import GIVEN_UP, OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
 from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected

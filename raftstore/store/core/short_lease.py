@@ -38,7 +38,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.lease import AFTER_ALL_NS, OWN_TIMEOUT_MS
 from raftstore.store.core.proposals import Request, Ticket
 from raftstore.store.core.renewals import pulse_interval_ms

@@ -16,8 +16,8 @@ from typing import Concatenate, ParamSpec, Self, TypeVar
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
 from raftstore.store.audit.lines import Line
-from raftstore.store.node.callback_threads import CallbackThreads
 from raftstore.store.node.node import START_TIMEOUT_MS, Node
+from raftstore.store.node.serving.callback_threads import CallbackThreads
 from raftstore.system.threads import LoopThread
 from raftstore.types import Reason
 

@@ -13,7 +13,7 @@ from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.members import ClusterMap, keeping_unspecified
 from raftstore.store.core.core import Core
 from raftstore.store.core.membership import BUSY
-from raftstore.store.node.waiting import POLL_S, becomes_true
+from raftstore.store.node.intake.waiting import POLL_S, becomes_true
 from raftstore.store.raft.seams import LEADER
 from raftstore.types import Reason
 

@@ -17,25 +17,31 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from uvloop import new_event_loop
 
-from raftstore import ops
 from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.members import ClusterMap, plain_settings
+from raftstore.protocol import ops
 from raftstore.routing import Placement
 from raftstore.session_ops import CONSISTENCY, PROMISE_MS, PROMISED_FOR
 from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Ownership, Status
 from raftstore.store.audit.lines import Line
 from raftstore.store.converted import is_converted
 from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
-from raftstore.store.node import cluster_changes, releases, status
-from raftstore.store.node.attach import Attachment, AttachOptions
-from raftstore.store.node.attached_gateway import of_gateway
-from raftstore.store.node.backup import Backup
-from raftstore.store.node.bridge import INBOX_MAX, Bridge
-from raftstore.store.node.callbacks import checked
-from raftstore.store.node.caller import Caller
-from raftstore.store.node.dispatch import (
+from raftstore.store.node import cluster_changes, status
+from raftstore.store.node.disk.backup import Backup
+from raftstore.store.node.environment import PRODUCTION, Environment
+from raftstore.store.node.intake.bridge import INBOX_MAX, Bridge
+from raftstore.store.node.intake.session_lists import get_session, peek_session
+from raftstore.store.node.moves.attach import Attachment, AttachOptions
+from raftstore.store.node.moves.caller import Caller
+from raftstore.store.node.moves.migration import migrate
+from raftstore.store.node.moves.successors import placement_of, successors
+from raftstore.store.node.runtime import Runtime
+from raftstore.store.node.serving import releases
+from raftstore.store.node.serving.attached_gateway import of_gateway
+from raftstore.store.node.serving.callbacks import checked
+from raftstore.store.node.serving.dispatch import (
     AssignedCallback,
     FencedCallback,
     LateCommitCallback,
@@ -43,12 +49,7 @@ from raftstore.store.node.dispatch import (
     ReleaseCallback,
     TableCallback,
 )
-from raftstore.store.node.environment import PRODUCTION, Environment
-from raftstore.store.node.migration import migrate
-from raftstore.store.node.runtime import Runtime
-from raftstore.store.node.serving_node import ServingNode
-from raftstore.store.node.session_lists import get_session, peek_session
-from raftstore.store.node.successors import placement_of, successors
+from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.gateway_reports import check_names
 from raftstore.store.table_limits import operation_for
@@ -670,7 +671,7 @@ class Node(Caller):
         self._runtime.dispatcher.on_table_changed.append(checked(callback))
 
     # --- the gateway in this process ---------------------------------------------------------------------------------
-    # Gateways set these through `raftstore/store/gateway_api.py`. Older programs may read and set them.
+    # Gateways set these through `raftstore/store/node/gateway_api.py`. Older programs may read and set them.
     more_status: Callable[[], GatewayStatus] = of_gateway("status")
     why_not_serving: Callable[[], str | None] = of_gateway("why_not_serving")
     may_say_goodbye: bool = of_gateway("may_say_goodbye")

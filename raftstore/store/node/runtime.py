@@ -19,25 +19,26 @@ from contextlib import suppress
 from random import Random
 from weakref import WeakSet
 
-from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
+from raftstore.protocol import ops
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import LegacyMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
 from raftstore.store.core.lease import LOOP_STALLED
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
-from raftstore.store.node import cluster_changes, waiting
-from raftstore.store.node.drain import Drain, StickyDrain
+from raftstore.store.node import cluster_changes
+from raftstore.store.node.disk.first_start import begin_if_marked
+from raftstore.store.node.disk.persistence import POLLS_PER_S, Persistence
 from raftstore.store.node.environment import Environment
-from raftstore.store.node.first_start import begin_if_marked
-from raftstore.store.node.hand_over import hand_over
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.server import HandleServer
-from raftstore.store.node.listing import EventStream, Listings
-from raftstore.store.node.persistence import POLLS_PER_S, Persistence
-from raftstore.store.node.serving_node import ServingNode
-from raftstore.store.node.takeover import Takeovers
+from raftstore.store.node.intake import waiting
+from raftstore.store.node.intake.listing import EventStream, Listings
+from raftstore.store.node.moves.drain import Drain, StickyDrain
+from raftstore.store.node.moves.hand_over import hand_over
+from raftstore.store.node.moves.takeover import Takeovers
+from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.events import Event
 from raftstore.store.storage.worker import CLOSE_MAX_S

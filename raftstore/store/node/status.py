@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 from raftstore.compat.mapping import sticky_mapping
 from raftstore.config.timings import keys_of
 from raftstore.errors import Unavailable
-from raftstore.ops import SESSION_ID
+from raftstore.protocol.ops import SESSION_ID
 from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
 from raftstore.store.core.proposals import BEFORE_PROPOSAL
-from raftstore.store.node import holds
-from raftstore.store.node.session_lists import living, swept
+from raftstore.store.node.intake import holds
+from raftstore.store.node.intake.session_lists import living, swept
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.nodes import FORMER_CLUSTER
 from raftstore.store.ownership.records import is_lost, may_act_ms

@@ -2,7 +2,7 @@
 
     string   the `remote` of the session's binding, as its owner wrote it
     None     There is no address. The session has no binding, the event changes no session, or the binding is a
-             gateway's placeholder (`raftstore/gateway_names.py`).
+             gateway's placeholder (`raftstore/protocol/gateway_names.py`).
     ""       The session has a binding, and the setting `audit.client_addresses` leaves its address out.
 
 Every change that leaves a session ATTACHED repeats the address, so the latest change up to a given time has it. The
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
+from raftstore.protocol.gateway_names import ASLEEP, DIALLED, NOWHERE
 
 OMITTED: Final = ""  # No binding has an empty address.
 _UNKNOWN: Final = NOWHERE.remote

@@ -6,8 +6,8 @@
 
 Each node packs its operations into groups and sends them to the leader. The leader puts the groups of all nodes into
 one batch without taking them apart, and adds the time. This file deals only with batches and groups. Each operation is
-validated against its definition in `raftstore/ops.py` when the machine applies it, so all replicas reach the same
-verdict. That file has no encoding logic, because the CLI imports it too and needs no codec.
+validated against its definition in `raftstore/protocol/ops.py` when the machine applies it, so all replicas reach the
+same verdict. That file has no encoding logic, because the CLI imports it too and needs no codec.
 
 An entry holds no maps and no extension types. If a sender includes one, the decoder replaces it with an object that no
 check accepts, so the enclosing operation is refused as malformed.
@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import msgpack
 
-from raftstore.ops import NUMBER_MAX, SEQ_MAX, Operation, is_id, is_number, renew_lease
+from raftstore.protocol.ops import NUMBER_MAX, SEQ_MAX, Operation, is_id, is_number, renew_lease
 
 BATCH_FORMAT: Final = 1
 RENEWAL_GROUP_BYTES_MAX: Final = 80  # with the longest node id and the largest numbers

@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, get_args
 
 import msgpack
 
-from raftstore.ops import OP_NAMES
+from raftstore.protocol.ops import OP_NAMES
 from raftstore.store.ownership.records import STATE_NAMES
 
 # The kinds of events. Audit trails store a kind's position in this list, so never reorder it.

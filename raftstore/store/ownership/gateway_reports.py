@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import orjson
 
 from raftstore.errors import InvalidArgument
-from raftstore.ops import TABLE_VALUE_BYTES_MAX
+from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.types import Table
 
 if TYPE_CHECKING:

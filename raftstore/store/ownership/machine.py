@@ -19,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftstore import ops
 from raftstore.members import ADDRESSES_LEVEL, LEVEL_MIN, ClusterMap, MapEntry, difference, read_map_entry
-from raftstore.ops import DEADLINE_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT, is_well_formed, readable_id
+from raftstore.protocol import ops
+from raftstore.protocol.ops import DEADLINE_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT, is_well_formed, readable_id
 from raftstore.store.ownership import batches, nodes
 from raftstore.store.ownership.addresses import OMITTED, address_in
 from raftstore.store.ownership.events import (

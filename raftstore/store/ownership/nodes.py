@@ -31,7 +31,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstore.members import ClusterMap
-from raftstore.ops import NUMBER_AT, SEQ_AT, TABLE_ENTRIES_MAX, TABLE_RESERVE
+from raftstore.protocol.ops import NUMBER_AT, SEQ_AT, TABLE_ENTRIES_MAX, TABLE_RESERVE
 from raftstore.store.frozen_map import with_changes
 from raftstore.store.ownership.batches import INCARNATION_MAX
 from raftstore.store.ownership.records import NodeRecord, Op, Result, is_lost, lease_length_ms, params_of

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from raftstore.members import ADDRESS_CHOICES, ClusterMap
-from raftstore.ops import TOKEN_DIGEST_BYTES, TOKENS_MAX, Choice, Field, Number
+from raftstore.protocol.ops import TOKEN_DIGEST_BYTES, TOKENS_MAX, Choice, Field, Number
 from raftstore.types import POLICIES, Binding, Reason, Session, SessionState, with_value
 
 Params = dict[str, int | str]
@@ -178,7 +178,7 @@ class NodeRecord(NamedTuple):
     lost_index: int = 0  # the last entry that recorded a loss of the node (`nodes.py`), or 0
 
 
-Op = list[Any]  # a well-formed operation: [number, seq, deadline_ms, ...fields], see `raftstore/ops.py`
+Op = list[Any]  # a well-formed operation: [number, seq, deadline_ms, ...fields], see `raftstore/protocol/ops.py`
 Result = tuple[Reason | None, SessionRecord | None]
 """Why the machine refused an operation, or None, and the session after the change or at the refusal."""
 

@@ -22,7 +22,16 @@ from zlib import crc32
 import msgpack
 
 from raftstore.members import read_map
-from raftstore.ops import NUMBER_MAX, SEQ_MAX, TOKEN_DIGEST_BYTES, TOKENS_MAX, Value, change_table, is_id, is_number
+from raftstore.protocol.ops import (
+    NUMBER_MAX,
+    SEQ_MAX,
+    TOKEN_DIGEST_BYTES,
+    TOKENS_MAX,
+    Value,
+    change_table,
+    is_id,
+    is_number,
+)
 from raftstore.store.formats import DATA_FORMAT, LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT, SNAPSHOT_FORMATS
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import INCARNATION_MAX, unpack

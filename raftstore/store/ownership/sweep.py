@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator
 from operator import length_hint
 from typing import TYPE_CHECKING
 
-from raftstore.ops import NUMBER_AT, SEQ_AT
+from raftstore.protocol.ops import NUMBER_AT, SEQ_AT
 from raftstore.store.ownership.events import Kind
 from raftstore.store.ownership.nodes import counts_as_lost, forget_removed
 from raftstore.store.ownership.records import (

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftstore.gateway_names import ROTATED_KEY
 from raftstore.members import ClusterMap
-from raftstore.ops import TABLE_ENTRIES_MAX, TABLE_RESERVE
+from raftstore.protocol.gateway_names import ROTATED_KEY
+from raftstore.protocol.ops import TABLE_ENTRIES_MAX, TABLE_RESERVE
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 
 RESERVE_LEVEL = 4  # the first protocol level at which a full table still accepts the cluster's own entries

@@ -60,8 +60,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftstore import ops
-from raftstore.ops import EXPECTED_VERSION_AT, NUMBER_AT, SESSION_ID_AT
+from raftstore.protocol import ops
+from raftstore.protocol.ops import EXPECTED_VERSION_AT, NUMBER_AT, SESSION_ID_AT
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.events import Kind
 from raftstore.store.ownership.records import (
@@ -301,7 +301,7 @@ def _failover(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> R
 def _terminate(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
     _, _, _, _session_id, _version, reason, by_operator = op
     detail = "OPERATOR" if by_operator else None
-    # A process stops acting for a session before it proposes to end it. See `gives_up` in `raftstore/ops.py`.
+    # A process stops acting for a session before it proposes to end it. See `gives_up` in `raftstore/protocol/ops.py`.
     is_own = (actor.node_id, actor.incarnation) == (record.owner, record.owner_inc)
     new = terminated(step, record, reason, owner_has_stopped=is_own)
     return step.commit(op, record, new, "Terminated", reason, detail)

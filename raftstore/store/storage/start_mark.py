@@ -1,7 +1,7 @@
 """The `first_start` file: a marker that `raftstore init` leaves in each data directory of a single-machine cluster.
 
 Together, the markers of all nodes stand in for the operator's `raftstore bootstrap`. One marker alone means nothing.
-raftstore/store/node/first_start.py explains when they count, and why they cannot bootstrap a second cluster.
+raftstore/store/node/disk/first_start.py explains when they count, and why they cannot bootstrap a second cluster.
 """
 
 from __future__ import annotations

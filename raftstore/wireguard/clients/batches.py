@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from raftstore.ops import TableChanges
+from raftstore.protocol.ops import TableChanges
 
 Changes = Mapping[str, bytes | None]
 

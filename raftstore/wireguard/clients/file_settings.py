@@ -16,7 +16,7 @@ from raftstore.config.pasted_addresses import read_dns, read_endpoint, read_netw
 from raftstore.config.typed_values import reading
 from raftstore.config.wireguard import doubt_about_mtu, misfit_in, read_typed_keys
 from raftstore.errors import InvalidArgument
-from raftstore.ops import TABLE_VALUE_BYTES_MAX
+from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.system.programs import CommandError
 
 FILE_SETTINGS = "wireguard-files"  # the key in the shared table

@@ -12,7 +12,7 @@ from raftstore.config.pasted_addresses import read_endpoint, read_network
 from raftstore.config.typed_values import reading
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, why_level_too_low
-from raftstore.ops import TABLE_VALUE_BYTES_MAX
+from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.wireguard.clients.entry import (
     DISABLED,
     KEEPALIVE_S_MAX,

@@ -7,9 +7,9 @@ import socket
 from collections.abc import Collection
 from typing import NamedTuple
 
-from raftstore.gate_links import GateLink, pinned_links, tcx_programs
-from raftstore.gate_order import TUNNEL, USES, show_filters
-from raftstore.gate_placement import handle_of
+from raftstore.gate.links import GateLink, pinned_links, tcx_programs
+from raftstore.gate.order import TUNNEL, USES, show_filters
+from raftstore.gate.placement import handle_of
 from raftstore.system.programs import run, which
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.inspection import is_port_in_use

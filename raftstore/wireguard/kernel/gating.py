@@ -19,7 +19,7 @@ from ipaddress import ip_address, ip_network
 from raftstore.config import WireguardTable
 from raftstore.errors import InvalidArgument
 from raftstore.gate import Gate, GateError, use_of_hosts, use_of_range
-from raftstore.gate_order import TUNNEL, programs_before
+from raftstore.gate.order import TUNNEL, programs_before
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.gate_filters import DeviceFilters, gated_devices

@@ -18,7 +18,7 @@ from raftstore.config.tables import FLOATING
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import COMPARE_S
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import FITNESS_LEVEL, GatewayApi, GatewayReport
+from raftstore.store.node.gateway_api import FITNESS_LEVEL, GatewayApi, GatewayReport
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.data_path import KernelPath
 from raftstore.wireguard.kernel.firewall.model import Packet

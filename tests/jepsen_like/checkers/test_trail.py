@@ -10,7 +10,7 @@ import pytest
 
 from jepsen_like.checkers import acknowledged, audit_chain, trail, versions
 from jepsen_like.history import HistoryError
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.audit.layouts import LEVEL_1, LEVEL_2
 from raftstore.store.ownership import events, records
 from tests.jepsen_like import reference

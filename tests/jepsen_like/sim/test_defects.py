@@ -12,7 +12,7 @@ from jepsen_like.sim.mutants import MUTANTS, SUBJECTS
 from jepsen_like.sim.replay import replay, share_of
 from jepsen_like.sim.schedules import SCHEDULES
 from jepsen_like.sim.script import Schedule, quiet_plan
-from raftstore.store.node.dispatch import Dispatcher
+from raftstore.store.node.serving.dispatch import Dispatcher
 
 
 class Base:

@@ -9,7 +9,7 @@ import pytest
 
 from jepsen_like.sim.plan import REVOKE, Plan, draw
 from jepsen_like.sim.run import run_plan
-from raftstore.ops import BULK_ENTRY_BYTES_MIN
+from raftstore.protocol.ops import BULK_ENTRY_BYTES_MIN
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from jepsen_like.sim.host_program import draw_options
 from jepsen_like.sim.plan import UPGRADE
 from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.scenes import busy_servers
-from raftstore.ops import HANDLES_LEVEL
+from raftstore.protocol.ops import HANDLES_LEVEL
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import pytest
 from raftstore.client import Client, Forbidden, NoAnswer
 from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import Rejected, Unavailable
-from raftstore.ops import Operation
+from raftstore.protocol.ops import Operation
 from raftstore.session_ops import SESSION_OPS
 from raftstore.store.admin import audit_stream, server
 from raftstore.store.admin.callers import ApiConnection, ConnectionSlots

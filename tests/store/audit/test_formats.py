@@ -5,9 +5,9 @@ import zlib
 
 import pytest
 
-from raftstore import ops
 from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError
+from raftstore.protocol import ops
 from raftstore.store.audit.layouts import DATA_FORMAT_1, LEVEL_1
 from raftstore.store.audit.lines import event_line, header_line
 from raftstore.store.audit.read import read_events

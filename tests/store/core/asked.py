@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Request, Requests
 
 

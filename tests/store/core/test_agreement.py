@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core import agreement as module
 from raftstore.store.core.agreement import Agreement, StateSum
 from raftstore.store.core.proposals import Request, Ticket

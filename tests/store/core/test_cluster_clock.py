@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.lease import ClusterClock
 from tests.support.node_parts import FakeClock, ReplicaRig
 from tests.support.virtual_cluster import MS, ready_world

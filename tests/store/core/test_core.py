@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftstore import ops
 from raftstore.errors import Unavailable
+from raftstore.protocol import ops
 from raftstore.store.core import peer_exchange as node_messages
 from raftstore.store.core.core import Core
 from raftstore.store.core.peer_exchange import is_node_message

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 from typing import Any
 
-from raftstore import ops
 from raftstore.config.tables import LimitsTable, TimingTable
+from raftstore.protocol import ops
 from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX, FORGET_AFTER_MS, FORWARDED_GROUPS_MAX, LeaderDuties
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.ownership import batches

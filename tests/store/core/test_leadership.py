@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 import pytest
 
-from raftstore import ops
 from raftstore.config.tables import GATEWAY_TIMING, SHORT_LEASE_TIMING
-from raftstore.gateway_names import ADDRESS
+from raftstore.protocol import ops
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.store.core.leadership import (
     BACKOFF_MAX_NS,
     BACKOFF_MIN_NS,

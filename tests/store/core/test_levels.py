@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 from jepsen_like.sim.releases import NEW, OLD, as_read_by, is_new_heartbeat, two_releases
-from raftstore import ops
 from raftstore.errors import Unavailable
 from raftstore.members import LEVEL_MIN, ClusterMap
+from raftstore.protocol import ops
 from raftstore.store.core.membership import BUSY
 from raftstore.store.core.proposals import error_of
 from raftstore.store.raft.journal import REGULAR

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core import proposals as module
 from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket
 from raftstore.store.ownership.batches import unpack

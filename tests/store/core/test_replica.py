@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.types import Reason, SessionState
 from tests.support.machines import pack

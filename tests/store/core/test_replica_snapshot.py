@@ -1,6 +1,6 @@
 """A snapshot replaces entries that this replica never saw. What does the node still own, and who gets which answer?"""
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Request
 from raftstore.types import Reason
 from tests.support.machines import pack

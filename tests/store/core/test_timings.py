@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 
 from raftstore.config.timings import BUSY, DEDICATED, DISTANT, TIMINGS
-from raftstore.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS
 from tests.support.virtual_cluster import BINDING, MS, asked, make_config, ready_world, requests_of
 
 

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from raftstore.store.core.proposals import Answer, Request, error_of
-from raftstore.store.node.attached_gateway import AttachedGateway
-from raftstore.store.node.session_turns import SessionTurns
+from raftstore.store.node.intake.session_turns import SessionTurns
+from raftstore.store.node.serving.attached_gateway import AttachedGateway
 from raftstore.store.ownership import StateMachine
 from raftstore.types import OpId
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig

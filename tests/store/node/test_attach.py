@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
-from raftstore import Binding, Node, OpId, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster, ops
+from raftstore import Binding, Node, OpId, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster
 from raftstore.client.reading import raise_outcome
+from raftstore.protocol import ops
 from raftstore.service.resumer import Resumer
 from raftstore.store.core import core
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.hand_over import hand_over
+from raftstore.store.node.moves.hand_over import hand_over
 from raftstore.testing.waiting import until
 from tests.hook import rig as hook_rig
 from tests.support import data_path

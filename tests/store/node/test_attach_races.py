@@ -7,7 +7,7 @@ import pytest
 from raftstore import Binding, OutcomeUnknown, Reason, Rejected, Session, local_cluster
 from raftstore.client.reading import raise_outcome
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.hand_over import hand_over
+from raftstore.store.node.moves.hand_over import hand_over
 from raftstore.testing.waiting import until
 
 PATIENCE_MS = 20_000

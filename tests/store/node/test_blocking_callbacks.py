@@ -41,7 +41,7 @@ def node(tmp_path: Path) -> Iterator[BlockingNode]:
 
 @pytest.fixture
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftstore.store.node.dispatch.RELEASE_MAX_S", 0.5)
+    monkeypatch.setattr("raftstore.store.node.serving.dispatch.RELEASE_MAX_S", 0.5)
     monkeypatch.setattr("raftstore.store.node.blocking.LAST_ANSWERS_S", 0.1)
 
 

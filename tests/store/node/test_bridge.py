@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftstore.store.node.bridge import Bridge, Inbox
+from raftstore.store.node.intake.bridge import Bridge, Inbox
 
 
 class CountingLoop:

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from jepsen_like.bench.caller_process import CallerProcesses
-from raftstore.store.node.bridge import Bridge
-from raftstore.store.node.listing import EventStream
+from raftstore.store.node.intake.bridge import Bridge
+from raftstore.store.node.intake.listing import EventStream
 from raftstore.store.ownership.events import RecentEvents
 from raftstore.store.transport.dialer import Dialer
 from raftstore.store.transport.interfaces import Endpoint, LinkLimits

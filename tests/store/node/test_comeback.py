@@ -10,7 +10,7 @@ from raftstore import Binding, RaftstoreError, SessionState, local_cluster
 from raftstore.manage.causes import Condition
 from raftstore.manage.remarks import remarks
 from raftstore.manage.verdict import verdict
-from raftstore.store.node.comeback import Comeback
+from raftstore.store.node.serving.comeback import Comeback
 from raftstore.testing.waiting import until
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
 

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from raftstore import ops
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.store.node.attached_gateway import Steering
-from raftstore.store.node.drain import Drain, StickyDrain
+from raftstore.protocol import ops
+from raftstore.store.node.moves.drain import Drain, StickyDrain
+from raftstore.store.node.serving.attached_gateway import Steering
 from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
 from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason

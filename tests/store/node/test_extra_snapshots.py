@@ -9,7 +9,7 @@ import pytest
 
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
-from raftstore.store.node import persistence
+from raftstore.store.node.disk import persistence
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.worker import BaseStorageWorker
 from tests.store.node.one_node import config_in

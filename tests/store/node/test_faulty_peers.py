@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from raftstore import ops
 from raftstore.local import LocalNode
 from raftstore.members import MapEntry, Member, Setting, pack_map_entry
+from raftstore.protocol import ops
 from raftstore.store.codec import is_bool, is_bytes, is_entries
-from raftstore.store.node.snapshot_keeper import SnapshotKeeper
+from raftstore.store.node.disk.snapshot_keeper import SnapshotKeeper
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.raft import messages

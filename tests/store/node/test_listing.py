@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftstore.errors import InvalidArgument, Unavailable
-from raftstore.store.node import listing
-from raftstore.store.node.listing import IDS_AT_ONCE, LISTINGS_MAX, RECORDS_AT_ONCE, Listings
+from raftstore.store.node.intake import listing
+from raftstore.store.node.intake.listing import IDS_AT_ONCE, LISTINGS_MAX, RECORDS_AT_ONCE, Listings
 from raftstore.store.ownership import SessionRecord
 from raftstore.store.ownership import sessions as sessions_module
 from raftstore.store.ownership.sessions import Sessions

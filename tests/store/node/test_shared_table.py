@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import ops
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.local import LocalNode, local_cluster
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Proposals, Request, Ticket
-from raftstore.store.node.dispatch import Dispatcher
+from raftstore.store.node.serving.dispatch import Dispatcher
 from raftstore.store.ownership import nodes
 from raftstore.testing.waiting import until
 from raftstore.types import Reason, Table

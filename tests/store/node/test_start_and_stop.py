@@ -11,13 +11,14 @@ from typing import Any
 
 import pytest
 
-from raftstore import Node, ops
+from raftstore import Node
 from raftstore.errors import OutcomeUnknown, StorageError, Unavailable
 from raftstore.local import LocalNode
+from raftstore.protocol import ops
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.core.proposals import Ticket
+from raftstore.store.node.disk.persistence import Persistence
 from raftstore.store.node.environment import Environment
-from raftstore.store.node.persistence import Persistence
 from raftstore.store.ownership.events import RecentEvents
 from raftstore.store.storage import worker
 from raftstore.testing.waiting import until

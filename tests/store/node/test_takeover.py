@@ -9,8 +9,8 @@ import pytest
 from raftstore import Node, Reason, Rejected, Session, SessionState, local_cluster
 from raftstore.errors import InvalidArgument
 from raftstore.store.core.replica import Replica
-from raftstore.store.node.attached_gateway import Steering
-from raftstore.store.node.takeover import Takeovers
+from raftstore.store.node.moves.takeover import Takeovers
+from raftstore.store.node.serving.attached_gateway import Steering
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.testing.waiting import until
 from tests.support.data_path import write_reserved

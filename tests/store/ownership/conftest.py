@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftstore import ops
 from raftstore.members import Member, Setting
+from raftstore.protocol import ops
 from raftstore.store.ownership.machine import StateMachine, Step
 from raftstore.store.ownership.records import SessionRecord
 from tests.support.machines import check_change, check_state, drop_forgotten, encode_batch, encode_map, pack, records_of

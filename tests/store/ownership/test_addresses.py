@@ -2,8 +2,9 @@
 
 import pytest
 
-from raftstore import Binding, ops
-from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
+from raftstore import Binding
+from raftstore.protocol import ops
+from raftstore.protocol.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.snapshot import FrozenState, restore
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore import ops
 from raftstore.members import Member
+from raftstore.protocol import ops
 from raftstore.store.formats import DATA_FORMAT, LEVEL_3_DATA_FORMAT
 from raftstore.store.ownership.snapshot import FrozenState, restore
 

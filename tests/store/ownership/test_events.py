@@ -8,7 +8,7 @@ from itertools import groupby
 import msgpack
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.audit.layouts import LEVEL_1, LEVEL_2
 from raftstore.store.ownership.batches import pack_op
 from raftstore.store.ownership.events import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership import StateMachine, records
 from raftstore.types import Reason
 from tests.support.machines import pack, state_digest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership.events import FIELDS
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.ownership.sweep import DueIndex

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
 from raftstore.store.ownership.sweep import DueIndex, as_swept
 from tests.store.ownership.conftest import BINDING

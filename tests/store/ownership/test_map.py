@@ -7,9 +7,9 @@ import random
 import msgpack
 import pytest
 
-from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.members import LEARNER, WITNESS, Member
+from raftstore.protocol import ops
 from raftstore.store.ownership.events import EVENT_CODES
 from raftstore.store.ownership.machine import HANDLERS, STAMP_LEAP_MAX_MS, StateMachine
 from raftstore.store.ownership.records import DEFAULTS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership.events import FIELDS
 
 STATES = ("attached", "recovering", "frozen", "transferred", "terminated")

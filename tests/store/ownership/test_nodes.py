@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership import nodes
 
 B1 = ("t1", "udp", "198.51.100.7:51820")

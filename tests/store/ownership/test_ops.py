@@ -8,9 +8,9 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftstore import ops
 from raftstore.errors import InvalidArgument
-from raftstore.ops import is_well_formed
+from raftstore.protocol import ops
+from raftstore.protocol.ops import is_well_formed
 from raftstore.session_ops import SESSION_OPS, SessionOps
 from raftstore.store.ownership import batches
 from raftstore.types import Binding

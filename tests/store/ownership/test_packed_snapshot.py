@@ -7,7 +7,7 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership import sessions
 from raftstore.store.ownership.sessions import ReplicaDiverged
 from raftstore.store.ownership.snapshot import SLICE_RECORDS, FrozenState, data_format, restore, state_sum

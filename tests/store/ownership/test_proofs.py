@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.audit.layouts import LEVEL_2, LEVEL_3, LEVEL_4, layout_of_batch
 from raftstore.store.ownership import sessions
 from raftstore.store.ownership.records import VALUE_AT, stored_fields

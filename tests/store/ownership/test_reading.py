@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.types import Reason, SessionState
 
 B1 = ("t1", "udp", "198.51.100.7:51820")

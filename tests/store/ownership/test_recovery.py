@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore import ops
 from raftstore.members import MapEntry, Member, pack_map_entry
+from raftstore.protocol import ops
 from raftstore.store.ownership.events import EVENT_NAMES, chain_next
 from raftstore.store.ownership.recovery import begin_again
 from tests.store.ownership.recovery_rig import MEMBERS, WALL_MS, map_with

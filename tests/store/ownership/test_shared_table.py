@@ -6,9 +6,9 @@ from dataclasses import fields
 
 import pytest
 
-from raftstore import ops
 from raftstore.config.tables import LimitsTable
 from raftstore.members import Member
+from raftstore.protocol import ops
 from raftstore.store.ownership import nodes, snapshot
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.recovery import begin_again

@@ -7,7 +7,7 @@ import threading
 import msgpack
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership import batches
 from raftstore.store.ownership.records import SessionRecord
 from raftstore.store.ownership.snapshot import (

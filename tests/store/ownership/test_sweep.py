@@ -9,7 +9,7 @@ import gc
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership import sweep as sweeping
 from raftstore.store.ownership.sweep import DueIndex
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership.records import to_binding, to_session
 from raftstore.store.ownership.snapshot import REASONS
 from raftstore.store.ownership.transitions import TABLE

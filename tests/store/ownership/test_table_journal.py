@@ -2,7 +2,7 @@
 
 from random import Random
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership import table_journal
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate
 from raftstore.store.ownership.table_journal import TableJournal

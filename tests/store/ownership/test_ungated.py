@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore import ops
 from raftstore.members import Member
+from raftstore.protocol import ops
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.store.ownership.records import REATTACH_WINDOW
 from raftstore.store.ownership.recovery import begin_again

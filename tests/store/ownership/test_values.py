@@ -3,7 +3,7 @@
 import msgpack
 import pytest
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.ownership.snapshot import FrozenState, data_format, restore, state_sum

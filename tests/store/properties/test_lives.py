@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from raftstore import ops
 from raftstore.members import Member
+from raftstore.protocol import ops
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.records import ATTACHED, SessionRecord
 from raftstore.store.ownership.snapshot import FrozenState, restore

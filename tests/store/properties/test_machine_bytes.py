@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import raftstore
-from raftstore import ops
 from raftstore.members import LEARNER, VOTER, WITNESS, Member
+from raftstore.protocol import ops
 from raftstore.store.ownership.events import EVENT_NAMES
 from raftstore.store.ownership.machine import StateMachine, Step
 from raftstore.store.ownership.records import TERMINATED, SessionRecord

@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from raftstore import ops
 from raftstore.members import ClusterMap, Member
+from raftstore.protocol import ops
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.records import SessionRecord, params_of, to_session
 from raftstore.store.ownership.recovery import begin_again

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore.gate_links import pinned_links
+from raftstore.gate.links import pinned_links
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import CLIENTS, PORT, SHARED
 from raftstore.wireguard.clients.keys import new_key, public_key

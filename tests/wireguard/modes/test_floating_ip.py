@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from raftstore.cli.main import main
 from raftstore.config import WireguardTable
-from raftstore.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import SHARED
 from raftstore.testing.waiting import until, wait_until

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from raftstore import Table, ops
+from raftstore import Table
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
+from raftstore.protocol import ops
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.types import Reason
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import logging
 
-from raftstore import ops
 from raftstore.errors import InvalidArgument
+from raftstore.protocol import ops
 from raftstore.types import Session
 
 TOKEN_BYTES_MAX = 1_024  # A longer token is refused. Pass its hash instead.

@@ -10,8 +10,8 @@ from raftstore.errors import RaftstoreError
 from raftstore.store.core.lease import LEASE_LAPSED
 from raftstore.store.node.host.backlog import Backlog, run_in_slices
 from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
-from raftstore.store.node.session_lists import living, living_sessions
-from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.node.intake.session_lists import living, living_sessions
+from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, SessionRecord
 from raftstore.store.ownership.records import FROZEN
 from raftstore.store.ownership.sweep import LEFT_OVER

@@ -18,17 +18,17 @@ from abc import abstractmethod
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from raftstore import ops
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.members import why_level_too_low
+from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
-from raftstore.store.node.claim import Claim
-from raftstore.store.node.fetch import lease_left_ms
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.writes import is_same_binding, is_transient
-from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.node.intake.upkeep import why_not_taken
+from raftstore.store.node.moves.claim import Claim
+from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import FROZEN, to_binding, why_stale
 from raftstore.store.ownership.sweep import as_swept

@@ -10,7 +10,6 @@ from weakref import WeakValueDictionary
 
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.proposals import Requests
-from raftstore.store.node.caller import Caller
 from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
@@ -19,8 +18,9 @@ from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
 from raftstore.store.node.host.unreleased import Release, Unreleased
 from raftstore.store.node.host.writes import HandleWrites, is_same_binding
-from raftstore.store.node.serving_node import ServingNode
-from raftstore.store.node.session_lists import living
+from raftstore.store.node.intake.session_lists import living
+from raftstore.store.node.moves.caller import Caller
+from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason

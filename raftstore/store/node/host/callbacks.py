@@ -15,12 +15,12 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from raftstore.store.node import dispatch
-from raftstore.store.node.bridge import settle
-from raftstore.store.node.callbacks import checked
 from raftstore.store.node.host.arguments import KEEP_ALIVE, RELEASE_VETO, TTL_MS
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.intake.bridge import settle
+from raftstore.store.node.serving import dispatch
+from raftstore.store.node.serving.callbacks import checked
 
 log = logging.getLogger("raftstore.callbacks")
 

@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from raftstore.errors import Unavailable
-from raftstore.store.node.bridge import settle
+from raftstore.store.node.intake.bridge import settle
 from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:

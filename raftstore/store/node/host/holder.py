@@ -7,10 +7,9 @@ import logging
 from abc import ABC, abstractmethod
 from typing import Any
 
-from raftstore import ops
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.caller import Caller
 from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, checked_proof
 from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.bindings import Bindings
@@ -18,7 +17,8 @@ from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient
-from raftstore.store.node.session_lists import peek_session
+from raftstore.store.node.intake.session_lists import peek_session
+from raftstore.store.node.moves.caller import Caller
 from raftstore.types import Binding, Reason, Session, SessionState
 
 log = logging.getLogger("raftstore.node")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftstore import ops
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.host.bindings import Bindings
-from raftstore.store.node.server import Server
+from raftstore.store.node.serving.server import Server
 from raftstore.store.ownership import SessionRecord
 from raftstore.types import Reason, Session
 

@@ -13,11 +13,11 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from raftstore.store.core.proposals import why_unread
-from raftstore.store.node import waiting
-from raftstore.store.node.admission import Admission
-from raftstore.store.node.bridge import settle
-from raftstore.store.node.fetch import lease_left_ms
 from raftstore.store.node.host import slots
+from raftstore.store.node.intake import waiting
+from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.intake.bridge import settle
+from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.ownership import TERMINATED, SessionRecord
 from raftstore.store.ownership.events import FIELDS, Event
 from raftstore.store.ownership.transitions import succession

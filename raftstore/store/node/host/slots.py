@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager
 from enum import IntEnum
 
 from raftstore.errors import Unavailable
-from raftstore.store.node.bridge import settle
+from raftstore.store.node.intake.bridge import settle
 from raftstore.types import Reason
 
 CALL_SLOTS_MAX = 128  # How many logins, reconnects and reads of its hosts a node runs at once. The others are queued.

@@ -11,8 +11,8 @@ from collections.abc import Callable, Coroutine
 from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown, Unavailable
-from raftstore.store.node.caller import Caller
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
+from raftstore.store.node.moves.caller import Caller
 from raftstore.types import Reason
 
 T = TypeVar("T")

@@ -22,15 +22,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
-from raftstore.store.node import waiting
 from raftstore.store.node.host.arguments import last_value_from
 from raftstore.store.node.host.backlog import Backlog, in_slices
 from raftstore.store.node.host.callbacks import Pacer
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.writes import may_succeed_later
-from raftstore.store.node.server import LastValueNotSavedError
-from raftstore.store.node.session_lists import living
-from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.node.intake import waiting
+from raftstore.store.node.intake.session_lists import living
+from raftstore.store.node.intake.upkeep import why_not_taken
+from raftstore.store.node.serving.server import LastValueNotSavedError
 from raftstore.store.ownership import TERMINATED
 from raftstore.types import Reason
 

@@ -17,16 +17,16 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from raftstore import ops
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
-from raftstore.store.node.bridge import settle
-from raftstore.store.node.fetch import TRANSIENT
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, WORKER_LOST, BaseHandle
 from raftstore.store.node.host.sleepers import may_recover
 from raftstore.store.node.host.timeouts import CallTime
-from raftstore.store.node.serving_node import ServingNode
-from raftstore.store.node.session_lists import living
+from raftstore.store.node.intake.bridge import settle
+from raftstore.store.node.intake.session_lists import living
+from raftstore.store.node.moves.fetch import TRANSIENT
+from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import RECOVERING, lease_length_ms
 from raftstore.types import Reason

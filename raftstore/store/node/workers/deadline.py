@@ -31,7 +31,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftstore.store.node.admission import Admission
+from raftstore.store.node.intake.admission import Admission
 
 # A worker that has asked for a deadline counts as alive for this long, even if the node had no lease to give.
 WORKER_HEARD_MS = 250

@@ -11,8 +11,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.protocol import ops
 from raftstore.store.node.host import slots
 from raftstore.store.node.host.arguments import MAYBE_VALUE
 from raftstore.store.node.workers.queues import RequestQueues

@@ -9,10 +9,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from raftstore.errors import Rejected
-from raftstore.store.node import dispatch, waiting
 from raftstore.store.node.host.backlog import run_in_slices
 from raftstore.store.node.host.handles import LOGOUT, WORKER_LOST, BaseHandle
 from raftstore.store.node.host.holder import HandleHolder
+from raftstore.store.node.intake import waiting
+from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.deadline import Deadline
 from raftstore.store.node.workers.wire import Message, encoded
 from raftstore.system.wording import counted

@@ -13,9 +13,9 @@ from raftstore import (
     Unavailable,
     blocking_local_cluster,
     local_cluster,
-    ops,
 )
-from raftstore.store.node import dispatch
+from raftstore.protocol import ops
+from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.rig import (
     CALM,

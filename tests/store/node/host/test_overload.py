@@ -166,7 +166,7 @@ async def test_a_call_that_waits_for_a_dead_owners_lease_sleeps(monkeypatch):
 async def test_many_handles_end_in_slices_and_no_deadline_overtakes_their_events(cause, monkeypatch):
     monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4, raising=False)
     monkeypatch.setattr(backlog, "BACKLOG_WORKERS_MAX", 4)
-    monkeypatch.setattr("raftstore.store.node.session_lists.SESSIONS_AT_ONCE", 4)
+    monkeypatch.setattr("raftstore.store.node.intake.session_lists.SESSIONS_AT_ONCE", 4)
     ended = Iterations()
     ended.count_calls(monkeypatch, RemoteWorker, "note_ended")
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:

@@ -5,10 +5,11 @@ import random
 
 import pytest
 
-from raftstore import Reason, Rejected, SessionHandle, ops
+from raftstore import Reason, Rejected, SessionHandle
+from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.hand_over import hand_over
 from raftstore.store.node.host.arguments import checked_proof
+from raftstore.store.node.moves.hand_over import hand_over
 from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")

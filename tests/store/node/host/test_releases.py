@@ -6,7 +6,7 @@ import base64
 import pytest
 
 from raftstore import InvalidArgument, SessionState, WorkerHost
-from raftstore.store.node import dispatch
+from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.rig import (

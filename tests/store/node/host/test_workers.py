@@ -20,7 +20,7 @@ from raftstore import (
     WorkerHost,
 )
 from raftstore.local import LocalNode
-from raftstore.store.node import dispatch
+from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers import wire
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import Bare, bare, now_ns

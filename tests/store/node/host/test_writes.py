@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable, ops
+from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
+from raftstore.protocol import ops
 from raftstore.store.node.host import writes
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import PATIENCE_MS, both_hosts, is_in_state, refusal_of, rejections, servers

@@ -1,0 +1,1 @@
+"""What all nodes and their clients must read alike: the operations, and the names that gateways reserve."""

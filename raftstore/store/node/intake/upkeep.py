@@ -1,0 +1,63 @@
+"""Lets a node do the work that its lease obliges it to do, even while it refuses callers with OVERLOADED.
+
+As long as a node holds a lease, no other node may touch its sessions. If it refused to renew or move them, they would
+expire there even though healthy nodes are available. An overloaded node therefore makes two exceptions:
+
+- **Its disk is low on space, or slow.** It accepts every operation on a session that it already owns, and a drain.
+  These need little space, and the node stores all other nodes' entries anyway. It accepts no new sessions from callers.
+  It accepts a change to the shared table that adds no entry, so that a client can still be disabled or removed.
+- **Callers have filled its queue.** Requests from a gateway, a drain or a takeover (`Request.is_upkeep`) have a reserve
+  beyond `limits.pending_ops_max`, which callers cannot use. Such requests are also accepted when disk space is low. A
+  gateway that is low on disk space reports itself as unhealthy, so it is given clients only if no other gateway is
+  healthier.
+
+A node without a majority or without a lease makes no exception. The machine validates these operations like all others.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftstore.errors import Unavailable
+from raftstore.protocol import ops
+from raftstore.store.ownership.table_room import room_needed
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.core.core import Core
+    from raftstore.store.core.proposals import Request
+
+DESPITE_THE_DISK = (
+    ops.renew,
+    ops.set_value,
+    ops.reattach,
+    ops.reconnect,
+    ops.detach,
+    ops.terminate,
+    ops.freeze,
+    ops.resume,
+    ops.drain,
+    ops.undrain,
+)
+
+
+def why_not_taken(core: Core, request: Request | None = None) -> Unavailable | None:
+    """Return why the node refuses this request now, or None if it accepts it. No request means any upkeep."""
+    refusal = core.why_not_taken()
+    if refusal is not None and refusal.reason is Reason.OVERLOADED and passes_overload(core, request):
+        return None
+    return refusal
+
+
+def passes_overload(core: Core, request: Request | None) -> bool:
+    """Return whether a node that holds its lease accepts this request even though it is overloaded."""
+    if request is None or request.is_upkeep:
+        return core.proposals.has_reserve
+    return not core.proposals.is_full and (request.op in DESPITE_THE_DISK or _adds_no_entry(core, request))
+
+
+def _adds_no_entry(core: Core, request: Request) -> bool:
+    if request.op not in (ops.change_table, ops.change_table_in_bulk):
+        return False
+    _, changes = request.fields
+    return room_needed(core.replica.machine.table.entries, dict(changes)) <= 0

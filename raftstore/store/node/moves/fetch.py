@@ -1,0 +1,185 @@
+"""Asks a session's live owner to hand it over, and resolves requests that got no clear answer.
+
+`attach` may refuse its caller only if no request has had an effect, and none will. Every move starts with a freeze, so
+this node can check the first condition in its own replica (`Freezes`). A request can have no later effect in two cases:
+
+- From protocol level 2 on, it carries the caller's deadline, and the machine rejects a later freeze. It is therefore
+  void once the log has passed that deadline.
+- From level 3 on, it also carries the session's epoch, and the owner honors it only under that epoch. Epochs never
+  repeat, so it is void as soon as the session has another epoch, has ended, or has spent the request's nonce or token.
+
+At level 1, an owner's silence proves nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.protocol import ops
+from raftstore.store.core.peer_exchange import (
+    HAND_OVER_DEADLINE_LEVEL,
+    HAND_OVER_EPOCH_LEVEL,
+    HandOverAnswer,
+    HandOverRequest,
+)
+from raftstore.store.core.proposals import BEFORE_PROPOSAL, Request
+from raftstore.store.core.renewals import pulse_interval_ms
+from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.moves.caller import Caller
+from raftstore.store.ownership import TERMINATED, SessionRecord
+from raftstore.store.ownership.records import may_act_ms, why_stale
+from raftstore.types import Reason, Session
+
+# How long `attach` may exceed its timeout to find out whether a silent owner has acted. After that the outcome is
+# unknown.
+SETTLE_MS = 500
+
+# After these answers, reading again may help: either another request came first, or a lease has to expire.
+TRANSIENT = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
+    Reason.VERSION_MISMATCH,
+    Reason.SESSION_NOT_FOUND,
+    Reason.SESSION_EXISTS,
+    Reason.SESSION_EXPIRED,
+    Reason.SESSION_TERMINATED,
+    Reason.SESSION_FROZEN,
+    Reason.INVALID_TRANSITION,
+    Reason.OWNER_STILL_LIVE,
+    Reason.REPLAY_DETECTED,
+    Reason.TOKENS_EXHAUSTED,
+}
+
+
+def lease_left_ms(runtime: Admission, owner: str) -> int:
+    """Return how long that node may still act for its sessions, by this node's estimate of cluster time."""
+    return may_act_ms(runtime.machine.nodes.get(owner), runtime.core.cluster_clock.now_ms())
+
+
+def lease_recheck_ms(runtime: Admission, owner: str) -> int:
+    """Return how long to wait before rechecking whether that node may still act, or 0 if it may not.
+
+    A lease that can end early may do so at any moment.
+    """
+    left_ms = lease_left_ms(runtime, owner)
+    short_lease_ms = runtime.core.config.timing.short_lease_ms
+    return min(left_ms, pulse_interval_ms(short_lease_ms)) if short_lease_ms else left_ms
+
+
+class Fetch:
+    """The requests that one call sends to owners. Each is a copy of `wanted` with its own deadline and epoch."""
+
+    def __init__(self, node: Caller, wanted: HandOverRequest) -> None:
+        self._node = node
+        self._runtime = runtime = node._runtime
+        self._wanted = wanted
+        self._is_in_doubt = False  # whether an owner may have frozen the session without confirming it
+        self._open: list[HandOverRequest] = []  # requests that an owner may still act on
+        self._tally = runtime.freezes.watch(wanted.session_id)
+        self._freezes_before = self._tally.freezes
+        self._snapshots_before = runtime.core.raft.snapshots_installed
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether some request may have had an effect that its owner did not rule out."""
+        return self._is_in_doubt
+
+    async def ask(self, session: Session, left_ms: int) -> None:
+        """Return when the owner has handed the session over. After a TRANSIENT rejection, read the session again."""
+        core = self._runtime.core
+        # A node that is low on disk space should get no new sessions, unless no other node can serve the client.
+        if not self._wanted.is_certain and (problem := core.why_storage_refuses()):
+            raise Unavailable(Reason.OVERLOADED, f"{self._node.node_id}: {problem}")
+        level = self._runtime.machine.level
+        deadline_ms = core.cluster_clock.now_ms() + left_ms if level >= HAND_OVER_DEADLINE_LEVEL else None
+        epoch = session.epoch if level >= HAND_OVER_EPOCH_LEVEL else None
+        request = self._wanted._replace(deadline_ms=deadline_ms, epoch=epoch)
+        answer = await self._answer_to(request, session.owner, left_ms)
+        if answer is not None and not answer.reason:
+            return
+        if answer is None or answer.is_undecided:
+            self._is_in_doubt = True
+            self._open.append(request)
+            detail = f"{session.owner} did not hand the session over in time, and its lease has not expired"
+            raise Rejected(Reason.OWNER_STILL_LIVE, session, detail=detail)
+        self._is_in_doubt |= answer.may_have_frozen
+        raise _refusal_for(answer, session)
+
+    async def _answer_to(self, request: HandOverRequest, owner: str, left_ms: int) -> HandOverAnswer | None:
+        """Return the owner's answer, or None if the call times out or the owner's lease expires first."""
+        core = self._runtime.core
+
+        def ask(deliver: Callable[[HandOverAnswer | None], object]) -> None:
+            core.speak(lambda: core.exchange.ask_hand_over(owner, request, deliver))
+
+        answer = asyncio.ensure_future(self._node._bridge.ask(ask, None))
+        try:
+            async with asyncio.timeout(left_ms / 1_000):
+                while not answer.done() and (lease_ms := lease_recheck_ms(self._runtime, owner)):
+                    await asyncio.wait((answer,), timeout=lease_ms / 1_000)
+        except TimeoutError:
+            pass
+        finally:
+            is_answered = not answer.cancel()
+        return answer.result() if is_answered else None
+
+    # --- requests without a clear answer ------------------------------------------------------------------------------
+    async def is_over(self, read: Callable[[int], Awaitable[SessionRecord | None]]) -> bool:
+        """Return whether no request can have a later effect, and this replica reflects all effects so far.
+
+        `read` performs a linearizable read of the session, with a timeout in milliseconds.
+        """
+        if not self._is_in_doubt:
+            return True
+        read_ms = min(SETTLE_MS, self._runtime.config.timing.op_timeout_max_ms)
+        try:
+            async with asyncio.timeout(SETTLE_MS / 1_000):
+                record = await read(read_ms)
+                for request in self._open:
+                    if _is_void(request, record):
+                        continue
+                    if request.deadline_ms is None:
+                        return False
+                    await self._let_log_pass(request.deadline_ms)
+        except (TimeoutError, OutcomeUnknown, Rejected, Unavailable):
+            return False
+        return True
+
+    async def _let_log_pass(self, time_ms: int) -> None:
+        """Return when this replica has applied an entry that is later than this cluster time."""
+        runtime = self._runtime
+        while runtime.machine.clock_ms <= time_ms:
+            await asyncio.sleep(max(1, time_ms + 1 - runtime.core.cluster_clock.now_ms()) / 1_000)
+            # An empty sweep changes nothing and has no audit event, but its entry carries the leader's time.
+            await self._node._propose(self._node._opened(), Request(ops.sweep, ([],), SETTLE_MS))
+
+    async def may_have_frozen(self) -> bool:
+        """Return whether a move to this node may have started since the first request. Call this after `is_over`."""
+        if not self._is_in_doubt:
+            return False
+
+        def ask(deliver: Callable[[bool], object]) -> None:  # on the node's loop, so no entry is half applied
+            has_skipped_events = self._runtime.core.raft.snapshots_installed != self._snapshots_before
+            deliver(has_skipped_events or self._tally.freezes != self._freezes_before)
+
+        return await self._node._bridge.ask(ask, True)
+
+
+def _is_void(request: HandOverRequest, record: SessionRecord | None) -> bool:
+    """Return whether the session has changed in such a way that its owner will never honor the request."""
+    if request.epoch is None:
+        return False
+    if record is None or record.state == TERMINATED or record.epoch != request.epoch:
+        return True
+    return why_stale(record, request.nonce, request.token) is not None
+
+
+def _refusal_for(answer: HandOverAnswer, session: Session) -> Rejected:
+    """Translate an owner's refusal into the error for the caller of `attach`."""
+    reason = Reason(answer.reason)
+    has_moved_on = reason is Reason.OWNERSHIP_CONFLICT and answer.may_have_frozen  # The machine rejected the freeze.
+    if reason in TRANSIENT or reason is Reason.REQUEST_EXPIRED or has_moved_on:
+        return Rejected(Reason.OWNER_STILL_LIVE, session, detail=answer.detail)
+    if reason in BEFORE_PROPOSAL:
+        reason = Reason.OWNERSHIP_CONFLICT
+    return Rejected(reason, session, detail=answer.detail, retry_after_ms=answer.retry_after_ms or None)

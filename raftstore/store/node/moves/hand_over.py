@@ -1,0 +1,75 @@
+"""Hands a session over to the node where its client has arrived. This runs on the owner, at the request of `fetch.py`.
+
+It is an ordinary migration: the application releases the session first, and only then can the cluster reassign it. A
+hand-over waits for its turn like a call to `attach`. A call that has brought the session here therefore spends its
+nonce before the next request is checked, and only one of two concurrent requests interrupts the client.
+"""
+
+from __future__ import annotations
+
+from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.protocol import ops
+from raftstore.store.core.peer_exchange import HAND_OVER_AGAIN_MS, HandOverAnswer, HandOverRequest
+from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Requests
+from raftstore.store.node.intake.session_lists import usable
+from raftstore.store.node.moves.migration import move, resume_unclaimed, unclaimed_session
+from raftstore.store.node.serving.serving_node import ServingNode
+from raftstore.store.ownership.records import why_stale
+from raftstore.types import Reason
+
+# How long a request waits for its turn. The call that has the turn may be waiting for the requesting node, which then
+# retries.
+HAND_OVER_TURN_MAX_S = 0.25
+
+
+async def hand_over(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
+    """Hand one of this node's sessions over to node `to`, unless there is a reason to keep it.
+
+    All possible checks happen before the application releases the session, because that interrupts its client.
+    """
+    if refusal := _why_kept(node, to, asked):
+        return refusal
+    try:
+        async with node.turns.take(asked.session_id, HAND_OVER_TURN_MAX_S, asked.nonce):
+            return _why_kept(node, to, asked) or await _move(node, to, asked)
+    except TimeoutError:
+        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} is currently binding or moving the session")
+
+
+def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer | None:
+    unclaimed = unclaimed_session(node, asked.session_id)
+    record = unclaimed or usable(node, asked.session_id)
+    if record is None or asked.epoch not in (None, record.epoch):
+        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} does not have the session, or is moving it")
+    if stale := why_stale(record, asked.nonce, asked.token):
+        return HandOverAnswer(stale, TOKENS_EXHAUSTED if stale is Reason.TOKENS_EXHAUSTED else "")
+    is_proven = asked.nonce is not None or asked.token is not None or asked.is_certain
+    stays_ms = 0 if is_proven or unclaimed else node.core.stays_ms(record)
+    if stays_ms:
+        return HandOverAnswer(Reason.OWNERSHIP_CONFLICT, f"the session has just moved to {node.node_id}", stays_ms)
+    if not node.is_node_live(to):
+        return HandOverAnswer(Reason.NODE_NOT_LIVE, f"{to} is not accepting sessions", HAND_OVER_AGAIN_MS)
+    if asked.deadline_ms is not None and asked.deadline_ms < node.core.cluster_clock.now_ms():
+        return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
+    return None
+
+
+async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
+    """The freeze carries the request's deadline, so no move starts after the caller of `attach` has been refused."""
+    requests = Requests(node.config, node.current_map, f"node:{to}")
+    try:
+        await resume_unclaimed(node, requests, asked.session_id)
+    except RaftstoreError as problem:
+        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} could not resume the session: {problem}")
+    if refusal := _why_kept(node, to, asked._replace(is_certain=True)):
+        return refusal
+    version = node.machine.sessions[asked.session_id].state_version
+    freeze = requests.make(ops.freeze, (asked.session_id, version, "MIGRATION", to))
+    freeze.deadline_ms = asked.deadline_ms
+    try:
+        await move(node, requests, freeze, is_own_version=True)
+    except (Rejected, Unavailable) as problem:
+        return HandOverAnswer(problem.reason, problem.detail, HAND_OVER_AGAIN_MS)
+    except OutcomeUnknown as unknown:
+        return HandOverAnswer(unknown.reason)
+    return HandOverAnswer("")

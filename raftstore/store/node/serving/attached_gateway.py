@@ -1,0 +1,45 @@
+"""Everything that a node knows about the gateway in its process. It is set through `gateway_api.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from raftstore.status import GatewayStatus
+from raftstore.types import Session
+
+
+class Steering(NamedTuple):
+    """How the network in front of a gateway constrains its node's takeovers and drains.
+
+    Normally any node can serve any session, so a node may give its sessions to any other. But if the network delivers a
+    client's packets to only one node, that node *fetches* the session, and giving it to another node would cut the
+    client off. Steering only determines which node requests a session, and when. The ownership machine still validates
+    each request.
+
+    The node's thread reads this, so `is_fetched` must depend only on its argument.
+    """
+
+    anchor: str | None = None  # all other sessions belong with the owner of this one
+    is_fetched: Callable[[Session], bool] = lambda session: False  # whether a drain waits until others fetch it
+    fetch_timeout_s: float = 0.0  # how long a drain waits for that
+
+
+@dataclass(slots=True)
+class AttachedGateway:
+    """The gateway that serves a node's sessions. The defaults apply to a node without one."""
+
+    status: Callable[[], GatewayStatus] = GatewayStatus  # extra fields for the node's status; thread-safe
+    why_not_serving: Callable[[], str | None] = lambda: None
+    may_say_goodbye: bool = True  # Others may serve its clients as soon as the node announces that it has left.
+    lacks_gate: bool = False  # If so, `attach` admits clients only while the other nodes know it.
+    steering: Steering = field(default_factory=Steering)
+
+
+def of_gateway(name: str) -> Any:
+    """Return a property that exposes this field of `AttachedGateway` on `Node`."""
+    return property(
+        lambda node: getattr(node._runtime.gateway, name),
+        lambda node, value: setattr(node._runtime.gateway, name, value),
+    )

@@ -1,0 +1,134 @@
+"""Returns the program's sessions to it when the node regains its lease.
+
+A node that loses its lease stops acting for all sessions, and notifies the program through `on_fenced`. If no other
+node takes them over, they are still bound here afterwards. The other nodes see a live owner, so without this module no
+node would serve them.
+
+**Why no other node acts for a session that comes back.** The node holds a lease again, so its replica has applied the
+renewal, and with it every earlier takeover. That state names this same process as the one that bound the session. From
+here on, the usual rules for a session on the list apply (`raftstore/store/core/lease.py`). A takeover must wait until
+the new lease expires. A transfer needs a freeze by this process, and no session comes back while such a proposal is
+undecided. Reading the state and updating the list happen in one iteration of the node's event loop. If the watchdog
+fences in between, it revokes the lease too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+
+from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
+from raftstore.store.core.replica import LATE_BINDINGS_MAX
+from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.intake.session_lists import living, living_sessions
+from raftstore.store.node.serving.server import Server
+from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.sweep import TTL_EXPIRED
+from raftstore.store.ownership.transitions import standing
+
+UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giving up when its lease came back
+
+
+class Comeback:
+    """Reports the sessions that are still here after each gap in the lease. Only the node's event loop uses it."""
+
+    def __init__(self, node: Admission, server: Server, assigned: Callable[[SessionRecord], None]) -> None:
+        """`assigned` reports a session that is waiting here without a binding."""
+        self._node = node
+        self._server = server
+        self._assigned = assigned
+        self._gaps_seen: int | None = None  # None before the first lease
+        self._task: asyncio.Task[None] | None = None
+        self._late: OrderedDict[str, int] = OrderedDict()  # the versions of bindings that the program has not accepted
+
+    def tick(self) -> None:
+        """Start reporting sessions if the lease is back. Call this after each entry, and periodically."""
+        core = self._node.core
+        gaps = core.owned.fences + core.raft.snapshots_installed  # A snapshot can also hide a new binding.
+        if gaps == self._gaps_seen or not self._may_act():
+            return
+        is_back = self._gaps_seen is not None
+        self._gaps_seen = gaps
+        if not is_back:
+            self._server.offer_all()  # Only now is this node's copy of the sessions up to date.
+        elif self._server.follows_gaps():
+            self.cancel()
+            self._task = asyncio.get_running_loop().create_task(self._name_all())
+
+    def note_lost(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+        """Restore sessions that the node lost even though it kept its lease. Call this after `on_fenced`."""
+        if reason == LOOP_STALLED:
+            self.tick()
+        elif reason == TTL_EXPIRED and self._server.follows_gaps() and self._may_act():
+            for session_id, _ in lost:  # A renewal may have arrived late.
+                if record := living(self._node, session_id, self._node.node_id):
+                    self._name(record)
+
+    def reconsider(self, record: SessionRecord) -> None:
+        """Decide again about a session that is not being served, because a write has voided its queued detach."""
+        if self._may_act():
+            self._name(record)
+
+    def cancel(self) -> None:
+        """Stop reporting sessions."""
+        if self._task is not None:
+            self._task.cancel()
+
+    def note_late(self, record: SessionRecord) -> None:
+        """Exclude a binding that was committed late. `on_late_commit` decides about it."""
+        self._late[record.session_id] = record.state_version
+        self._late.move_to_end(record.session_id)
+        if len(self._late) > LATE_BINDINGS_MAX:
+            self._late.popitem(last=False)
+
+    def is_late(self, record: SessionRecord) -> bool:
+        """Return whether this binding was committed late, and the program has not accepted it."""
+        return self._late.get(record.session_id) == record.state_version
+
+    def note_accepted(self, record: SessionRecord) -> None:
+        """Treat a late binding like any other, because the program has accepted it."""
+        self._late.pop(record.session_id, None)
+
+    def _may_act(self) -> bool:
+        core = self._node.core
+        return core.lease.may_act and core.raft.has_quorum and not core.is_stopping
+
+    async def _name_all(self) -> None:
+        node = self._node
+        undecided = [one.session_id async for one in living_sessions(node, node.node_id) if not self._name(one)]
+        while undecided and node.core.lease.may_act:  # Otherwise this starts over with the next lease.
+            await asyncio.sleep(UNDECIDED_AGAIN_S)
+            records = filter(None, (living(node, session_id, node.node_id) for session_id in undecided))
+            undecided = [record.session_id for record in records if not self._name(record)]
+
+    def _name(self, record: SessionRecord) -> bool:
+        """Notify the program of one of this node's sessions if necessary.
+
+        Returns False if it is too early to decide.
+        """
+        node = self._node
+        core = node.core
+        if not core.lease.may_act or core.owned.is_giving_up(record.session_id):
+            return False
+        if standing(node.machine, record, core.cluster_clock.now_ms()) is not None:
+            return True  # It has expired.
+        if core.replica.waits_here(record):
+            self._assigned(record)  # The program may have tried to resume it and failed.
+        elif self._is_left_bound(record):
+            self._bring_back(record)
+        else:
+            self._server.offer_again(record)  # An earlier offer may have timed out without a lease.
+        return True
+
+    def _bring_back(self, record: SessionRecord) -> None:
+        node = self._node
+        if not self._server.takes_back():
+            node.core.replica.detach_later(record, LEASE_LAPSED)  # Its handle has ended, so its client must reconnect.
+        elif node.core.replica.confirm(record):
+            self._server.accept([to_session(record)])
+
+    def _is_left_bound(self, record: SessionRecord) -> bool:
+        """Return whether this process bound the session but is not acting for it."""
+        is_ours = record.state == ATTACHED and record.owner_inc == self._node.incarnation
+        return is_ours and not self.is_late(record) and record.session_id not in self._node.owned

@@ -1,0 +1,244 @@
+"""Calls the application's callbacks.
+
+Callbacks run on the application's event loop, never on the node's. If a callback raises an exception, it is logged, and
+all other callbacks are still called. They start in the order of the events. An `async def` continues as a task
+(callbacks.py), and the node waits for it wherever a guarantee depends on it: for `on_fenced` before announcing that it
+has left, for `on_late_commit` before acting for a session, and for `on_release` before giving a session up
+(releases.py).
+
+A `BlockingNode` runs its calls on that loop, so its callbacks are forwarded from there to `CallbackThreads`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from concurrent.futures import Future as ThreadFuture
+from functools import partial
+from typing import Any
+
+from raftstore.store.node.serving.callback_threads import CallbackThreads, Work
+from raftstore.store.node.serving.callbacks import Calls
+from raftstore.types import OpId, Session, Table
+
+log = logging.getLogger("raftstore.callbacks")
+
+FencedCallback = Callable[[str, int, str], object]  # session id, epoch, reason
+AssignedCallback = Callable[[Session], object]
+NodeCallback = Callable[[str], object]  # node id
+LateCommitCallback = Callable[[OpId, Session], bool | Awaitable[bool]]
+TableCallback = Callable[[Table], object]
+ReleaseCallback = Callable[[Session], object]  # a plain function, or one that returns an awaitable
+News = Iterable[tuple[object, ...]]  # the arguments of each call
+
+RELEASE_MAX_S = 3.0  # how long the application may take to release a session
+LATE_ANSWER_MAX_S = 3.0  # how long an async `on_late_commit` may take before it counts as False
+
+
+class Dispatcher:
+    """Holds the application's callbacks and calls them on the loop that started the node. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self.on_fenced: list[FencedCallback] = []
+        self.on_assigned: list[AssignedCallback] = []
+        self.on_node_gone: list[NodeCallback] = []
+        self.on_node_back: list[NodeCallback] = []
+        self.on_late_commit: LateCommitCallback | None = None
+        self.on_table_changed: list[TableCallback] = []
+        self._table = Table(-1)  # only the latest, so that old tables do not pile up in memory
+        self.on_lease: Callable[[], object] | None = None  # for the library's own gateways
+        self._lease_until_ns = 0
+        self.on_release: list[ReleaseCallback] = []
+        self.loop: asyncio.AbstractEventLoop | None = None  # the loop that started the node, where callbacks run
+        self.threads: CallbackThreads | None = None  # If set, callbacks run on these threads instead.
+        self._calls = Calls()
+        self._fenced_calls = Calls()
+
+    def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+        """Notify the application that this node may no longer act for these (session id, epoch) pairs."""
+        if not self.on_fenced:
+            return
+        news = [(session_id, epoch, reason) for session_id, epoch in lost]
+        self._notify_all(self.on_fenced, lambda: news, self._fenced_calls)
+
+    def after_fenced(self, then: Callable[[], object]) -> bool:
+        """Call `then` on the application's loop when all pending `on_fenced` calls have finished.
+
+        Returns False if that loop is closed.
+        """
+        return self.post(lambda: self._begin(None, partial(self._fenced_calls.after_all, then), is_awaited=True))
+
+    def after_pending(self, then: Callable[[], object]) -> bool:
+        """Call `then` where callbacks run, once the pending ones have started. Returns False if that loop is closed."""
+        return self.post(partial(self._begin, None, then))
+
+    def assigned(self, sessions: Sequence[Session]) -> None:
+        """Notify the application that these sessions are waiting for it here."""
+        self._notify_all(self.on_assigned, lambda: [(session,) for session in sessions], self._calls)
+
+    def node_seen(self, node_id: str, is_gone: bool) -> None:
+        """Notify the application that another node is gone or back."""
+        self._notify_all(self.on_node_gone if is_gone else self.on_node_back, lambda: [(node_id,)], self._calls)
+
+    def _notify_all(self, callbacks: Sequence[Callable[..., object]], news: Callable[[], News], calls: Calls) -> None:
+        """Call every callback once for each argument tuple in `news`."""
+
+        def deliver(is_async: bool) -> None:
+            chosen = [callback for callback in callbacks if self._makes_task(callback) == is_async]
+            for arguments in news():
+                for callback in chosen:
+                    self._begin(_session_of(*arguments), partial(calls.call, callback, *arguments))
+
+        for is_async in sorted({self._makes_task(callback) for callback in callbacks}):
+            self._post(partial(deliver, is_async), makes_task=is_async)
+
+    def _makes_task(self, callback: Callable[..., object]) -> bool:
+        """Return whether the callback starts as a task on `loop`."""
+        return self.threads is None and inspect.iscoroutinefunction(callback)
+
+    def _begin(self, session_id: str | None, call: Callable[[], object], *, is_awaited: bool = False) -> None:
+        """Run application code, either here on `loop` or on the callback threads."""
+        if self.threads is None:
+            call()
+        else:
+            self.threads.submit(session_id, call, is_awaited=is_awaited)
+
+    def notify(self, callback: Callable[..., object], *arguments: object) -> None:
+        """Call one callback after the pending ones, without waiting for it. Exceptions are logged."""
+        self._notify_all([callback], lambda: [arguments], self._calls)
+
+    async def release(self, session: Session | None) -> None:
+        """Run the `on_release` callbacks, as `run_release` does. With None there is nothing to release."""
+        await self.run_release([] if session is None else list(self.on_release), session)
+
+    async def run_release(self, callbacks: Sequence[Callable[[Any], object]], argument: object) -> object:
+        """Run release callbacks to completion, after all pending callbacks. Returns the result of the last one.
+
+        Raises what a callback raises, or TimeoutError after RELEASE_MAX_S.
+        """
+        done = self._begin_release(partial(_call_in_order, callbacks, argument), _session_of(argument))
+        async with asyncio.timeout(RELEASE_MAX_S):
+            try:
+                return await asyncio.wrap_future(done)
+            except asyncio.CancelledError:
+                task = asyncio.current_task()
+                if task is not None and task.cancelling():
+                    raise
+                raise RuntimeError("the callback was cancelled") from None
+            except (SystemExit, KeyboardInterrupt) as problem:  # These would stop the node's loop.
+                raise RuntimeError(f"the callback raised {problem!r}") from None
+
+    def _begin_release(self, work: Work, session_id: str | None) -> ThreadFuture[object]:
+        """Raises RuntimeError if the application's loop is closed, because its data path's state is then unknown."""
+        assert self.loop is not None
+        if self.threads is not None:
+            done: ThreadFuture[object] = ThreadFuture()
+            if not self.post(partial(self.threads.run, session_id, work, done)):
+                raise RuntimeError("the node has stopped")
+            return done
+        coroutine = work()
+        try:
+            return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
+        except RuntimeError:
+            coroutine.close()
+            raise
+
+    def committed_late(self, op_id: OpId, session: Session, decide: Callable[[bool], None]) -> None:
+        """Ask the application whether it still wants a session that was bound too late.
+
+        `decide` is called once with the answer: on the application's loop, or immediately if there is no callback.
+        """
+        callback = self.on_late_commit
+        if callback is None:
+            decide(False)
+            return
+
+        def ask() -> None:
+            answer = self._calls.call(callback, op_id, session)
+            if asyncio.isfuture(answer):
+                _decide_when_done(answer, decide)
+            else:
+                decide(answer is True)
+
+        if not self._post(partial(self._begin, _session_of(session), ask), makes_task=self._makes_task(callback)):
+            decide(False)
+
+    def table_changed(self, table: Table) -> None:
+        """Notify the application of a table change. If it is slow, it receives a newer table than this one."""
+        if table.version != self._table.version:
+            self._table = table
+            self._notify_all(
+                [self._with_table(callback) for callback in self.on_table_changed], lambda: [()], self._calls
+            )
+
+    def _with_table(self, callback: TableCallback) -> Callable[[], object]:
+        """Return a callback of the same kind, which looks the table up only when it starts."""
+
+        async def call_async() -> object:
+            return await _call_in_order([callback], self._table)
+
+        return call_async if inspect.iscoroutinefunction(callback) else lambda: callback(self._table)
+
+    def lease_seen(self, until_ns: int) -> None:
+        """Notify the gateway if the lease was extended, so that its gate follows immediately."""
+        if self.on_lease is not None and until_ns > self._lease_until_ns:
+            self._lease_until_ns = until_ns
+            self.post(self.on_lease)
+
+    def post(self, task: Callable[[], object]) -> bool:
+        """Call `task` on the application's loop, after all pending callbacks.
+
+        Returns False if that loop is closed. The task is deliberately delayed by one loop iteration, so that a caller
+        on that loop whose result has just arrived resumes first. The caller can then record that it has a session
+        before a callback reports that the session is lost.
+        """
+        return self._post(task, makes_task=False)
+
+    def _post(self, task: Callable[[], object], *, makes_task: bool) -> bool:
+        """Like `post`. An asyncio task takes one iteration to start, so a function that creates one is not delayed."""
+        loop = self.loop
+        if loop is None:
+            return False
+        try:
+            if makes_task:
+                loop.call_soon_threadsafe(task)
+            else:
+                loop.call_soon_threadsafe(loop.call_soon, task)
+        except RuntimeError:  # The loop is closed, so there is no one to notify.
+            return False
+        return True
+
+
+def _session_of(first: object = None, *_others: object) -> str | None:
+    """Return the session that a callback's arguments refer to. The first is its id, or has a `session_id`."""
+    return first if isinstance(first, str) else getattr(first, "session_id", None)
+
+
+async def _call_in_order(callbacks: Sequence[Callable[[Any], object]], argument: object) -> object:
+    result: object = None
+    for callback in callbacks:
+        result = callback(argument)
+        if inspect.isawaitable(result):
+            result = await result
+    return result
+
+
+def _decide_when_done(answer: asyncio.Future[object], decide: Callable[[bool], None]) -> None:
+    """Report whether the answer is True. An error, or taking longer than LATE_ANSWER_MAX_S, counts as False."""
+
+    def give_up() -> None:
+        if answer.done():
+            return  # `answered` is about to be called.
+        log.warning("on_late_commit did not answer within %g s, so the session is detached", LATE_ANSWER_MAX_S)
+        answer.remove_done_callback(answered)
+        answer.cancel()
+        decide(False)
+
+    def answered(_: object) -> None:
+        timer.cancel()
+        decide(not answer.cancelled() and answer.exception() is None and answer.result() is True)
+
+    timer = answer.get_loop().call_later(LATE_ANSWER_MAX_S, give_up)
+    answer.add_done_callback(answered)

@@ -1,0 +1,230 @@
+"""The boundary between a node and whatever serves its sessions.
+
+A node asks its server three things: whether a session needs a release, to release it, and to accept an arrival. No
+other part of the node knows whether the program uses callbacks, handles or a gateway. A program that only calls `owns`,
+or the HTTP API, needs none of this.
+
+Handles can coexist with callbacks, so `Servers` combines them, and refuses the combinations that cannot work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError
+from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.store.ownership import SessionRecord, to_session
+from raftstore.types import Session, SessionState
+
+Kind = Literal["callbacks", "host", "workers", "gateway"]
+
+
+class LastValueNotSavedError(Exception):
+    """`on_release` has succeeded, but the cluster has not saved the value that it returned."""
+
+    def __init__(self, problem: RaftstoreError) -> None:
+        outcome = "may not have been saved" if isinstance(problem, OutcomeUnknown) else "was not saved"
+        super().__init__(f"the last value from on_release {outcome} ({problem})")
+
+
+class Server:
+    """One way to serve sessions. These defaults do nothing. The methods run on the node's event loop."""
+
+    # --- whether a session needs a release ----------------------------------------------------------------------------
+    def needs_release(self) -> bool:
+        """Return whether something must end before a session leaves. Any thread may call this."""
+        return False
+
+    def has_release_callback(self) -> bool:
+        """Return whether a release runs the program's code, so that a stop must wait for it."""
+        return False
+
+    def must_release(self, session_id: str) -> bool:
+        """Return whether the program may still serve this session, whatever its state in the cluster."""
+        return False
+
+    def is_unreleased(self, session_id: str) -> bool:
+        """Return whether the session has ended here, and its release has not succeeded yet."""
+        return False
+
+    def why_refused(self, request: Request) -> Answer | None:
+        """Return the refusal for an operation that would bind a session that this server has not released."""
+        return None
+
+    # --- releasing it -------------------------------------------------------------------------------------------------
+    def why_lapsed(self, session_id: str) -> str | None:
+        """Return why the session has stopped being served before its release began, or None."""
+        return None
+
+    def end(self, session_id: str, reason: str) -> None:
+        """Do the part of a release that needs no waiting."""
+
+    async def release(self, session_id: str) -> bool:
+        """Return when the program has released the session. Raises an exception if it has not.
+
+        The result is whether the release stands in for `on_fenced`.
+        """
+        return False
+
+    def logs_own_failures(self) -> bool:
+        """Return whether the traceback of a failed release is in another process's log."""
+        return False
+
+    # --- accepting an arrival -----------------------------------------------------------------------------------------
+    def accept(self, sessions: Sequence[Session]) -> None:
+        """Tell the program that these sessions are waiting here."""
+
+    def accepts_unbound(self) -> bool:
+        """Return whether the program wants to hear of a session that has merely lost its binding here."""
+        return False
+
+    def resumes_every_arrival(self) -> bool:
+        """Return whether the node may leave it to the program to resume each session that was moved here."""
+        return False
+
+    def follows_gaps(self) -> bool:
+        """Return whether the node must go through its sessions after a gap in its lease."""
+        return False
+
+    def takes_back(self) -> bool:
+        """Return whether the program serves a session again after such a gap. Otherwise its client must reconnect."""
+        return False
+
+    def offer_again(self, record: SessionRecord) -> None:
+        """Offer a session that an earlier `accept` may have failed to bring to the program."""
+
+    def offer_all(self) -> None:
+        """Offer the sessions that were waiting here before this process started."""
+
+
+class CallbackServer(Server):
+    """A program with `on_assigned` or `on_release`."""
+
+    def __init__(self, node: Admission, dispatcher: Dispatcher) -> None:
+        self._node = node
+        self._dispatcher = dispatcher
+
+    def needs_release(self) -> bool:
+        return bool(self._dispatcher.on_release)
+
+    has_release_callback = accepts_unbound = needs_release
+
+    async def release(self, session_id: str) -> bool:
+        if not self._dispatcher.on_release:
+            return False
+        record = self._node.machine.sessions.get(session_id)
+        await self._dispatcher.release(None if record is None else to_session(record))
+        return True
+
+    def accept(self, sessions: Sequence[Session]) -> None:
+        self._dispatcher.assigned(sessions)
+
+    def resumes_every_arrival(self) -> bool:
+        return bool(self._dispatcher.on_assigned)
+
+    follows_gaps = takes_back = resumes_every_arrival
+
+
+class RebindingServer(CallbackServer):
+    """The library's own callbacks, which need no help after a gap in the lease.
+
+    A gateway rebinds the clients that it still serves. Callers of the HTTP API get no notifications, so they reattach.
+    """
+
+    def follows_gaps(self) -> bool:
+        return False
+
+    takes_back = follows_gaps
+
+
+class Servers(Server):
+    """All servers of one node, as one. `handles` is the server of its `SessionHost` or its workers."""
+
+    def __init__(self, node: Admission, dispatcher: Dispatcher) -> None:
+        self.kind: Kind = "callbacks"
+        self.handles = Server()
+        self._callbacks = CallbackServer(node, dispatcher)
+        self._rebinding = RebindingServer(node, dispatcher)
+
+    def admit(self, kind: Kind) -> None:
+        """Let a host, a worker or a gateway serve from now on. Raises InvalidArgument if another kind already does."""
+        if problem := _conflict(self.kind, kind):
+            raise InvalidArgument("node", problem)
+        self.kind = kind
+        if kind == "gateway":
+            self.leave_gaps_to_the_program()
+
+    def leave_gaps_to_the_program(self) -> None:
+        """Stop calling `on_assigned` for the sessions that are still here after a gap in the lease."""
+        self._callbacks = self._rebinding
+
+    def assigned(self, session: Session, *, taken_over: bool = False) -> None:
+        """Tell the program that a session is waiting here, unless it has no interest in one that lost its binding."""
+        if taken_over or session.state is not SessionState.RECOVERING or self.accepts_unbound():
+            self.accept([session])
+
+    def needs_release(self) -> bool:
+        return self._callbacks.needs_release() or self.handles.needs_release()
+
+    def has_release_callback(self) -> bool:
+        return self._callbacks.has_release_callback() or self.handles.has_release_callback()
+
+    def must_release(self, session_id: str) -> bool:
+        return self.handles.must_release(session_id)
+
+    def is_unreleased(self, session_id: str) -> bool:
+        return self.handles.is_unreleased(session_id)
+
+    def why_refused(self, request: Request) -> Answer | None:
+        return self.handles.why_refused(request)
+
+    def why_lapsed(self, session_id: str) -> str | None:
+        return self.handles.why_lapsed(session_id)
+
+    def end(self, session_id: str, reason: str) -> None:
+        self.handles.end(session_id, reason)
+
+    async def release(self, session_id: str) -> bool:
+        await self.handles.release(session_id)
+        return await self._callbacks.release(session_id)
+
+    def logs_own_failures(self) -> bool:
+        return self.handles.logs_own_failures()
+
+    def accept(self, sessions: Sequence[Session]) -> None:
+        self._callbacks.accept(sessions)
+        self.handles.accept(sessions)
+
+    def accepts_unbound(self) -> bool:
+        return self._callbacks.accepts_unbound() or self.handles.accepts_unbound()
+
+    def resumes_every_arrival(self) -> bool:
+        return self._callbacks.resumes_every_arrival()
+
+    def follows_gaps(self) -> bool:
+        return self._callbacks.follows_gaps() or self.handles.follows_gaps()
+
+    def takes_back(self) -> bool:
+        return self._callbacks.takes_back() or self.handles.takes_back()
+
+    def offer_again(self, record: SessionRecord) -> None:
+        self.handles.offer_again(record)
+
+    def offer_all(self) -> None:
+        self.handles.offer_all()
+
+
+def _conflict(current: Kind, new: Kind) -> str | None:
+    """Return why a node that serves in one way cannot also serve in another, or None if it can."""
+    if current == "callbacks" or current == new != "host":
+        return None
+    if new == "host":
+        return "already has a SessionHost, workers or a gateway; a node can serve its sessions in only one way"
+    if new == "gateway":
+        return "has a SessionHost or workers; a node can serve its sessions in only one way"
+    if current == "gateway":
+        return "is a gateway, which serves its sessions itself; use a node without one"
+    return "has a SessionHost in its own process; use a node without one"

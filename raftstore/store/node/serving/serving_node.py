@@ -1,0 +1,164 @@
+"""Keeps the program's view of its sessions in step with the node's: it reports each loss and each arrival."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from raftstore.config import ClusterConfig
+from raftstore.store.core.lease import GIVEN_UP, LOOP_STALLED
+from raftstore.store.core.proposals import Ticket
+from raftstore.store.core.replica import LATE_COMMIT
+from raftstore.store.node.environment import Environment
+from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.intake.freezes import Freezes
+from raftstore.store.node.intake.holds import TAKES, why_held
+from raftstore.store.node.intake.session_lists import living
+from raftstore.store.node.intake.session_turns import SessionTurns
+from raftstore.store.node.intake.upkeep import why_not_taken
+from raftstore.store.node.serving.attached_gateway import AttachedGateway
+from raftstore.store.node.serving.comeback import Comeback
+from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.store.node.serving.promises import PROMISED, Promises
+from raftstore.store.node.serving.releases import WRITES, Releases
+from raftstore.store.node.serving.server import Servers
+from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.records import FROZEN
+from raftstore.store.ownership.sweep import TTL_EXPIRED
+from raftstore.system.clock import Clock
+from raftstore.system.wording import counted
+
+# Any other loss is a requested move, end or stop, or a node failure, which is logged separately.
+_UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
+
+log = logging.getLogger("raftstore.node")
+
+
+class ServingNode(Admission):
+    """The part of a running node that deals with whatever serves its sessions. It has no disk and no lifecycle.
+
+    The methods run on the node's event loop, unless they say otherwise.
+    """
+
+    def __init__(self, config: ClusterConfig, node_id: str, clock: Clock, environment: Environment) -> None:
+        super().__init__(config, node_id, clock, environment)
+        self.answers_ready: Callable[[], None] = lambda: None  # sends the queued answers to the callers
+        self.gateway = AttachedGateway()
+        self.dispatcher = Dispatcher()
+        self.server = Servers(self, self.dispatcher)
+        self.promises = Promises(self)
+        self.releases = Releases(self, self.server, self.promises)
+        self.give_up = self.releases.give_up
+        self.comeback = Comeback(self, self.server, self.assigned)
+        self.turns = SessionTurns()
+        self.freezes = Freezes(node_id)
+
+    def submit(self, ticket: Ticket) -> None:
+        """Propose a caller's operation, unless it would break a promise or take a client that is still being served.
+
+        A worker or a gateway without a gate may still be serving it. Never raises.
+        """
+        is_taking = ticket.request.op in TAKES and why_not_taken(self.core, ticket.request) is None
+        refusal = why_held(self, ticket.request) if is_taking else None
+        if ticket.request.gives_up and self.promises.would_break(ticket.request):
+            refusal = PROMISED
+        refusal = self.server.why_refused(ticket.request) or refusal
+        if refusal is not None:
+            assert refusal.reason is not None
+            self.count_refusal(refusal.reason)
+            ticket.answered(refusal)
+            return
+        if ticket.request.op in WRITES:
+            self.releases.note_write(ticket)
+        core = self.core
+        if ticket.request.is_in_release and core.is_stopping and core.stopped is None and core.raft.has_quorum:
+            core.submit(ticket)  # A stopping node accepts no other operations, but it waits for a last value.
+        else:
+            super().submit(ticket)
+
+    def submit_ordered(self, ticket: Ticket) -> None:
+        """Propose a failover that an operator has ordered. The order is committed, but may not be applied here yet."""
+        super().submit(ticket)
+
+    # --- events from the core -----------------------------------------------------------------------------------------
+    def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+        """Notify the application that this node may no longer act for these (session id, epoch) pairs."""
+        if lost:
+            self.answers_ready()  # A caller must learn that it has a session before it learns that it has lost it.
+            self._notify_fenced(lost, reason)
+            if reason in (LOOP_STALLED, TTL_EXPIRED):
+                self._loop.call_soon(self.comeback.note_lost, lost, reason)
+
+    def _notify_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+        """Log and deliver the loss of sessions. Any thread may call this."""
+        if lost:
+            is_unwanted = reason in _UNWANTED_LOSSES
+            if is_unwanted:
+                self.counters["fenced_sessions"] += len(lost)
+                self.event_log.note_fenced()
+            level = logging.WARNING if is_unwanted else logging.INFO
+            log.log(level, "%s may no longer act for %s: %s", self.node_id, counted(len(lost), "session"), reason)
+            self.dispatcher.fenced(lost, reason)
+
+    def assigned(self, record: SessionRecord) -> None:
+        """Notify the application that a session is waiting for it here.
+
+        If `attach` is fetching the session, it also resumes it, so the application is notified after that.
+        """
+        later = partial(self.post, partial(self._arrived, record))
+        if record.state != FROZEN or not self.turns.defer(record.session_id, later):
+            self.server.assigned(to_session(record))
+
+    def _arrived(self, moved: SessionRecord) -> None:
+        """Notify the application of a session that was moved here, in its current state, unless it has moved on."""
+        record = living(self, moved.session_id, self.node_id) if self.is_open else None
+        if record is None or record.epoch != moved.epoch:
+            return
+        if record.state == FROZEN:
+            if record.transferred:
+                self.assigned(record)
+        elif record.state != ATTACHED or self.owned.owns(record.session_id, record.epoch):
+            self.server.assigned(to_session(record), taken_over=True)
+
+    def committed_late(self, seq: int, record: SessionRecord) -> None:
+        """Ask the application what to do with a session that was bound after its caller had given up."""
+        op_id = self.op_id(seq)
+        self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
+        self.comeback.note_late(record)
+
+        def decide(confirmed: bool) -> None:
+            self.post(lambda: self._decide_late(record, confirmed))
+
+        self.dispatcher.committed_late(op_id, to_session(record), decide)
+
+    def caller_left(self, ticket: Ticket) -> None:
+        """Handle a caller that was cancelled and will never get its answer.
+
+        A session that is bound for this caller must not be owned. If it already is, it is taken off the list again. If
+        the caller was giving a session up, the program is notified of the loss, because it may have been told the
+        opposite between the cancellation and the moment this node first saw the operation.
+        """
+        ticket.deliver = None
+        session_id = ticket.request.session_id
+        if session_id and ticket.epoch is not None and ticket.epoch != self.core.owned.epoch_held(session_id):
+            self.fenced([(session_id, ticket.epoch)], GIVEN_UP)
+        if ticket.answer is None:
+            self.core.proposals.give_up(ticket.seq)
+        elif ticket.request.binds and ticket.answer.decided and ticket.answer.reason is None:
+            record = ticket.answer.record
+            if self.core.owned.strike(record.session_id, LATE_COMMIT):
+                # Other callers may know that it was owned: they bound or renewed it since, or `attach` found it here.
+                self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
+            self.committed_late(ticket.seq, record)
+
+    def _decide_late(self, record: SessionRecord, confirmed: bool) -> None:
+        core = self.core
+        if confirmed:
+            if core.stopped is None and core.replica.confirm(record):
+                self.comeback.note_accepted(record)
+                return
+            if record.session_id not in core.owned:  # Otherwise a newer binding owns it under the same epoch.
+                self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
+        if core.stopped is None:
+            core.replica.detach(record)
