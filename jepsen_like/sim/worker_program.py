@@ -45,7 +45,7 @@ def _new_loop(world: World, name: str, life: Life, clock: SimClock, *, is_main: 
 
 class _SimHost(WorkerHost):
     def __init__(self, worker: WorkerClient) -> None:
-        self._worker = worker
+        self._host = self._worker = worker
 
 
 class _SimLink(WorkerLink):

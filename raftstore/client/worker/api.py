@@ -15,12 +15,13 @@ from raftstore.client.worker.worker import WorkerClient, on_this_loop
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import BlockingSessionHandle, MakeHandle, SessionHandle
+from raftstore.store.node.host.methods import BlockingHostMethods, HostMethods
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving.callback_threads import CallbackThreads
 from raftstore.system.clock import SystemClock
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.system.threads import LoopThread, NoThreadError
-from raftstore.types import Binding, Reason, Session
+from raftstore.types import Reason
 
 T = TypeVar("T")
 
@@ -76,7 +77,7 @@ def _with_queued_log(bridge: Bridge) -> Bridge:
     return bridge
 
 
-class WorkerHost:
+class WorkerHost(HostMethods):
     """`SessionHost` for a process alongside `raftstore run`. `socket` is that node's API socket. For example::
 
         async with WorkerHost("run/vpn-1.sock", keep_alive=True) as host:
@@ -104,7 +105,7 @@ class WorkerHost:
         release_veto: bool = True,
     ) -> None:
         options = Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto)
-        self._worker = _worker_at(socket, SessionHandle, options, _on_own_thread)
+        self._host = self._worker = _worker_at(socket, SessionHandle, options, _on_own_thread)
         with suppress(RuntimeError):  # No loop is running yet, so the first call connects.
             self._worker.begin()
 
@@ -131,42 +132,8 @@ class WorkerHost:
         """End and release all handles, and disconnect. Otherwise their sessions wait for the deadline to pass."""
         await self._worker.stop()
 
-    async def login(
-        self,
-        session_id: str | None = None,
-        *,
-        binding: Binding,
-        value: bytes | None = None,
-        ttl_ms: int | None = None,
-        policy: str | None = None,
-        timeout_ms: int | None = None,
-    ) -> SessionHandle:
-        """Start a new life of the session. See `SessionHost.login`."""
-        handle: SessionHandle = await self._worker.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
-        return handle
 
-    async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
-        """Return the live session. See `SessionHost.get`."""
-        return await self._worker.get(session_id, timeout_ms)
-
-    async def reconnect(
-        self,
-        session: Session,
-        *,
-        binding: Binding,
-        counter: int | None = None,
-        token: bytes | None = None,
-        value: bytes | None = None,
-        ttl_ms: int | None = None,
-        timeout_ms: int | None = None,
-    ) -> SessionHandle:
-        """Continue the life that you have verified. See `SessionHost.reconnect`."""
-        call = self._worker.reconnect(session, binding, counter, token, value, ttl_ms, timeout_ms)
-        handle: SessionHandle = await call
-        return handle
-
-
-class BlockingWorkerHost:
+class BlockingWorkerHost(BlockingHostMethods):
     """`WorkerHost` for threaded programs. Any thread may call it, and each call blocks until it is done.
 
     It renews its deadline on a dedicated thread, so neither a busy program nor a blocked callback ends its handles.
@@ -185,7 +152,7 @@ class BlockingWorkerHost:
     ) -> None:
         make_handle = partial(BlockingSessionHandle, self._run)
         options = Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto)
-        self._worker = _worker_at(socket, make_handle, options, lambda: _with_queued_log(on_this_loop()))
+        self._host = self._worker = _worker_at(socket, make_handle, options, lambda: _with_queued_log(on_this_loop()))
         self._calls = LoopThread("raftstore-worker")
         self._callbacks = self._worker.dispatcher.threads = CallbackThreads("raftstore-worker-callbacks")
         self._callbacks.start()
@@ -230,38 +197,3 @@ class BlockingWorkerHost:
             self._calls.stop(WORKER_LAST_CALLBACKS_S)
             self._calls.ended.result()
             self._callbacks.stop(WORKER_LAST_CALLBACKS_S)
-
-    def login(
-        self,
-        session_id: str | None = None,
-        *,
-        binding: Binding,
-        value: bytes | None = None,
-        ttl_ms: int | None = None,
-        policy: str | None = None,
-        timeout_ms: int | None = None,
-    ) -> BlockingSessionHandle:
-        """Start a new life of the session. See `SessionHost.login`."""
-        call = self._worker.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
-        handle: BlockingSessionHandle = self._run(call)
-        return handle
-
-    def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
-        """Return the live session. See `SessionHost.get`."""
-        return self._run(self._worker.get(session_id, timeout_ms))
-
-    def reconnect(
-        self,
-        session: Session,
-        *,
-        binding: Binding,
-        counter: int | None = None,
-        token: bytes | None = None,
-        value: bytes | None = None,
-        ttl_ms: int | None = None,
-        timeout_ms: int | None = None,
-    ) -> BlockingSessionHandle:
-        """Continue the life that you have verified. See `SessionHost.reconnect`."""
-        call = self._worker.reconnect(session, binding, counter, token, value, ttl_ms, timeout_ms)
-        handle: BlockingSessionHandle = self._run(call)
-        return handle

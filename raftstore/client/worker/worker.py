@@ -21,7 +21,7 @@ from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import NodeLink
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
-from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, TTL_MS, checked_life, checked_proof
+from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, TTL_MS, checked_proof
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle, MakeHandle
 from raftstore.store.node.intake.bridge import Bridge
@@ -202,7 +202,7 @@ class WorkerClient:
 
     async def reconnect(
         self,
-        session: Session,
+        life: tuple[str, int],
         binding: Binding,
         counter: int | None,
         token: bytes | None,
@@ -211,12 +211,12 @@ class WorkerClient:
         timeout_ms: int | None,
     ) -> Any:
         """Continue the life that the caller has verified, and return the new handle."""
-        session_id, created_at_ms = checked_life(session)
+        session_id, created_at_ms = life
         ops.SESSION_ID.validate(session_id)
         checked_proof(counter, token)
-        life = {"session_id": session_id, "created_at_ms": created_at_ms}
+        of_life = {"session_id": session_id, "created_at_ms": created_at_ms}
         proof = {"counter": counter, "token": encoded(token)}
-        request = {"op": "reconnect", **life, **proof, **_shared_fields(binding, value, ttl_ms, timeout_ms)}
+        request = {"op": "reconnect", **of_life, **proof, **_shared_fields(binding, value, ttl_ms, timeout_ms)}
         self._enter()
         return await self._awaiting_release(Call(request, session_id))
 

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
+from typing import TypeVar
 
 from raftstore.errors import InvalidArgument
 from raftstore.store.node.blocking import BlockingNode
-from raftstore.store.node.host.arguments import checked_life
 from raftstore.store.node.host.callbacks import HostCallbacks, Options
 from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle, MakeHandle, SessionHandle
 from raftstore.store.node.host.holder import HandleHolder
+from raftstore.store.node.host.methods import BlockingHostMethods, HostMethods
 from raftstore.store.node.node import Node
-from raftstore.types import Binding, Session
+from raftstore.types import Session
+
+T = TypeVar("T")
 
 
 class _Host(HandleHolder):
@@ -37,7 +40,7 @@ class _Host(HandleHolder):
         self._runtime.post(partial(self.bindings.writes.drop, handle))
 
 
-class SessionHost:
+class SessionHost(HostMethods):
     """Gives your server a handle for each client that logs in or reconnects. For example::
 
         host = SessionHost(node, keep_alive=True)
@@ -98,73 +101,8 @@ class SessionHost:
             raise InvalidArgument("node", "must be a Node; a BlockingNode needs a BlockingSessionHost")
         self._host = _Host(node, SessionHandle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))
 
-    async def login(
-        self,
-        session_id: str | None = None,
-        *,
-        binding: Binding,
-        value: bytes | None = None,
-        ttl_ms: int | None = None,
-        policy: str | None = None,
-        timeout_ms: int | None = None,
-    ) -> SessionHandle:
-        """Start a new life of the session for a client that has just authenticated, and return its handle.
 
-        A life lasts from a login until the session ends or the next login replaces it. The new life has this `value`, a
-        new epoch and TTL, and no spent counter or token. Any previous life ends first, on whichever node it is. A
-        replayed login would therefore disconnect the real client, so **make sure that the login is fresh,** for example
-        with a challenge, and put a new key into each value.
-
-        An id is 1 to 64 printable ASCII characters without spaces. Choose one that names whatever two clients must not
-        share, such as an account or a tunnel address. If you omit it, the node generates one, as the sticky strategy
-        requires. `policy` is the same as for `Node.create`.
-        """
-        handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
-        return handle
-
-    async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
-        """Return the session, so that you can verify a returning client against its `value`.
-
-        Do not restore the client's state from it, because the current owner may still save a newer value. Use the
-        `value` of the handle that `reconnect` returns.
-
-        Raises Rejected with SESSION_NOT_FOUND if there is no such session, or with SESSION_TERMINATED if it has ended.
-        """
-        return await self._host.get(session_id, timeout_ms)
-
-    async def reconnect(
-        self,
-        session: Session,
-        *,
-        binding: Binding,
-        counter: int | None = None,
-        token: bytes | None = None,
-        value: bytes | None = None,
-        ttl_ms: int | None = None,
-        timeout_ms: int | None = None,
-    ) -> SessionHandle:
-        """Continue the life that you verified with `get`, and return a handle that replaces the previous one.
-
-        If that life has ended, this raises Rejected with SESSION_TERMINATED. It never creates or revives a session.
-
-        Pass exactly one proof of freshness that the client has authenticated: either a `counter` that increases with
-        each request, or a single-use `token`, such as a random nonce or a ticket. A counter is a positive integer of at
-        most 53 bits, which is enough for a timestamp in microseconds.
-
-        A spent proof is rejected with REPLAY_DETECTED and does not disturb the current connection, so a client that
-        retries a request needs a new proof. The loser of a race gets OWNERSHIP_CONFLICT. After 128 tokens you get
-        TOKENS_EXHAUSTED, and the client must log in again.
-
-        If you pass `value` or `ttl_ms`, they are set atomically with the new binding. That `value` replaces any last
-        value from the previous handle's `on_release`.
-        """
-        handle: SessionHandle = await self._host.reconnect(
-            checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms
-        )
-        return handle
-
-
-class BlockingSessionHost:
+class BlockingSessionHost(BlockingHostMethods):
     """A `SessionHost` for a `BlockingNode`. You can call it from any thread, and each call blocks until it is done."""
 
     def __init__(
@@ -179,43 +117,9 @@ class BlockingSessionHost:
     ) -> None:
         if not isinstance(node, BlockingNode):
             raise InvalidArgument("node", "must be a BlockingNode; a Node needs a SessionHost")
-        self._run = node._run
+        self._node = node
         make_handle = partial(BlockingSessionHandle, node._run)
         self._host = _Host(node._node, make_handle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))
 
-    def login(
-        self,
-        session_id: str | None = None,
-        *,
-        binding: Binding,
-        value: bytes | None = None,
-        ttl_ms: int | None = None,
-        policy: str | None = None,
-        timeout_ms: int | None = None,
-    ) -> BlockingSessionHandle:
-        """Start a new life of the session. See `SessionHost.login`."""
-        handle: BlockingSessionHandle = self._run(
-            self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
-        )
-        return handle
-
-    def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
-        """Return the session if it has not ended. See `SessionHost.get`."""
-        return self._run(self._host.get(session_id, timeout_ms))
-
-    def reconnect(
-        self,
-        session: Session,
-        *,
-        binding: Binding,
-        counter: int | None = None,
-        token: bytes | None = None,
-        value: bytes | None = None,
-        ttl_ms: int | None = None,
-        timeout_ms: int | None = None,
-    ) -> BlockingSessionHandle:
-        """Continue the life that you have verified. See `SessionHost.reconnect`."""
-        handle: BlockingSessionHandle = self._run(
-            self._host.reconnect(checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms)
-        )
-        return handle
+    def _run(self, work: Coroutine[object, None, T]) -> T:
+        return self._node._run(work)

@@ -3,6 +3,7 @@
 | file | job |
 |---|---|
 | `server.py` | What the node asks of handles. The public classes are in `../host_api.py`. |
+| `methods.py` | The methods that all four host classes share. |
 | `holder.py`, `arguments.py` | The calls of a host or a worker, and argument validation. |
 | `callbacks.py` | Calls `on_arrival` and `on_release` at a pace that the program can follow. Workers use it too. |
 | `timeouts.py` | Ends a call on time even if the node's loop does not run. |

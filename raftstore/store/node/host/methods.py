@@ -1,0 +1,161 @@
+"""The three methods that all four host classes share. Workers use this module too, so it must not import the node."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine
+from typing import Any, Protocol, TypeVar
+
+from raftstore.store.node.host.arguments import checked_life
+from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
+from raftstore.types import Binding, Session
+
+T = TypeVar("T")
+
+
+class Calls(Protocol):
+    """Carries out a host's calls, either on the node in this process or over a worker's connection."""
+
+    async def login(
+        self,
+        session_id: str | None,
+        binding: Binding,
+        value: bytes | None,
+        ttl_ms: int | None,
+        policy: str | None,
+        timeout_ms: int | None,
+    ) -> Any:
+        """Start a new life of the session, and return its handle."""
+
+    async def get(self, session_id: str, timeout_ms: int | None) -> Session:
+        """Return the session if it has not ended."""
+
+    async def reconnect(
+        self,
+        life: tuple[str, int],
+        binding: Binding,
+        counter: int | None,
+        token: bytes | None,
+        value: bytes | None,
+        ttl_ms: int | None,
+        timeout_ms: int | None,
+    ) -> Any:
+        """Continue a life, identified by the session id and its creation time. Returns the new handle."""
+
+
+class HostMethods:
+    """The methods of `SessionHost` and `WorkerHost`."""
+
+    _host: Calls
+
+    async def login(
+        self,
+        session_id: str | None = None,
+        *,
+        binding: Binding,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        policy: str | None = None,
+        timeout_ms: int | None = None,
+    ) -> SessionHandle:
+        """Start a new life of the session for a client that has just authenticated, and return its handle.
+
+        A life lasts from a login until the session ends or the next login replaces it. The new life has this `value`, a
+        new epoch and TTL, and no spent counter or token. Any previous life ends first, on whichever node it is. A
+        replayed login would therefore disconnect the real client, so **make sure that the login is fresh,** for example
+        with a challenge, and put a new key into each value.
+
+        An id is 1 to 64 printable ASCII characters without spaces. Choose one that names whatever two clients must not
+        share, such as an account or a tunnel address. If you omit it, the node generates one, as the sticky strategy
+        requires. `policy` is the same as for `Node.create`.
+        """
+        handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
+        return handle
+
+    async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
+        """Return the session, so that you can verify a returning client against its `value`.
+
+        Do not restore the client's state from it, because the current owner may still save a newer value. Use the
+        `value` of the handle that `reconnect` returns.
+
+        Raises Rejected with SESSION_NOT_FOUND if there is no such session, or with SESSION_TERMINATED if it has ended.
+        """
+        return await self._host.get(session_id, timeout_ms)
+
+    async def reconnect(
+        self,
+        session: Session,
+        *,
+        binding: Binding,
+        counter: int | None = None,
+        token: bytes | None = None,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        timeout_ms: int | None = None,
+    ) -> SessionHandle:
+        """Continue the life that you verified with `get`, and return a handle that replaces the previous one.
+
+        If that life has ended, this raises Rejected with SESSION_TERMINATED. It never creates or revives a session.
+
+        Pass exactly one proof of freshness that the client has authenticated: either a `counter` that increases with
+        each request, or a single-use `token`, such as a random nonce or a ticket. A counter is a positive integer of at
+        most 53 bits, which is enough for a timestamp in microseconds.
+
+        A spent proof is rejected with REPLAY_DETECTED and does not disturb the current connection, so a client that
+        retries a request needs a new proof. The loser of a race gets OWNERSHIP_CONFLICT. After 128 tokens you get
+        TOKENS_EXHAUSTED, and the client must log in again.
+
+        If you pass `value` or `ttl_ms`, they are set atomically with the new binding. That `value` replaces any last
+        value from the previous handle's `on_release`.
+        """
+        handle: SessionHandle = await self._host.reconnect(
+            checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms
+        )
+        return handle
+
+
+class BlockingHostMethods(ABC):
+    """The methods of `BlockingSessionHost` and `BlockingWorkerHost`."""
+
+    _host: Calls
+
+    @abstractmethod
+    def _run(self, work: Coroutine[object, None, T]) -> T:
+        """Run a coroutine on the host's event loop, and block until it finishes."""
+
+    def login(
+        self,
+        session_id: str | None = None,
+        *,
+        binding: Binding,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        policy: str | None = None,
+        timeout_ms: int | None = None,
+    ) -> BlockingSessionHandle:
+        """Start a new life of the session. See `SessionHost.login`."""
+        handle: BlockingSessionHandle = self._run(
+            self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
+        )
+        return handle
+
+    def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
+        """Return the session if it has not ended. See `SessionHost.get`."""
+        return self._run(self._host.get(session_id, timeout_ms))
+
+    def reconnect(
+        self,
+        session: Session,
+        *,
+        binding: Binding,
+        counter: int | None = None,
+        token: bytes | None = None,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        timeout_ms: int | None = None,
+    ) -> BlockingSessionHandle:
+        """Continue the life that you have verified. See `SessionHost.reconnect`."""
+        handle: BlockingSessionHandle = self._run(
+            self._host.reconnect(checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms)
+        )
+        return handle
