@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from jepsen_like.checkers.handles import Handle
 from jepsen_like.checkers.host_rules import BIRTHS, Finding, SessionHistory, stories_of
+from jepsen_like.checkers.lost_owners import ends_its_session
 from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.history import Event, Finals
 
@@ -50,6 +51,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     errors = Errors(OUT_OF_ORDER, WRONG_OUTCOME, VALUE_LOST, STILL_ALIVE)
     faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
     rots = [fault for fault in faults if fault["value"].get("kind") == "rot"]
+    losses = list(filter(ends_its_session, history))
     stories = [story for story in stories_of(history) if story.handles]
     for story in stories:
         saved = _saved(story)
@@ -57,7 +59,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             *_order(story, saved),
             *_outcomes(story, saved),
             *_overtaken_last_values(story, saved, rots),
-            *_overdue_last_values(story, saved, rots),
+            *_overdue_last_values(story, saved, rots, losses),
             *_logouts(story),
         )
         for kind, what in findings:
@@ -182,12 +184,14 @@ def _overtaken_last_values(
 
 
 def _overdue_last_values(
-    story: SessionHistory, saved: Sequence[tuple[Event, Write]], rots: Sequence[Event]
+    story: SessionHistory, saved: Sequence[tuple[Event, Write]], rots: Sequence[Event], losses: Sequence[Event]
 ) -> Iterator[Finding]:
     """However a handle has ended, its node saves the last value as soon as it can, unless the session has changed."""
     for handle in story.handles:
         due, last_value = handle.due, _last_value(handle)
         if due is None or _has_rotted(handle, due, rots) or _has_successor(story, handle, due):
+            continue
+        if _has_ended_with_owner(handle, due, losses):
             continue
         own = {_version(change) for change, write in saved if write.handle is handle}
         since = [one for one in story.transitions if _version(one) > _version(handle.opened)]
@@ -195,6 +199,12 @@ def _overdue_last_values(
         is_unchanged = all(one["value"]["event"] in ("Renewed", "Detached") or _version(one) in own for one in since)
         if is_unchanged and not any(one["value"].get("value") == last_value for one in since):
             yield VALUE_LOST, f"on_release returned {last_value} for {handle}, still unsaved at event {due['index']}"
+
+
+def _has_ended_with_owner(handle: Handle, until: Event, losses: Sequence[Event]) -> bool:
+    """Whether the policy "terminate" has ended the handle's life by then. Its transition may come much later."""
+    opened = handle.opened
+    return any(loss["key"] == opened["key"] and opened["index"] < loss["index"] < until["index"] for loss in losses)
 
 
 def _has_successor(story: SessionHistory, handle: Handle, until: Event) -> bool:

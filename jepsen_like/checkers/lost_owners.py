@@ -64,7 +64,7 @@ def final_losses(history: Sequence[Event]) -> dict[tuple[str, int], Event]:
     final: dict[tuple[str, int], Event] = {}
     for event in history:
         value: Mapping[str, Any] = event.get("value") or {}
-        if event["f"] == "owner_lost" and value["level"] >= FINAL_LEVEL and value["members"] != [event["node"]]:
+        if ends_its_session(event):
             final.setdefault((event["key"], value["state_version"]), event)
     return final
 
@@ -86,3 +86,9 @@ def _words(loss: Event) -> str:
     value = loss["value"]
     when = f"at version {value['state_version']} (event {loss['index']}, log entry {value['index']})"
     return f"{loss['key']} lost its owner {loss['node']} {when}"
+
+
+def ends_its_session(event: Event) -> bool:
+    """Whether this is a loss that has ended its session, even if the sweep has not run yet."""
+    value = event["value"]
+    return bool(event["f"] == "owner_lost" and value["level"] >= FINAL_LEVEL and value["members"] != [event["node"]])

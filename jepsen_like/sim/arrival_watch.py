@@ -70,6 +70,8 @@ class ArrivalWatch:
         """Whether the session lacks a handle, and no release is in the way."""
         session_id, bindings = record.session_id, process.runtime.bindings
         is_unreleased = bindings.unreleased.must_release(session_id)
+        if bindings.writes.is_leaving(session_id) and not process.core.raft.has_quorum:
+            return False  # The program has closed its handle, and the detach waits for a majority.
         if record.state == SessionState.ATTACHED:
             return process.node.owns(session_id) and bindings.current(session_id) is None and not is_unreleased
         is_vetoed = is_unreleased and any(session_id in one.failed_releases for one in self._servers_at(process))

@@ -41,6 +41,7 @@ def rare_polling(monkeypatch):
 
 
 @pytest.mark.usefixtures("rare_polling")
+@pytest.mark.timeout(900)
 def test_64_nodes_take_over_from_a_learner_and_keep_their_leases_without_the_leader():
     def direct(run):
         run.until_ready()

@@ -31,7 +31,7 @@ SEEDS = {
     "overload": (640000212,),
     "host-stalls": (196273622,),
     "workers": (570024, 570083, 570105, 571000, 612310151),
-    "varied-workers": (602, 640000017, 640000129, 710000154, 710000163, 710000190, 710000205),
+    "varied-workers": (602, 640000017, 640000129, 710000154, 710000163, 710000190, 710000205, 710000325, 710000326),
     "old-level": (920028,),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,
@@ -44,6 +44,7 @@ SEEDS = {
 }  # fmt: skip
 
 
+@pytest.mark.takes_turns
 @pytest.mark.parametrize(("kind", "seed"), [(kind, seed) for kind, seeds in SEEDS.items() for seed in seeds])
 def test_a_seed_that_has_failed_once_passes(kind, seed):
     """Extras would change the course of a seed that has failed without them."""

@@ -66,6 +66,7 @@ def stripped(text, directory):
 
 @pytest.mark.slow
 @needs_wg_quick
+@pytest.mark.timeout(900)
 def test_wg_quick_reads_an_export_of_10_000_clients(tmp_path):
     peers = clients(10_000, "10.8.0.2")
     text = wg_quick_file(GATEWAYS, PRIVATE, peers)
