@@ -11,6 +11,7 @@ import os
 import re
 import socket
 import sys
+import zlib
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
@@ -68,6 +69,7 @@ QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
 # The tests of one file run in one process, because they may share fixtures. The tests in these files are distributed
 # individually.
 DEALT_OUT = ("sim/test_pinned_seeds.py",)
+TURNS = 3  # With --turn, one in this many of the tests that take turns runs.
 SLOW_AS_A_WHOLE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
 
 
@@ -77,6 +79,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="REGEX",
         type=re.compile,
         help="Fail a test that is skipped for such a reason. The reason has 'install' in it if a program is missing.",
+    )
+    parser.addoption(
+        "--turn",
+        metavar="NUMBER",
+        type=int,
+        help="Of the tests that replay stored seeds or run older releases, run only the share that this number picks.",
     )
 
 
@@ -148,6 +156,10 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         config.args = files[first:] + files[:first]
 
 
+def has_turn(item: pytest.Item, turn: int) -> bool:
+    return not item.get_closest_marker("takes_turns") or (zlib.crc32(item.nodeid.encode()) + turn) % TURNS == 0
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the slow tests, run the long files first, and skip tests that patch a compiled class."""
 
@@ -158,6 +170,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
     if leaves_out_slow(config):
         items[:] = [item for item in items if not item.get_closest_marker("slow")]
+    if (turn := config.getoption("turn")) is not None:
+        items[:] = [item for item in items if has_turn(item, turn)]
     items.sort(key=lambda item: place(item.path))
     if IS_COMPILED:
         for item in items:
