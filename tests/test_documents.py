@@ -190,7 +190,7 @@ def test_links_between_files_resolve(name: str) -> None:
     """Sphinx checks the links of the site. People also read these files outside the site."""
     for target in re.findall(r"\]\(([^)]+)\)", (ROOT / name).read_text()):
         path, _, section = target.partition("#")
-        page = ROOT / path
+        page = ROOT / (path or name)
         assert page.exists(), target
         titles = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE) if section else []
         assert not section or section in [re.sub(r"[^\w -]", "", t.lower()).replace(" ", "-") for t in titles], target

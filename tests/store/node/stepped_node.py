@@ -23,7 +23,7 @@ class SteppedNode:
         self.core = SimpleNamespace(why_not_taken=lambda: None)
         self.gateway = AttachedGateway()
         self.turns = SessionTurns()
-        self.dispatcher = SimpleNamespace(on_assigned=[print])  # The program resumes what arrives.
+        self.server = SimpleNamespace(resumes_every_arrival=lambda: True)
         self.kinds: list[str] = []
         self.begun: list[str] = []
         self.dead: set[str] = set()

@@ -11,6 +11,7 @@ from raftstore.manage.causes import Condition
 from raftstore.manage.remarks import remarks
 from raftstore.manage.verdict import verdict
 from raftstore.store.node.serving.comeback import Comeback
+from raftstore.store.node.serving.server import CallbackServer
 from raftstore.testing.waiting import until
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
 
@@ -142,16 +143,13 @@ def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
         node_id=ME,
         incarnation=incarnation,
         owned=rig.owned,
-        bindings=SimpleNamespace(arrivals=SimpleNamespace(offer_all=lambda: None), is_used=False),
         machine=rig.replica.machine,
         core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
-        dispatcher=SimpleNamespace(
-            on_assigned=True, take_up=None, assigned=lambda session, taken_over: named.append(session)
-        ),
     )
+    server = CallbackServer(node, SimpleNamespace(on_assigned=True, assigned=named.extend))
 
     async def main():
-        comeback = Comeback(node)
+        comeback = Comeback(node, server, named.append)
         comeback.tick()
         rig.owned.fence()
         comeback.tick()
