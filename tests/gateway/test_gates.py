@@ -132,6 +132,7 @@ async def test_a_new_process_adopts_the_clients_of_the_previous_one(what_changed
         await node.create("alice", binding=NOWHERE)
         runtime = node._runtime
         node._bridge.call(runtime.owned.fence)  # From here on the node behaves like a new process.
+        await until(lambda: node.lease_until_ns)  # Otherwise its own report may change the table before its first poll.
         path.kernel, path.keys = {"alice": None}, {"alice": b"key"}
         path.wall.deadline_ns = 1 if what_changed == "gate" else now() + 60 * 10**9
         path.wall.version = node.table().version - (what_changed == "table")
