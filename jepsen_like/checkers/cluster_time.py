@@ -23,21 +23,24 @@ NAME = "cluster_time"
 WENT_BACK = "cluster time went back"
 TOO_FAST = "cluster time passed faster than it may"
 WRONG_END = "a session outlived its TTL, or ended before it"
+NOT_FROZEN = "a freeze timed out that had already ended"
 MILLION = 1_000_000
 JUMP = "ClockResumed"
 STAMP_SLACK_MS = 1_000  # a history may begin after the cluster's first entry
 SETS_TTL = ("create", "revive", "login", "renew", "reconnect")
 KEEPS_TTL = -1  # what a `reconnect` without `ttl_ms` asks for
 ENDS_BY_TTL = "TTL_EXPIRED"
+ENDS_A_FREEZE = ("FREEZE_TIMEOUT", "RESUME_TIMEOUT")
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check the timestamps of all audit events, and when sessions ended. "unknown" if no node left a trail."""
-    errors = Errors(WENT_BACK, TOO_FAST, WRONG_END)
+    errors = Errors(WENT_BACK, TOO_FAST, WRONG_END, NOT_FROZEN)
     events = merged(trails_of(finals_of(history, finals)))
     lasted_ms = max((event["time"] for event in history), default=0) // MILLION
     jumps = _passes(events, test, lasted_ms, errors)
     ends = _ttls(events, pair(history), test, errors)
+    _freezes(events, errors)
     stats = {"events": len(events), "jumps": jumps, "ttls": ends}
     return errors.verdict(NAME, stats, unknown="" if events else "no node left an audit trail")
 
@@ -96,6 +99,14 @@ def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], e
                 ends_ms[session_id] = at_ms + ttl_ms
                 known += 1
     return known
+
+
+def _freezes(events: Sequence[Event], errors: Errors) -> None:
+    """Look for sweeps that ended a freeze of a session that was not frozen."""
+    for event in events:
+        if event["op"] == "sweep" and event["reason"] in ENDS_A_FREEZE and event["from_state"] != "FROZEN":
+            what = f"{event['session_id']}: audit event {event['number']} has the reason {event['reason']}"
+            errors.add(NOT_FROZEN, f"{what}, but the session was {event['from_state']}")
 
 
 def _asked(ops: Sequence[Op], default_ms: int | None) -> dict[str, int]:

@@ -106,17 +106,6 @@ def _refuses_large_entries(original: Any) -> Any:
     return append
 
 
-def _noted_as_released(original: Any) -> Any:
-    """A program without `on_release` is treated as having released, so it is not notified of the loss."""
-
-    async def release(self: Any, session_id: str) -> None:
-        await original(self, session_id)
-        if not self._node.dispatcher.on_release:
-            self._node.core.owned.end_release(session_id)
-
-    return release
-
-
 async def _skips_the_owner(self: Any, session: Any, _binding: Any) -> Any:
     """A node serves a newly arrived client without asking the owner of its session."""
     return session._replace(state=SessionState.ATTACHED)
@@ -138,13 +127,8 @@ async def _all_come_back(self: Any) -> None:
         owned.grant(session_id, epoch, 1 << 62)
 
 
-def _comes_back_silently(original: Any) -> Any:
-    return lambda self, session, *, taken_over=False: None if taken_over else original(self, session)
-
-
-_RELEASE_LAST = """before = node.machine.sessions.get(session_id)
-answer = await (propose or node.execute)(request)
-try: await node.dispatcher.release(None if before is None else to_session(before))
+_RELEASE_LAST = """answer = await (propose or node.execute)(request)
+try: await self._server.release(session_id)
 except Exception: pass
 return answer"""
 _ignores_gaps = attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda self, until_ns, reason: False)
@@ -166,7 +150,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "regained-without-a-callback": Defect(
         "A node resumes acting for a session after a gap without calling `on_assigned`.",
         "fenced",
-        attribute(dispatch.Dispatcher, "assigned", _comes_back_silently),
+        edit(Comeback._bring_back, "self._server.accept([to_session(record)])", "pass"),
     ),
     "released-after-the-freeze": Defect(
         "A gateway stops a session's traffic only after the cluster has frozen the session.",
@@ -179,7 +163,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "loss-told-only-to-releasers": Defect(
         "A program without `on_release` is not notified when another node takes a session.",
         "fenced",
-        attribute(Releases, "_release", _noted_as_released),
+        edit(Releases._release, "if is_told:", "if True:"),
     ),
     "attached-without-the-owner": Defect(
         "A gateway serves a newly arrived client without asking the session's owner.",

@@ -10,7 +10,7 @@ from jepsen_like.sim.defects_node import NODE_MUTANTS
 from raftstore.protocol import ops
 from raftstore.store.core import leader
 from raftstore.store.core import replica as replicas
-from raftstore.store.node import status
+from raftstore.store.node.intake import session_lists
 from raftstore.store.ownership import batches, nodes, transitions
 from raftstore.store.ownership import machine as machines
 from raftstore.store.ownership import sweep as sweeps
@@ -227,7 +227,7 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     "read-outruns-the-policy": Defect(
         "Until the sweep, a read shows a `terminate` session alive although its owner is lost.",
         "lost_owners",
-        attribute(status, "ended_with_owner", lambda _: _never_ended),
+        attribute(session_lists, "ended_with_owner", lambda _: _never_ended),
     ),
     "loss-recorded-below-its-level": Defect(
         "A renewal records a loss although the cluster is still at protocol level 3.",

@@ -105,3 +105,11 @@ def test_a_jump_may_be_among_events_that_no_trail_holds() -> None:
 def test_nothing_to_read_is_unknown() -> None:
     """A run without audit events proves nothing."""
     assert cluster_time.check([], TEST, {}).valid == "unknown"
+
+
+@pytest.mark.parametrize("reason", ["FREEZE_TIMEOUT", "RESUME_TIMEOUT"])
+def test_a_freeze_that_times_out_after_its_end_is_found(reason: str) -> None:
+    """Such a sweep was proposed for an earlier version of the session."""
+    assert judge(CREATED, event(2_000, "Detached", "sweep", 9, reason=reason, from_state="FROZEN")) == []
+    (error,) = judge(CREATED, event(2_000, "Detached", "sweep", 9, reason=reason, from_state="ATTACHED"))
+    assert f"has the reason {reason}, but the session was ATTACHED" in error
