@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from inspect import unwrap
 from typing import Any
 
-from jepsen_like.sim.defects import Defect, attribute, patched, several
+from jepsen_like.sim.defects import Defect, attribute, edit, patched, several
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.hook import Hook
 from raftstore.store.core import membership
@@ -17,7 +18,6 @@ from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.node.moves.drain import Drain
 from raftstore.store.node.moves.outages import Outages
 from raftstore.store.node.serving.releases import Releases
-from raftstore.store.node.serving.server import Servers
 from raftstore.store.ownership import gateway_reports, sweep, ungated
 from raftstore.store.ownership.records import TERMINATED
 from raftstore.store.raft.election import Elections
@@ -144,7 +144,12 @@ SERVICE_MUTANTS: dict[str, Defect] = {
     "moved-in-bulk-without-a-release": Defect(
         "A drain moves sessions in bulk, although the gateway has not released them.",
         "fenced or two_gateways",
-        attribute(Servers, "needs_release", lambda _: False),
+        several(
+            edit(Drain._move_all, " and not node.server.needs_release()", ""),
+            edit(
+                unwrap(Releases.give_up_at_once), "() if self._server.needs_release() else session_ids", "session_ids"
+            ),
+        ),
     ),
     "drain-into-an-unfit-gateway": Defect(
         "The only working gateway is drained without force, although no other one can serve.",
