@@ -5,8 +5,7 @@ the same for a program that uses threads. `LocalProcesses` runs each node in a s
 nodes can be killed, frozen and restarted.
 
 Each of them writes a `cluster.conf` and certificates into a temporary directory, and removes everything on exit. The
-implementation is in `raftstore.testing`, but you should import those names from here. Users import those names from
-here.
+implementation is in `raftstore.testing`, but you should import those names from here.
 """
 
 from __future__ import annotations

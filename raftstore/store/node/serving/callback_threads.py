@@ -5,8 +5,6 @@ callback may make a call that needs other callbacks, as `detach` needs `on_relea
 to finish, so they run on a second thread while the caller is blocked. Each such thread with its queue is a *lane*. Two
 rules keep the notifications for one session in order:
 
-Two rules keep the news about one session in order:
-
 - A job that moves to a deeper lane takes along all pending jobs for its session. It only overtakes other sessions.
 - A lane starts a job only while all deeper lanes are idle and it has no timed-out task left. An `on_release` that has
   timed out therefore either never starts, or finishes before the `on_assigned` that follows it.
