@@ -77,7 +77,11 @@ async def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run
         await site.nodes[others[0]].create("meanwhile")
         await site.nodes[others[0]].terminate("client", expected_version=session.state_version, operator=True)
         await until(is_gone_without_sessions)
-        assert (await site.type("status")).stdout.endswith(f"raftstore cert renew {leader}\n")
+
+        async def advises_renewal():  # On a busy machine, the two others may be in an election for a moment.
+            return (await site.type("status")).stdout.endswith(f"raftstore cert renew {leader}\n")
+
+        await until(advises_renewal)
 
         (site.here / "revoked").unlink()  # as if the CA key were on another machine
         assert f"Add this line to {site.here}/revoked: {leader} 2" in (await site.type("config", "check")).stderr

@@ -238,7 +238,7 @@ def test_a_gateway_notices_whether_the_inner_network_can_be_reached(site: Site, 
     if which("ping") is None:
         pytest.skip("not installed: ping (Debian: iputils-ping)")
     gateway = site.first
-    gateway.path._health_address._address = address
+    gateway.start(health_address=address)
     assert gateway.problem() is None
     gateway.run(gateway.path._health_address.ping())
     assert gateway.problem() == (None if answers else "10.20.0.99 does not answer")
