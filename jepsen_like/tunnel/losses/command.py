@@ -63,6 +63,7 @@ def _installation(_context: click.Context, _option: click.Parameter, directory: 
     metavar="MS",
     help=f"Instead of --timing: scale the {DEDICATED.name} profile to this short lease.",
 )
+@click.option("--masquerade", is_flag=True, help="Use NAT at both sites, instead of proxy ARP.")
 @click.option(
     "--installation",
     metavar="VENV",
@@ -81,6 +82,7 @@ def losses_command(
     jobs: int,
     timing: str | None,
     short_lease_ms: int | None,
+    masquerade: bool,
     installation: Installation | None,
     store: Path,
 ) -> None:
@@ -99,7 +101,8 @@ def losses_command(
         sys.exit(UNKNOWN)
     chosen = [name for name in ROWS if name in names or not names]
     directory = make_directory(store, "losses", is_test=False).absolute()
-    arguments = [json.dumps(keys), *([installation.directory] if installation else [])]
+    return_path = trial.NAT if masquerade else trial.PROXY_ARP
+    arguments = [json.dumps(keys), return_path, *([installation.directory] if installation else [])]
     try:
         _run_rows(chosen, jobs, directory, arguments)
     except KeyboardInterrupt:
@@ -112,6 +115,7 @@ def losses_command(
         "version": installation.version if installation else raftstore.__version__,
         "cgroup_version": cgroup_version(),
         "timing": keys,
+        "return_path": return_path,
         "jobs": jobs,
         "failed": failed,
         "rows": [asdict(result) for result in results],

@@ -15,8 +15,8 @@ ROUTER_NUMBER = 254
 
 LAN_VIRTUAL_IP = SHARED[0]  # The router finds it by ARP.
 ROUTED_VIRTUAL_IP = "192.0.2.10"  # The router needs a route to it.
-CLIENT_RANGE = "10.8.0.0/24"
-TUNNEL_ADDRESS = "10.8.0.1"  # of each gateway
+CLIENT_RANGE = "10.20.8.0/24"  # a free part of the inner LAN
+TUNNEL_ADDRESS = "10.20.8.1"  # of each gateway
 INNER_RANGE = "10.20.0.0/16"
 
 

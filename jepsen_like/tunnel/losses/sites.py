@@ -1,4 +1,4 @@
-"""The two systems under comparison: a cluster, and one plain WireGuard server. Both masquerade their clients."""
+"""The two systems under comparison: a cluster, and one plain WireGuard server."""
 
 from __future__ import annotations
 
@@ -49,6 +49,7 @@ class Layout:
 
     raft_side: str = OUTER  # the network in which the nodes talk to each other
     has_health_address: bool = False
+    masquerades: bool = False  # whether both sites use NAT. Otherwise replies find the clients by proxy ARP.
     is_routed: bool = False  # whether an announce program moves the virtual IP, instead of gratuitous ARP
     standby_leads: bool = False  # when the row starts. Otherwise the holder does.
     has_small_machines: bool = False  # whether each gateway and the plain server runs on a `SmallMachine`
@@ -120,7 +121,10 @@ class PlainServer(Site):
             "link set wg0 mtu 1420 up",
         )
         set_sysctls(host, {"ip_forward": 1})
-        host.run("nft", "-f", "-", text=_MASQUERADE)
+        if layout.masquerades:
+            host.run("nft", "-f", "-", text=_MASQUERADE)
+        else:
+            set_sysctls(host, {f"conf/{INNER}/proxy_arp": 1})
         if layout.is_routed:
             net.router.ip(f"route add {layout.virtual_ip} via {address_of(self.holder, OUTER)}")
 
@@ -166,7 +170,7 @@ class ClusterSite(LocalProcesses, Site):
             "clients": [network.CLIENT_RANGE],
             "tunnel_addresses": [network.TUNNEL_ADDRESS],
             "networks": [network.INNER_RANGE],
-            "masquerade": True,
+            "masquerade": layout.masquerades,
             "health_address": network.SERVER if layout.has_health_address else "",
             "announce_timeout_ms": ANNOUNCE_TIMEOUT_MS,
         }

@@ -2,7 +2,7 @@
 
 Each experiment needs its own process, because nodes must be started from a main thread:
 
-    python -m jepsen_like.tunnel.losses.trial ROW DIRECTORY TIMING_AS_JSON [VENV]
+    python -m jepsen_like.tunnel.losses.trial ROW DIRECTORY TIMING_AS_JSON proxy-arp|nat [VENV]
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import shutil
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -33,6 +33,7 @@ from jepsen_like.tunnel.waiting import TrialError, until
 SETTLE_S = 15.0  # before the row starts, so that each step of the probes has passed
 POLL_S = 0.5  # between polls of the virtual IP's holder
 STATUS_WAIT_S = 5.0
+PROXY_ARP, NAT = "proxy-arp", "nat"  # the return paths
 
 
 async def run(
@@ -147,10 +148,12 @@ async def _keep_logs(cluster: ClusterSite, logs: Path) -> None:
             write_json(logs / f"{node_id}.json", await asyncio.wait_for(cluster.status(node_id), STATUS_WAIT_S))
 
 
-def main(name: str, directory: str, timing: str, environment: str | None = None) -> None:
+def main(name: str, directory: str, timing: str, return_path: str, environment: str | None = None) -> None:
     """Run a row, and write its result into the directory."""
     installation = None if environment is None else Installation(environment, version="")
-    result = asyncio.run(run(ROWS[name], Path(directory), json.loads(timing), installation))
+    row = ROWS[name]
+    row = replace(row, layout=replace(row.layout, masquerades=return_path == NAT))
+    result = asyncio.run(run(row, Path(directory), json.loads(timing), installation))
     write_json(Path(directory) / RESULT_NAME, asdict(result))
 
 
