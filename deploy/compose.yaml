@@ -1,7 +1,7 @@
 # One machine of the three. Put its bundle next to this file as node.bundle, and start one of the two services:
 #   docker compose up --detach gateway    # for a WireGuard gateway. node.bundle must belong to root.
 #   docker compose up --detach node       # for a witness or a plain node. node.bundle must belong to user 1000.
-# docs/containers.md explains the settings.
+# docs/run/containers.md explains the settings.
 name: raftstore
 
 x-common: &common

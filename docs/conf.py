@@ -8,14 +8,14 @@ from pygments.lexers.special import TextLexer
 
 import raftstore
 
-sys.path.insert(0, str(Path(__file__).parent))  # for reference.py and lists.py
+sys.path.insert(0, str(Path(__file__).parent / "extensions"))
 
 project = "raftstore"
 author = "raftstore developers"
 copyright = "raftstore developers"
 release = raftstore.__version__
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "reference"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "generated"]
 html_theme = "furo"
 html_title = "raftstore"
 html_show_sourcelink = False

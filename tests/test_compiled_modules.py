@@ -1,4 +1,4 @@
-"""Rules for the source of modules that can be compiled (docs/speed.md)."""
+"""Rules for the source of modules that can be compiled (docs/internals/speed.md)."""
 
 from __future__ import annotations
 

@@ -31,9 +31,9 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     ("typed", "offered"), [("audit o", "owner"), ("cert client alice --role g", "gateway"), ("status --wi", "--wide")]
 )
 def test_bash_completes_commands_and_options(typed: str, offered: str) -> None:
-    """This line from docs/commands.md loads the completion, even for commands whose modules are not imported yet."""
+    """This line from docs/reference/commands.md loads the completion, even for commands whose modules are not imported yet."""
     load = 'eval "$(_RAFTSTORE_COMPLETE=bash_source raftstore)"'
-    assert load in (ROOT / "docs" / "commands.md").read_text()
+    assert load in (ROOT / "docs/reference/commands.md").read_text()
     words = ["raftstore", *typed.split(" ")]
     press_tab = f"COMP_WORDS=({' '.join(words)}); COMP_CWORD={len(words) - 1}; _raftstore_completion raftstore"
     script = f'{load}; {press_tab}; echo "${{COMPREPLY[@]}}"'

@@ -20,7 +20,7 @@ from jepsen_like.sim.mutants import MUTANTS
 from raftstore.cli.main import LazyCommand, main
 
 ROOT = Path(__file__).parents[1]
-LISTS = runpy.run_path(str(ROOT / "docs" / "lists.py"))
+LISTS = runpy.run_path(str(ROOT / "docs/extensions/lists.py"))
 
 
 def code() -> str:
@@ -33,14 +33,14 @@ def test_the_readme_shows_an_example() -> None:
     assert program == (ROOT / "examples" / "first_steps.py").read_text()
 
 
-# The units of docs/limits.md and the name suffixes in the code, each in seconds, bytes or items.
+# The units of docs/reference/limits.md and the name suffixes in the code, each in seconds, bytes or items.
 UNITS = {"ms": 0.001, "s": 1, "minutes": 60, "day": 86_400, "days": 86_400, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 ENDINGS = {"ns": 1e-9, "ms": 0.001}
 
 
 def described_limits() -> list[tuple[list[str], str]]:
-    """Return the names and the value of each row of docs/limits.md that begins with a name."""
-    rows = re.findall(r"^\| (`[^|]+) \| ([^|]+) \|", (ROOT / "docs" / "limits.md").read_text(), re.MULTILINE)
+    """Return the names and the value of each row of docs/reference/limits.md that begins with a name."""
+    rows = re.findall(r"^\| (`[^|]+) \| ([^|]+) \|", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE)
     return [(re.findall(r"`(?:\w+\.)?(\w+)`", names), value) for names, value in rows]
 
 
@@ -74,7 +74,7 @@ def test_every_limit_that_is_described_exists() -> None:
         ".".join(path.with_suffix("").parts).removesuffix(".__init__"): (ROOT / path).read_text() for path in paths
     }
     limits = described_limits()
-    first_section = (ROOT / "docs" / "limits.md").read_text().partition("\n## ")[0]
+    first_section = (ROOT / "docs/reference/limits.md").read_text().partition("\n## ")[0]
     assert len(limits) == first_section.count("\n| ") - 1 > 0  # all rows but the header
     wrong = []
     for names, text in limits:
@@ -82,7 +82,7 @@ def test_every_limit_that_is_described_exists() -> None:
         for name in names:
             values = defined_values(name, sources)
             if not any(isclose(quantity, value) for quantity in stated for value in values):
-                wrong.append(f"{name} is {values or 'not defined'} in the code, and {text!r} in docs/limits.md")
+                wrong.append(f"{name} is {values or 'not defined'} in the code, and {text!r} in docs/reference/limits.md")
     assert wrong == []
 
 
@@ -113,7 +113,7 @@ def test_the_list_of_deprecated_names_has_each_kind_of_warning() -> None:
 
 def test_every_planted_defect_names_a_check_that_exists() -> None:
     """The page explains the checks that watch a running cluster. The others have a file each."""
-    page = (ROOT / "docs" / "mutants.md").read_text()
+    page = (ROOT / "docs/internals/mutants.md").read_text()
     checks = set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
     checks |= {path.stem for path in (ROOT / "jepsen_like" / "checkers").glob("*.py")}
     assert [name for name, defect in MUTANTS.items() if set(defect.noticed_by.split(" or ")) - checks] == []
@@ -121,7 +121,7 @@ def test_every_planted_defect_names_a_check_that_exists() -> None:
 
 def test_the_map_shows_each_part_in_the_layer_that_the_import_contract_gives_it() -> None:
     """Readers start there, so it must also name nothing that was removed, and fit on one screen."""
-    section = (ROOT / "docs" / "architecture.md").read_text().partition("## Where things are")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/internals/architecture.md").read_text().partition("## Where things are")[2].partition("\n## ")[0]
     assert len(section.splitlines()) <= 36
     drawn = re.split(r"\n(?=\w)", section.partition("```text\n")[2].partition("```")[0])
     floors = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"][0]["layers"]
@@ -139,20 +139,20 @@ def test_the_code_names_only_files_that_exist() -> None:
 
 
 def test_the_page_of_the_models_lists_every_rule() -> None:
-    """This says nothing about the models. `docs/model/check` checks those, and `.ci/run` starts it."""
-    page = (ROOT / "docs" / "model" / "README.md").read_text()
+    """This says nothing about the models. `docs/internals/model/check` checks those, and `.ci/run` starts it."""
+    page = (ROOT / "docs/internals/model/README.md").read_text()
     listed = []
     for model, rules in re.findall(r"\| rule of `(\w+)\.tla`(.*?)(?:\n\n|\Z)", page, re.DOTALL):
         listed += [f"{model.lower()}-without-{rule}" for rule in re.findall(r"\n\| `([a-z-]+)` \|", rules)]
-    runs = runpy.run_path(str(ROOT / "docs" / "model" / "check"))["RUNS"]
+    runs = runpy.run_path(str(ROOT / "docs/internals/model/check"))["RUNS"]
     assert sorted(listed) == sorted(name for name, constants in runs.items() if "LeftOut" in constants)
 
 
 PAGES = [
     *ROOT.glob("*.md"),
-    *(ROOT / "docs").glob("*.md"),
-    ROOT / "docs" / "model" / "README.md",
-    ROOT / "jepsen_like" / "README.md",
+    *ROOT.glob("docs/**/*.md"),
+    *ROOT.glob("examples/**/README.md"),
+    *ROOT.glob("jepsen_like/**/README.md"),
 ]
 
 

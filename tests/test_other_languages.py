@@ -1,4 +1,4 @@
-"""The example of docs/other-languages.md, verbatim, against nodes of `raftstore run`."""
+"""The example of docs/embed/other-languages.md, verbatim, against nodes of `raftstore run`."""
 
 import asyncio
 import re
@@ -14,7 +14,7 @@ from raftstore.testing.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.slow
 
-GUIDE = Path(__file__).parents[1] / "docs" / "other-languages.md"
+GUIDE = Path(__file__).parents[1] / "docs/embed/other-languages.md"
 
 
 def boottime_ms():

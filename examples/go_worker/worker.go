@@ -1,4 +1,4 @@
-// A client of raftstore's worker protocol, for Linux. The rules are those of docs/worker-protocol.md.
+// A client of raftstore's worker protocol, for Linux. The rules are those of docs/reference/worker-protocol.md.
 
 package main
 

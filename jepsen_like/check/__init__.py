@@ -1,4 +1,4 @@
-"""Tests a user's gateway under injected faults. See docs/check.md for usage.
+"""Tests a user's gateway under injected faults. See docs/embed/check.md for usage.
 
 | file | job |
 |---|---|

@@ -69,7 +69,7 @@ class Members:
         return Done([node], {"form": form})
 
     async def _move(self, cluster: FaultyCluster, node: str) -> None:
-        """Do what docs/maintain.md says under "Move a node to another address"."""
+        """Do what docs/run/maintain.md says under "Move a node to another address"."""
         await cluster.hosts.move(node)
         address = cluster.hosts.peer(node)
 

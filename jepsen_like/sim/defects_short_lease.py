@@ -1,4 +1,4 @@
-"""Defects in the short lease, one per rule of docs/model/Pulses.tla. Each has a schedule of the same name."""
+"""Defects in the short lease, one per rule of docs/internals/model/Pulses.tla. Each has a schedule of the same name."""
 
 from __future__ import annotations
 

@@ -103,7 +103,7 @@ def with_gateways(plan: Plan, mode: str | None = None) -> Plan:
 
 
 def with_gateway_timing(plan: Plan) -> Plan:
-    """Return the plan with the gateways' logged lease. Programs stay within the time that docs/hook.md allows."""
+    """Return the plan with the gateways' logged lease. Programs stay within the time that docs/run/hook.md allows."""
     change_ms = min(plan.change_ms, GATEWAY_LEASE_MS * 2 // 3)
     return replace(plan, timing={**plan.timing, **GATEWAY_TIMING}, change_ms=change_ms)
 

@@ -270,7 +270,7 @@ def at_random(faults: Sequence[str], seed: int) -> Iterator[str]:
 
 
 def table_of(trials: Sequence[FaultTrial]) -> Table:
-    """Return one row for each fault. `docs/testing.md` explains the columns."""
+    """Return one row for each fault. `docs/internals/testing.md` explains the columns."""
     table = Table("fault", "tries", "median", "longest", "TCP", "last client", "later")
     for fault in dict.fromkeys(trial.fault for trial in trials):
         chosen = [trial for trial in trials if trial.fault == fault]

@@ -30,7 +30,7 @@ away from it, and never between two others.
 The advised node has the least L(h) / weight. If two are equal, the one with the larger h wins, and then the one with
 the smaller id. With equal weights this is simply the node with the largest h. A node of weight 0 is never advised.
 
-All of this uses integers, because floating-point results may differ between languages. `docs/routing.md` has the
+All of this uses integers, because floating-point results may differ between languages. `docs/embed/routing.md` has the
 formula for people who implement it in another language, with test vectors.
 """
 
@@ -169,7 +169,7 @@ def _seed(node_id: str) -> int:
 # A load balancer cannot compute hashes, but it can compare the beginning of a session id with a list. The files for
 # nginx and HAProxy are such lists, with one regular expression for each node. The expression describes a whole id, so
 # that it matches exactly the ids for which `Placement.named_node` returns that node. The load balancer may send all
-# other requests to any node, because each node names the right one. `docs/routing.md` shows how to use these files.
+# other requests to any node, because each node names the right one. `docs/embed/routing.md` shows how to use these files.
 
 TITLE = "# raftstore: minted session ids, and the node that each names\n"
 _NAME = re.compile(r"[A-Za-z0-9._-]+")  # in both programs these characters mean themselves and need no quotes

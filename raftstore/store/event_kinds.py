@@ -1,6 +1,6 @@
 """The severity of each kind of event that a node reports, shared by `raftstore status`, the web page and the alerts.
 
-A new kind needs a row here and one in docs/trouble.md. The failure of a single node is only a ticket: if it affects
+A new kind needs a row here and one in docs/run/trouble.md. The failure of a single node is only a ticket: if it affects
 clients, the alert for that outage pages.
 """
 

@@ -148,8 +148,8 @@ def test_a_refusal_names_the_node_to_ask(cluster: FakeCluster) -> None:
 
 
 def test_every_reason_is_documented(cluster: FakeCluster) -> None:
-    """docs/trouble.md has a row for each reason. If nothing was proposed, the command says that nothing was changed."""
-    handbook = (Path(__file__).parents[2] / "docs" / "trouble.md").read_text()
+    """docs/run/trouble.md has a row for each reason. If nothing was proposed, the command says that nothing was changed."""
+    handbook = (Path(__file__).parents[2] / "docs/run/trouble.md").read_text()
     no_refusals = (Reason.DEADLINE_PASSED, Reason.MAPPING_UNSETTLED)
     assert [r for r in Reason if r not in no_refusals and f"| `{r}` |" not in handbook] == []
     for reason in sorted(BEFORE_PROPOSAL):

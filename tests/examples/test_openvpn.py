@@ -26,7 +26,7 @@ from raftstore.testing.waiting import wait_until
 pytestmark = pytest.mark.slow
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
-GUIDE = Path(__file__).parents[2] / "docs" / "hook.md"
+GUIDE = Path(__file__).parents[2] / "docs/run/hook.md"
 NOBODY = ("setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups")
 SERVICE = ("10.8.0.1", 9000)  # Each gateway has this address inside the tunnel, so it shows which one serves.
 SERVER = """

@@ -1,4 +1,4 @@
-"""The complete server of docs/embed.md, on a cluster of one node."""
+"""The complete server of docs/embed/embed.md, on a cluster of one node."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""Runs nginx and HAProxy with the maps of `raftstore route`, configured as docs/routing.md shows."""
+"""Runs nginx and HAProxy with the maps of `raftstore route`, configured as docs/embed/routing.md shows."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.integration.real_waiting import showing, until
 
 pytestmark = pytest.mark.slow
 
-DOCS = Path(__file__).parents[2] / "docs" / "routing.md"
+DOCS = Path(__file__).parents[2] / "docs/embed/routing.md"
 # Not every user has these directories in PATH.
 SBIN = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/usr/local/sbin"])
 STOP_S = 10.0

@@ -22,7 +22,7 @@ from tests.wireguard.documented import ROOT, blocks
 from tests.wireguard.rig import sh
 from tests.wireguard.running_network import Nodes, RunningNetwork
 
-PAGE = ROOT / "docs" / "clouds.md"
+PAGE = ROOT / "docs/run/clouds.md"
 PUBLIC = "203.0.113.10"
 SERVER = "10.0.9.50"
 API = "192.0.2.53"

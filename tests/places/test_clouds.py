@@ -1,4 +1,4 @@
-"""Each recipe of docs/clouds.md survives a move and a power failure, with real gateways and a stock client."""
+"""Each recipe of docs/run/clouds.md survives a move and a power failure, with real gateways and a stock client."""
 
 import pytest
 

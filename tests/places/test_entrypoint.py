@@ -1,6 +1,6 @@
 """Runs the image's entry point without a container engine, on three machines in network namespaces.
 
-Each node gets what docs/containers.md gives its container: the user, the capabilities, a read-only root and a volume.
+Each node gets what docs/run/containers.md gives its container: the user, the capabilities, a read-only root and a volume.
 """
 
 import os
@@ -21,7 +21,7 @@ from tests.wireguard.rig import sh
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="this needs root")]
 
-PAGE = (ROOT / "docs" / "containers.md").read_text()
+PAGE = (ROOT / "docs/run/containers.md").read_text()
 INIT = shlex.split(re.search(r"^raftstore (init .*\\\n.*)", PAGE, re.MULTILINE)[1].replace("\\\n", ""))
 CAPABILITIES = ",+".join(["-all", *re.search(r"--cap-add (\S+)", PAGE)[1].lower().split(",")])
 AS_GATEWAY = ["setpriv", "--no-new-privs", f"--bounding-set={CAPABILITIES}"]

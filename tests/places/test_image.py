@@ -1,4 +1,4 @@
-"""Follows docs/containers.md with Podman, on three machines in network namespaces.
+"""Follows docs/run/containers.md with Podman, on three machines in network namespaces.
 
 The base image comes from mmdebstrap, so no registry is needed. Only the build has a network, for its packages.
 """
@@ -20,7 +20,7 @@ from tests.wireguard.rig import sh
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_200)]
 
-PAGE = (ROOT / "docs" / "containers.md").read_text()
+PAGE = (ROOT / "docs/run/containers.md").read_text()
 BUILD, INIT, SECRETS, WITNESS, GATEWAY, BOOTSTRAP = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 FUNCTION = re.search(r"raftstore\(\) \{.*?\n\}\n", INIT, re.DOTALL)[0]
 NUMBERS = {"vpn-1": 1, "vpn-2": 2, "witness": 9}

@@ -44,7 +44,7 @@ class Tree:
 
     def documents(self):
         """Return the full text of the README, the manual and the examples."""
-        files = [self.path / "README.md", *self.path.glob("docs/*.md"), *self.path.glob("examples/*.py")]
+        files = [self.path / "README.md", *self.path.glob("docs/**/*.md"), *self.path.glob("examples/*.py")]
         return "\n".join(file.read_text() for file in files)
 
     def _run(self, command, cwd, text):

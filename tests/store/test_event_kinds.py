@@ -10,7 +10,7 @@ import raftstore
 from raftstore.store.event_kinds import LASTS_UNTIL, SEVERITIES, Severity, severity_of
 
 PACKAGE = Path(raftstore.__file__).parent
-MANUAL = Path(__file__).parents[2] / "docs" / "trouble.md"
+MANUAL = Path(__file__).parents[2] / "docs/run/trouble.md"
 KIND = re.compile(r"[A-Z]+(_[A-Z]+)+")
 # The first argument of these calls is a kind, or a pair that begins with one.
 REPORTERS = re.compile(

@@ -1,4 +1,4 @@
-"""The office of docs/move-in.md with its clients, and a reader that types the page's commands there.
+"""The office of docs/run/move-in.md with its clients, and a reader that types the page's commands there.
 
     phone, laptop -- home router --+                          +-- vpn-1, which is the old server
     printer -- site ---------------+-- "Internet" -- router --+-- vpn-2
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.systemd.machines import Network, until
 
-GUIDE = Path(__file__).parents[2] / "docs" / "move-in.md"
+GUIDE = Path(__file__).parents[2] / "docs/run/move-in.md"
 PUBLIC, WEB, PRINTER, ROUTER = "203.0.113.1", "203.0.113.80", "192.168.7.2", "10.0.0.254"
 NODES = {"vpn-1": "10.0.0.1", "vpn-2": "10.0.0.2", "witness": "10.0.0.9"}
 OLD_ADDRESS = "10.0.0.10"

@@ -1,4 +1,4 @@
-"""Follows docs/change-vpn.md in an office that has migrated to raftstore.
+"""Follows docs/run/change-vpn.md in an office that has migrated to raftstore.
 
 Both gateways must serve after each change.
 """

@@ -1,4 +1,4 @@
-"""Follows docs/wireguard.md from three machines to a client whose TCP connection survives a move and a power failure.
+"""Follows docs/run/first-vpn.md from three machines to a client whose TCP connection survives a move and a power failure.
 
 laptop -- "Internet" -- router --+-- vpn-1, vpn-2, witness
                                  +-- server
@@ -13,7 +13,7 @@ import pytest
 from tests.systemd.machines import PATIENCE_S, Network, until
 from tests.systemd.office import FORWARD, GUIDE, NODES, OFFICE_NAT, PUBLIC, ROUTER, Guide
 
-PAGE = GUIDE.with_name("wireguard.md")
+PAGE = GUIDE.with_name("first-vpn.md")
 SERVER, LAPTOP = "10.0.0.50", "10.0.0.130"
 
 

@@ -1,4 +1,4 @@
-"""Follows docs/move-in.md from a running `wg-quick` server to a cluster and back, without touching any client."""
+"""Follows docs/run/move-in.md from a running `wg-quick` server to a cluster and back, without touching any client."""
 
 import asyncio
 import contextlib

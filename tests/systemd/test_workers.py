@@ -1,4 +1,4 @@
-"""Follows docs/workers.md: three nodes as root, each with two uvicorn workers under their own user."""
+"""Follows docs/embed/workers.md: three nodes as root, each with two uvicorn workers under their own user."""
 
 import contextlib
 import re
@@ -9,8 +9,8 @@ import pytest
 from tests.systemd.machines import PATIENCE_S, Network, until
 from tests.systemd.office import GUIDE
 
-PAGE = GUIDE.with_name("workers.md")
-EXAMPLE = GUIDE.parents[1] / "examples/web_worker.py"
+PAGE = GUIDE.parents[1] / "embed/workers.md"
+EXAMPLE = GUIDE.parents[2] / "examples/web_worker.py"
 
 
 @pytest.fixture

@@ -1,10 +1,10 @@
-"""Reads the recipes of docs/firewalls.md and docs/networks.md, and applies them."""
+"""Reads the recipes of docs/run/firewalls.md and docs/run/networks.md, and applies them."""
 
 import re
 import tomllib
 from pathlib import Path
 
-FIREWALLS_PAGE = Path(__file__).parents[2] / "docs" / "firewalls.md"
+FIREWALLS_PAGE = Path(__file__).parents[2] / "docs/run/firewalls.md"
 # Each host has its own mounts, so ufw works on a copy of its files.
 UFW = "cp -a /etc/ufw /run/wireguard/ufw; mount --bind /run/wireguard/ufw /etc/ufw; ufw --force enable"
 
@@ -16,7 +16,7 @@ def rules_of_the_page(firewall):
 
 
 ROOT = Path(__file__).parents[2]
-NETWORKS_PAGE = ROOT / "docs" / "networks.md"
+NETWORKS_PAGE = ROOT / "docs/run/networks.md"
 
 
 def blocks(heading, language, page=NETWORKS_PAGE):

@@ -1,4 +1,4 @@
-"""The network of the examples in docs/networks.md, with the same names and addresses, so that they run unmodified.
+"""The network of the examples in docs/run/networks.md, with the same names and addresses, so that they run unmodified.
 
     client ---- router, which is also the server ---- gateways with one interface each
 

@@ -1,4 +1,4 @@
-"""Each recipe in docs/networks.md works, and a download survives a power-off as the table on that page says."""
+"""Each recipe in docs/run/networks.md works, and a download survives a power-off as the table on that page says."""
 
 import contextlib
 import re
@@ -124,7 +124,7 @@ def make_vxlan(net):
 
 
 def protect(gateway):
-    [rules] = blocks("Between the gateways", "text", ROOT / "docs" / "firewalls.md")
+    [rules] = blocks("Between the gateways", "text", ROOT / "docs/run/firewalls.md")
     gateway.host.run("nft", "-f", "-", text=rules)
 
 

@@ -29,7 +29,7 @@ a holder forgets its logged lease when it applies the early end, or a snapshot t
 (`Replica.early_ends`).
 
 Nothing here waits for a disk or a leader. The event loop sends the heartbeats, so a node whose loop hangs is replaced.
-docs/model/Pulses.tla checks these rules.
+docs/internals/model/Pulses.tla checks these rules.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ member knows which cluster it belongs to.
 A cluster that is restored from a snapshot starts in the same way. In that case the first map follows the snapshot, and
 only the founder has a seat in it. The others get theirs when they have caught up.
 
-Labels such as H4 refer to the PySyncObj defects that docs/divergence.md lists.
+Labels such as H4 refer to the PySyncObj defects that docs/internals/divergence.md lists.
 """
 
 from __future__ import annotations

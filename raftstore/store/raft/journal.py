@@ -14,7 +14,7 @@ entry is appended, whether or not it is committed. If the entry is removed again
 therefore remembers the maps in the log, and the one that was in effect at the base.
 
 PySyncObj calls this class as its own journal, which is why some methods have names in its style. Labels such as H5
-refer to the PySyncObj defects that docs/divergence.md lists.
+refer to the PySyncObj defects that docs/internals/divergence.md lists.
 """
 
 from __future__ import annotations

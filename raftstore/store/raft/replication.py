@@ -14,7 +14,7 @@ The leader sends its log to all members of the newest cluster map, but only seat
 What a member has acknowledged belongs to the data directory that it had then. If the member connects with another
 directory, the leader forgets all of it.
 
-Labels such as H3 refer to the PySyncObj defects that docs/divergence.md lists.
+Labels such as H3 refer to the PySyncObj defects that docs/internals/divergence.md lists.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ durable, and restores the state from it. Only then does it acknowledge the snaps
 nothing, and an acknowledged snapshot survives a crash.
 
 A follower is never rolled back. If it knows that everything in a snapshot is already committed, it responds that it has
-these entries, and does not install the snapshot (H20 in docs/divergence.md).
+these entries, and does not install the snapshot (H20 in docs/internals/divergence.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A simulated cluster with as many nodes as docs/limits.md allows."""
+"""A simulated cluster with as many nodes as docs/reference/limits.md allows."""
 
 from dataclasses import replace
 

@@ -17,7 +17,7 @@ from jepsen_like.sim.run import run_plan
 from jepsen_like.sim.schedules import run_schedule
 from raftstore import Rejected, SessionState
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "low-level.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/embed/low-level.md"
 OUTAGE = "not-named-after-an-outage"
 
 

@@ -1,4 +1,4 @@
-"""A gateway notices a firewall that drops its clients' packets, and the rules in docs/firewalls.md fix it."""
+"""A gateway notices a firewall that drops its clients' packets, and the rules in docs/run/firewalls.md fix it."""
 
 import contextlib
 import re

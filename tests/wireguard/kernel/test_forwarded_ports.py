@@ -1,4 +1,4 @@
-"""The rules in docs/firewalls.md forward a port to a client and clamp the MSS, at whichever gateway serves it."""
+"""The rules in docs/run/firewalls.md forward a port to a client and clamp the MSS, at whichever gateway serves it."""
 
 import contextlib
 import socket

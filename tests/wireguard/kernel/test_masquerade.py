@@ -91,7 +91,7 @@ def test_the_floating_table_is_not_rewritten_repeatedly(lone, address):
 @pytest.mark.parametrize("mode", ["shared", "floating", "balanced"])
 def test_the_table_has_the_rules_for_the_metadata_service_that_the_manual_gives(lone, mode):
     """This only reads the rules, because no test may send anything to those addresses."""
-    [documented] = blocks("Keep clients away from the metadata service", "text", ROOT / "docs" / "clouds.md")
+    [documented] = blocks("Keep clients away from the metadata service", "text", ROOT / "docs/run/clouds.md")
     restore(lone.first, mode=mode)
     dropping = re.compile(r"iifname .* dport 80 drop")
     assert dropping.findall(lone.first.sh("nft list ruleset")) == dropping.findall(documented) != []

@@ -1,0 +1,88 @@
+"""Finds the constants and the deprecated names in the code, for generated.py. It needs no Sphinx, so tests use it."""
+
+import ast
+import io
+import re
+import tokenize
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import NamedTuple
+
+from raftstore.compat import routing
+
+ROOT = Path(__file__).parents[2]
+
+LIMIT_NAME = re.compile(r"(?!_)([A-Z0-9]+_)*((MAX|MIN|AT_ONCE|TRIES|KEPT)(_[A-Z0-9]+)*|S|MS|NS)")
+SECONDS_OF = {"S": 1, "MS": 1e-3, "NS": 1e-9}
+TIME_UNITS = {"days": 86_400, "s": 1, "ms": 1e-3}
+SIZE_UNITS = {"MiB": 2**20, "KiB": 2**10, "bytes": 1}
+NOTICES = {"warn", "print_once", "log_once", "Deprecated", "_old_option"}  # what raftstore/compat calls to warn
+
+
+class Constant(NamedTuple):
+    name: str
+    value: str  # with its unit
+    comment: str
+    file: Path  # from the root of the repository
+
+
+def constants() -> Iterator[Constant]:
+    """Yield the limits and timeouts that the product's modules define and explain in a comment."""
+    for path in sorted([*(ROOT / "raftstore").rglob("*.py"), *(ROOT / "jepsen_like" / "check").rglob("*.py")]):
+        file = path.relative_to(ROOT)
+        if {"compat", "demo", "testing"} & set(file.parts):
+            continue
+        module = ".".join(file.with_suffix("").parts).removesuffix(".__init__")
+        for name, comment in commented_names(path.read_text()):
+            if LIMIT_NAME.fullmatch(name):
+                value = getattr(import_module(module), name)
+                numbers = value if isinstance(value, tuple) else (value,)
+                if all(isinstance(number, int | float) for number in numbers):
+                    yield Constant(name, ", ".join(with_unit(name, number) for number in numbers), comment, file)
+
+
+def commented_names(source: str) -> Iterator[tuple[str, str]]:
+    """Yield each name that a module assigns, with the comments directly above or on that line."""
+    above, beside = {}, {}
+    for token in tokenize.generate_tokens(io.StringIO(source).readline):
+        if token.type == tokenize.COMMENT:
+            line, column = token.start
+            (beside if column else above)[line] = token.string.lstrip("# ")
+    for statement in ast.parse(source).body:
+        match statement:
+            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
+                first = statement.lineno
+                while first - 1 in above:
+                    first -= 1
+                parts = [above[line] for line in range(first, statement.lineno)]
+                if side := beside.get(statement.lineno):
+                    parts.append(f"({side})" if parts and side[0].islower() else side)
+                if comment := " ".join(parts):
+                    yield name, comment
+
+
+def with_unit(name: str, number: float) -> str:
+    """Write a number in the largest unit of which it is a multiple. The constant's name says what it counts."""
+    words = name.split("_")
+    units = SIZE_UNITS if "BYTES" in words else {}
+    if words[-1] in SECONDS_OF and "PER" not in words:
+        number, units = number * SECONDS_OF[words[-1]], TIME_UNITS
+    for unit, size in units.items():
+        count = round(number / size, 6)
+        if count >= 1 and count == int(count):
+            return "1 day" if (count, unit) == (1, "days") else f"{int(count):,} {unit}"
+    return f"{number * 1000:g} ms" if units is TIME_UNITS else f"{number:,}"
+
+
+def deprecated_names() -> dict[str, str]:
+    """Return each deprecated name with the advice that its warning gives."""
+    found = {f"raftstore.routing.{name}": advice for name, advice in routing.SUCCESSORS.items()}
+    for path in sorted((ROOT / "raftstore" / "compat").glob("*.py")):
+        for node in ast.walk(ast.parse(path.read_text())):
+            match node:
+                case ast.Call(ast.Name(function), [ast.Constant(name), *_, ast.Constant(advice)]) if (
+                    function in NOTICES
+                ):
+                    found[name] = advice
+    return found
