@@ -25,35 +25,86 @@ class SessionState(IntEnum):
 
 
 class Reason(StrEnum):
-    """Why an operation was refused. The names are stable, and the manual's "Troubleshooting" page explains each."""
+    """Why an operation was refused. The names are stable, and the page "Reasons and events" explains each."""
 
-    # Rejections by the ownership machine, identical on every replica. Snapshots store their positions in this list
-    # (`ownership/snapshot.py`), so add new ones at the end of this group.
+    # The manual shows the comment above each name. The first group are rejections by the ownership machine, which are
+    # identical on every replica. Snapshots store their positions in this list (`ownership/snapshot.py`), so add new
+    # ones at the end of that group.
+
+    # Another node owns the session or took it over first, or a concurrent `attach` with the same or a higher nonce won.
+    # Ask the node that the response names as `owner`. To move the session, `migrate` it there. If its owner is dead,
+    # use `failover`. If the message says that a gateway has no gate, stop that gateway's VPN first, then run `raftstore
+    # failover --from NODE`.
     OWNERSHIP_CONFLICT = "OWNERSHIP_CONFLICT"
+    # The session or the shared table has changed since you read it. Read it again, for example with `session get`, and
+    # decide whether to retry.
     VERSION_MISMATCH = "VERSION_MISMATCH"
+    # The session was never created in this cluster, or it ended so long ago that the cluster has forgotten it. With the
+    # sticky strategy, its node may also have lost its disk. Check the id, and that you are asking the right cluster.
     SESSION_NOT_FOUND = "SESSION_NOT_FOUND"
+    # The session already exists.
     SESSION_EXISTS = "SESSION_EXISTS"
+    # The TTL or the reattach window has expired. The cluster is about to end the session. Create a new session. If this
+    # happens often, check `sessions.reattach_window_ms`.
     SESSION_EXPIRED = "SESSION_EXPIRED"
+    # The session has ended, perhaps while `attach` was waiting for it. Create one with a new id, or pass this one's
+    # version to revive it.
     SESSION_TERMINATED = "SESSION_TERMINATED"
+    # The session is being moved. Wait. Either its new owner resumes it, or it is unfrozen within `freeze_timeout_ms`.
     SESSION_FROZEN = "SESSION_FROZEN"
+    # The operation is not valid in this state, such as detaching a detached session.
     INVALID_TRANSITION = "INVALID_TRANSITION"
+    # The session has already seen this token, or this counter or a higher one. Occasional cases come from delayed or
+    # duplicated requests. If one client always gets it, its counter is broken. If many do, someone is replaying
+    # messages. The audit trail records the refusals of `reattach`, and `raftstore_refused_total` counts those of
+    # `attach` and `reconnect`.
     REPLAY_DETECTED = "REPLAY_DETECTED"
+    # The requesting node or the target of the move has no valid lease, or has left. `raftstore status` shows which.
     NODE_NOT_LIVE = "NODE_NOT_LIVE"
+    # A newer process is running under this node's id. Find the second process and stop one of them.
     NODE_FENCED = "NODE_FENCED"
+    # The node accepts no new sessions, or a drain is already in progress. A sticky node does not renew them either. Use
+    # another node. `raftstore undrain` or a restart ends the drain.
     NODE_DRAINING = "NODE_DRAINING"
+    # The lease of the owner, or of its previous process, may still be valid. This also applies to the last owner of an
+    # ended session. A gateway without a gate must also have released the client. Try again after `lease_ttl_ms`. If the
+    # owner is in fact alive, use `migrate`.
     OWNER_STILL_LIVE = "OWNER_STILL_LIVE"
+    # The operation reached the log after its deadline. It had no effect, so retry. If it happens often, the cluster is
+    # slow: check disks, CPUs and network.
     REQUEST_EXPIRED = "REQUEST_EXPIRED"
+    # `sessions_max` or `ttl_max_ms` is reached, or the shared table is full. Raise the limit with `raftstore config
+    # set`. Ended sessions count too, until the cluster forgets them.
     LIMIT_EXCEEDED = "LIMIT_EXCEEDED"
+    # The operation cannot be decoded, because of a bug or an incompatible client. Keep the log.
     MALFORMED = "MALFORMED"
+    # The session has spent as many tokens as it can remember. The client must log in again.
     TOKENS_EXHAUSTED = "TOKENS_EXHAUSTED"
+
     # A node refuses with these before it proposes the operation, so the operation never has an effect.
+
+    # The node has no leader with a majority. The message names the peers that are not connected. See "A node has no
+    # quorum".
     NO_QUORUM = "NO_QUORUM"
+    # The node has no lease, or the cluster has not agreed on its parameters yet. This is normal just after startup. If
+    # it persists, check `status`, the CPU load and the clock.
     LEASE_LOST = "LEASE_LOST"
+    # The node is shutting down, or has stopped serving. Use another node, and check this one's log.
     NODE_STOPPING = "NODE_STOPPING"
+    # Too many operations or listings are pending, or the disk is too slow or too full. See "The disk is full or
+    # failing", spread the load, or raise the limit that the message names.
     OVERLOADED = "OVERLOADED"
+    # The cluster map cannot change as requested, a drain would leave clients unserved, or the request needs a higher
+    # protocol level. The message says what to do.
     CHANGE_REFUSED = "CHANGE_REFUSED"
+    # The gateway could not stop the session's traffic, or the node has just promised an HTTP caller to keep it. The
+    # session stays where it is. Check the gateway's log, and retry. `status` lists such sessions under `unreleased`.
     NOT_RELEASED = "NOT_RELEASED"
-    # Only `attach` rejects with this. It compares the epochs itself.
+
+    # Only `attach` rejects with the next one. It compares the epochs itself.
+
+    # The session does not have the `expected_epoch` of an `attach`. Its owner has changed, or its id has been reused.
+    # Send the client the current epoch, so that it can sign its request again.
     EPOCH_MISMATCH = "EPOCH_MISMATCH"
     # This is the reason of an `OutcomeUnknown` after a timeout.
     DEADLINE_PASSED = "DEADLINE_PASSED"

@@ -6,11 +6,9 @@ import re
 import runpy
 import shlex
 import tomllib
-from collections.abc import Iterator, Sized
+from collections import Counter
 from contextlib import suppress
-from dataclasses import MISSING, fields, is_dataclass
 from importlib import import_module
-from math import isclose
 from pathlib import Path
 
 import click
@@ -33,57 +31,30 @@ def test_the_readme_shows_an_example() -> None:
     assert program == (ROOT / "examples" / "first_steps.py").read_text()
 
 
-# The units of docs/reference/limits.md and the name suffixes in the code, each in seconds, bytes or items.
-UNITS = {"ms": 0.001, "s": 1, "minutes": 60, "day": 86_400, "days": 86_400, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
-ENDINGS = {"ns": 1e-9, "ms": 0.001}
+def test_each_limit_that_its_page_names_is_one_constant_with_a_comment() -> None:
+    """The site takes their values and meanings from the code."""
+    page = (ROOT / "docs/reference/limits.md").read_text()
+    named = " ".join(re.findall(r"```{limit-reference}(.*?)```", page, re.DOTALL)).split()
+    counts = Counter(constant.name for constant in LISTS["constants"]())
+    assert named
+    assert [name for name in named if counts[name] != 1] == []
 
 
-def described_limits() -> list[tuple[list[str], str]]:
-    """Return the names and the value of each row of docs/reference/limits.md that begins with a name."""
-    rows = re.findall(r"^\| (`[^|]+) \| ([^|]+) \|", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE)
-    return [(re.findall(r"`(?:\w+\.)?(\w+)`", names), value) for names, value in rows]
-
-
-def quantities(text: str) -> Iterator[float]:
-    """Read the numbers of a text such as "64 messages, 8 MiB" or "2^32"."""
-    for digits, exponent, unit in re.findall(r"(\d+(?:,\d{3})*(?:\.\d+)?)(?:\^(\d+))? ?(\w*)", text):
-        yield float(digits.replace(",", "")) ** int(exponent or 1) * UNITS.get(unit, 1)
-
-
-def defined_values(name: str, sources: dict[str, str]) -> list[float]:
-    """Return the value of each constant and the default of each field with this name. A sequence gives its length."""
-    values = []
-    for module_name, source in sources.items():
-        if name not in source or not re.search(rf"^ *{name}(: [^=\n]+)? = ", source, re.MULTILINE):
-            continue
-        members = vars(import_module(module_name))
-        if name in members:
-            values.append(members[name])
-        for member in members.values():
-            if is_dataclass(member) and member.__module__ == module_name:
-                values += [field.default for field in fields(member) if field.name == name]
-    factor = ENDINGS.get(name.lower().rpartition("_")[2], 1)
-    return [len(value) if isinstance(value, Sized) else value * factor for value in values if value is not MISSING]
-
-
-def test_every_limit_that_is_described_exists() -> None:
-    """Operators search the code for these names. A row gives their values in the order in which it names them."""
-    paths = [path.relative_to(ROOT) for path in (ROOT / "raftstore").rglob("*.py") if path.parent.name != "compat"]
-    paths += [path.relative_to(ROOT) for path in (ROOT / "jepsen_like" / "check").rglob("*.py")]
-    sources = {
-        ".".join(path.with_suffix("").parts).removesuffix(".__init__"): (ROOT / path).read_text() for path in paths
-    }
-    limits = described_limits()
-    first_section = (ROOT / "docs/reference/limits.md").read_text().partition("\n## ")[0]
-    assert len(limits) == first_section.count("\n| ") - 1 > 0  # all rows but the header
-    wrong = []
-    for names, text in limits:
-        stated = quantities(text)
-        for name in names:
-            values = defined_values(name, sources)
-            if not any(isclose(quantity, value) for quantity in stated for value in values):
-                wrong.append(f"{name} is {values or 'not defined'} in the code, and {text!r} in docs/reference/limits.md")
-    assert wrong == []
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("raftstore.types", "Reason"),
+        ("raftstore.store.event_kinds", "FATAL_KINDS"),
+        ("raftstore.store.event_kinds", "OTHER_KINDS"),
+        ("raftstore.store.transport.counters", "LinkEvent"),
+        ("raftstore.store.transport.hello", "RefusalReason"),
+    ],
+)
+def test_each_reason_and_event_has_a_comment_for_the_manual(module: str, name: str) -> None:
+    """A heading that a comment quotes becomes a link."""
+    comments = LISTS["codes"](module, name)
+    assert list(comments) == list(getattr(import_module(module), name))
+    assert [code for code, comment in comments.items() if re.search(r'"[A-Z]', LISTS["with_links"](comment))] == []
 
 
 def test_the_list_of_constants_has_their_values_and_comments() -> None:

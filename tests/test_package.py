@@ -85,9 +85,9 @@ def test_no_message_names_a_file_of_the_checkout(shown):
 
 
 def test_the_pages_and_examples_that_messages_name_exist(shown):
-    titles = re.findall(r"^# (.*)", "\n".join(path.read_text() for path in ROOT.glob("docs/**/*.md")), re.MULTILINE)
+    titles = re.findall(r"^#+ (.*)", "\n".join(path.read_text() for path in ROOT.glob("docs/**/*.md")), re.MULTILINE)
     texts = "\n".join(" ".join(text.split()) for _, text in shown)
-    pages = set(re.findall(r'\bpage "([^"]+)"', texts))
+    pages = {*re.findall(r'\bpage "([^"]+)"', texts), *re.findall(r'"([^"]+)" (?:in the manual|under ")', texts)}
     examples = set(re.findall(r"`raftstore example ([^\s`]+)", texts))
     assert pages
     assert examples

@@ -1,10 +1,10 @@
-"""A Sphinx extension that generates from the code: commands, metrics, status keys, the HTTP API and some lists."""
+"""A Sphinx extension that generates from the code: commands, metrics, status keys, the HTTP API, codes and limits."""
 
 import ast
 import inspect
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import click
@@ -19,8 +19,13 @@ from jepsen_like.sim.mutants import SUBJECTS, mode_of
 from jepsen_like.sim.schedules import SCHEDULES
 from raftstore import status
 from raftstore.cli.main import LazyCommand, main
+from raftstore.config.tables import TimingTable
+from raftstore.config.timings import TIMINGS, keys_of
 from raftstore.store.admin.metrics import describe_metrics
 from raftstore.store.admin.openapi import document
+from raftstore.store.core.proposals import BEFORE_PROPOSAL
+from raftstore.store.event_kinds import SEVERITIES
+from raftstore.types import Reason
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> Iterator[str]:
@@ -32,8 +37,14 @@ def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> Iterator[str]:
     yield ""
 
 
+def markdown_table(head: Sequence[str], rows: Iterable[Iterable[str]]) -> Iterator[str]:
+    """Yield the lines of a table in Markdown."""
+    for cells in (head, ["---"] * len(head), *rows):
+        yield f"| {' | '.join(cells)} |"
+
+
 class Generated(SphinxDirective):
-    """Inserts the reStructuredText that `lines` yields."""
+    """Inserts the text that `lines` yields: reStructuredText inside `eval-rst`, and Markdown outside."""
 
     def lines(self) -> Iterator[str]:
         raise NotImplementedError
@@ -126,6 +137,62 @@ class ConstantReference(Generated):
         for package, rows in sorted(packages.items(), key=lambda item: (item[0].startswith("jepsen_like"), item[0])):
             yield from heading(f"`{package}/`", "~")
             yield from table(("constant", "value", "meaning"), rows)
+
+
+class LimitReference(Generated):
+    """A row for each constant that the directive's content names."""
+
+    has_content = True
+
+    def lines(self) -> Iterator[str]:
+        known = {one.name: one for one in lists.constants()}
+        chosen = [known[name] for line in self.content for name in line.split()]
+        rows = [(f"`{one.name}`", one.value, one.comment) for one in chosen]
+        return markdown_table(("limit", "value", "meaning"), rows)
+
+
+class TimingReference(Generated):
+    """The keys that each named timing sets, and their defaults."""
+
+    def lines(self) -> Iterator[str]:
+        columns = [*(timing.keys for timing in TIMINGS.values()), keys_of(TimingTable())]
+        rows = [(f"`{key}`", *(str(column[key]) for column in columns)) for key in sorted(columns[0])]
+        return markdown_table(("key", *(f"`{name}`" for name in TIMINGS), "none"), rows)
+
+
+class ReasonReference(Generated):
+    """A row for each reason of the error that the argument names: `Rejected` or `Unavailable`."""
+
+    required_arguments = 1
+
+    def lines(self) -> Iterator[str]:
+        rejections = set(Reason) - BEFORE_PROPOSAL - {Reason.DEADLINE_PASSED, Reason.MAPPING_UNSETTLED}
+        reasons = {"Rejected": rejections, "Unavailable": BEFORE_PROPOSAL}[self.arguments[0]]
+        comments = lists.codes("raftstore.types", "Reason")
+        rows = [(f"`{reason}`", lists.with_links(comments[reason])) for reason in sorted(reasons)]
+        return markdown_table(("reason", "meaning, and what to do"), rows)
+
+
+class EventReference(Generated):
+    """A row for each kind of event in the table of event_kinds.py that the argument names."""
+
+    required_arguments = 1
+
+    def lines(self) -> Iterator[str]:
+        comments = lists.codes("raftstore.store.event_kinds", self.arguments[0])
+        rows = [(f"`{kind}`", SEVERITIES[kind], lists.with_links(comment)) for kind, comment in comments.items()]
+        return markdown_table(("kind", "severity", "meaning, and what to do"), rows)
+
+
+class ConnectionReference(Generated):
+    """A row for each event of a connection, and for each reason to refuse one."""
+
+    def lines(self) -> Iterator[str]:
+        comments = lists.codes("raftstore.store.transport.counters", "LinkEvent")
+        for reason, comment in lists.codes("raftstore.store.transport.hello", "RefusalReason").items():
+            comments[f"HELLO_REFUSED.{reason}"] = comment
+        rows = [(f"`{event}`", comment) for event, comment in sorted(comments.items())]
+        return markdown_table(("event", "meaning, and what to do"), rows)
 
 
 class DeprecatedReference(Generated):
@@ -278,9 +345,14 @@ def write_openapi(app: Sphinx, failure: Exception | None) -> None:
 def setup(app: Sphinx) -> None:
     app.add_directive("command-reference", CommandReference)
     app.connect("build-finished", write_openapi)
+    app.add_directive("connection-reference", ConnectionReference)
     app.add_directive("constant-reference", ConstantReference)
     app.add_directive("defect-reference", DefectReference)
     app.add_directive("deprecated-reference", DeprecatedReference)
+    app.add_directive("event-reference", EventReference)
     app.add_directive("http-reference", HttpReference)
+    app.add_directive("limit-reference", LimitReference)
     app.add_directive("metrics-reference", MetricsReference)
+    app.add_directive("reason-reference", ReasonReference)
     app.add_directive("status-reference", StatusReference)
+    app.add_directive("timing-reference", TimingReference)

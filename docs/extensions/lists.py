@@ -1,6 +1,7 @@
-"""Finds the constants and the deprecated names in the code, for generated.py. It needs no Sphinx, so tests use it."""
+"""Finds constants, codes and deprecated names in the source, for generated.py. It needs no Sphinx, so tests use it."""
 
 import ast
+import functools
 import io
 import re
 import tokenize
@@ -13,7 +14,7 @@ from raftstore.compat import routing
 
 ROOT = Path(__file__).parents[2]
 
-LIMIT_NAME = re.compile(r"(?!_)([A-Z0-9]+_)*((MAX|MIN|AT_ONCE|TRIES|KEPT)(_[A-Z0-9]+)*|S|MS|NS)")
+LIMIT_NAME = re.compile(r"(?!_)([A-Z0-9]+_)*((MAX|MIN|AT_ONCE|TRIES|KEPT|RESERVE|ONE_IN)(_[A-Z0-9]+)*|S|MS|NS)")
 SECONDS_OF = {"S": 1, "MS": 1e-3, "NS": 1e-9}
 TIME_UNITS = {"days": 86_400, "s": 1, "ms": 1e-3}
 SIZE_UNITS = {"MiB": 2**20, "KiB": 2**10, "bytes": 1}
@@ -42,24 +43,62 @@ def constants() -> Iterator[Constant]:
                     yield Constant(name, ", ".join(with_unit(name, number) for number in numbers), comment, file)
 
 
-def commented_names(source: str) -> Iterator[tuple[str, str]]:
-    """Yield each name that a module assigns, with the comments directly above or on that line."""
+def commented_names(source: str, inside: str | None = None) -> Iterator[tuple[str, str]]:
+    """Yield each name that a module assigns, with the comments directly above or on that line.
+
+    With `inside`, yield the members of that class or the keys of that dictionary instead.
+    """
     above, beside = {}, {}
     for token in tokenize.generate_tokens(io.StringIO(source).readline):
         if token.type == tokenize.COMMENT:
             line, column = token.start
-            (beside if column else above)[line] = token.string.lstrip("# ")
-    for statement in ast.parse(source).body:
+            (beside if token.line[:column].strip() else above)[line] = token.string.lstrip("# ")
+    for name, line in defined_names(ast.parse(source).body, inside):
+        first = line
+        while first - 1 in above:
+            first -= 1
+        parts = [above[number] for number in range(first, line)]
+        if side := beside.get(line):
+            parts.append(f"({side})" if parts and side[0].islower() else side)
+        if comment := " ".join(parts):
+            yield name, comment
+
+
+def defined_names(statements: list[ast.stmt], inside: str | None) -> Iterator[tuple[str, int]]:
+    """Yield each name with the number of its line."""
+    for statement in statements:
         match statement:
-            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
-                first = statement.lineno
-                while first - 1 in above:
-                    first -= 1
-                parts = [above[line] for line in range(first, statement.lineno)]
-                if side := beside.get(statement.lineno):
-                    parts.append(f"({side})" if parts and side[0].islower() else side)
-                if comment := " ".join(parts):
-                    yield name, comment
+            case ast.ClassDef(name, body=body) if name == inside:
+                yield from defined_names(body, None)
+            case ast.AnnAssign(target=ast.Name(name), value=ast.Dict(keys)) if name == inside:
+                yield from ((ast.literal_eval(key), key.lineno) for key in keys)
+            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)) if inside is None:
+                yield name, statement.lineno
+
+
+def codes(module: str, inside: str) -> dict[str, str]:
+    """Return the members of an enumeration or the keys of a table, with their comments."""
+    return dict(commented_names((ROOT / f"{module.replace('.', '/')}.py").read_text(), inside))
+
+
+@functools.cache
+def headings() -> dict[str, str]:
+    """Return the link to each heading of the manual, from one of its folders. A page's title wins over a section."""
+    titles, sections = {}, {}
+    for page in sorted(ROOT.glob("docs/*/*.md")):
+        path = f"../{page.parent.name}/{page.name}"
+        prose = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
+        for level, text in re.findall(r"^(#+) (.*)", prose, re.MULTILINE):
+            if level == "#":
+                titles[text] = path
+            else:
+                sections[text] = path + "#" + re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-")
+    return sections | titles
+
+
+def with_links(comment: str) -> str:
+    """Turn each quoted heading into a Markdown link. Raises KeyError if the manual has no such heading."""
+    return re.sub(r'"([A-Z][a-z ][^"]*)"', lambda quoted: f"[{quoted[1]}]({headings()[quoted[1]]})", comment)
 
 
 def with_unit(name: str, number: float) -> str:

@@ -69,7 +69,7 @@ class Members:
         return Done([node], {"form": form})
 
     async def _move(self, cluster: FaultyCluster, node: str) -> None:
-        """Do what docs/run/maintain.md says under "Move a node to another address"."""
+        """Do what docs/run/maintain.md says under "Add, remove or move a node"."""
         await cluster.hosts.move(node)
         address = cluster.hosts.peer(node)
 

@@ -36,7 +36,7 @@ TRY_AGAIN = 75  # only from `raftstore run`, for a gateway that has given up. It
 
 _UNPROVEN = (Reason.NO_QUORUM, Reason.LEASE_LOST)  # the node cannot currently prove that it may act
 
-# What each reason means and what to do next. See `docs/run/trouble.md` for details.
+# What each reason means and what to do next. The comments of `Reason` have the details.
 _ADVICE = {
     Reason.VERSION_MISMATCH: "The session has changed since you read it. Check it again, and pass its current version",
     Reason.SESSION_NOT_FOUND: "No session has this id. `raftstore session list` lists all sessions",

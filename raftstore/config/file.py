@@ -17,7 +17,7 @@ from raftstore.system.file_kinds import CLUSTER_CONF, other_kind
 from raftstore.system.saved_text import SavedText
 from raftstore.system.text_files import character_name, decode, expanded, read_bytes
 
-CONFIG_BYTES_MAX = 1 << 20  # a larger file was named by mistake
+CONFIG_BYTES_MAX = 1 << 20  # A larger `cluster.conf` was named by mistake, and raises ConfigError.
 
 _PLACE = re.compile(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)")
 _ADVICE = {  # by the beginnings of tomllib's messages

@@ -13,8 +13,9 @@ from typing import NamedTuple
 from raftstore.errors import ConfigError
 from raftstore.system.text_files import DOUBLE_QUOTES, QUOTES, SINGLE_QUOTES, with_plain_spaces
 
-# tomllib needs time and memory that grow quadratically with a key's parts, and Python rejects very long numbers.
-CONFIG_WORDS_MAX = 50_000  # keys, values and punctuation
+# Keys, values and punctuation marks in `cluster.conf`. More raise ConfigError, because tomllib needs time and memory
+# that grow quadratically with the parts of a key, and Python rejects very long numbers.
+CONFIG_WORDS_MAX = 50_000
 CONFIG_DEPTH_MAX = 16  # parts of one dotted key, and nested brackets
 CONFIG_WORD_CHARS_MAX = 200  # of a key or number without quotes
 CONFIG_TEXT_CHARS_MAX = 4_096  # of a quoted string; Linux allows no longer path

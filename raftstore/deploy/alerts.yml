@@ -249,13 +249,13 @@ groups:
         labels: { severity: page, cause: histories_differ }
         annotations:
           summary: 'The state of {{ $labels.instance }} differs from that of another node'
-          description: 'See STATE_DIVERGENCE under "Troubleshooting" in the manual.'
+          description: 'See STATE_DIVERGENCE under "Reasons and events" in the manual.'
       - alert: RaftstoreSecurityEvent
         expr: 'raftstore:new_events{severity="page",kind!~"STATES_DIFFER|STATE_DIVERGENCE"}'
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
-          description: 'Keep its log and its data directory. Then see {{ $labels.kind }} under "Troubleshooting" in the manual.'
+          description: 'Keep its log and its data directory. Then see {{ $labels.kind }} under "Reasons and events" in the manual.'
 
       # --- The next failover may fail ---------------------------------------------------------------------------------
       - alert: RaftstoreProbeFails
@@ -383,7 +383,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
-          description: 'See {{ $labels.kind }} under "Troubleshooting" in the manual.'
+          description: 'See {{ $labels.kind }} under "Reasons and events" in the manual.'
       - alert: RaftstoreSessionsUnserved
         # A gateway rebinds its clients automatically.
         expr: 'raftstore_sessions_unserved > 0 unless on (job, instance) (raftstore_gateway_fitness or raftstore_clients)'
@@ -418,7 +418,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} refuses callers: {{ $labels.reason }}'
-          description: '"Troubleshooting" in the manual explains each reason.'
+          description: '"Reasons and events" in the manual explains each reason.'
       - alert: RaftstoreOperationsTooLate
         expr: 'sum by (job, instance) (rate(raftstore_ops_total{outcome=~"DEADLINE_PASSED|REQUEST_EXPIRED"}[5m])) > 0.1'
         for: 5m

@@ -20,7 +20,7 @@ def about_events(name: str, status: Status) -> Iterator[str]:
         kinds = sorted(kind for kind in ages_ms if severity_of(kind) is severity and _is_current(kind, ages_ms))
         if kinds:
             listed = ", ".join(_with_age(kind, ages_ms[kind]) for kind in kinds)
-            yield f'{name} {heading} {listed}. See its log, and "Troubleshooting" in the manual.'
+            yield f'{name} {heading} {listed}. See its log, and "Reasons and events" in the manual.'
 
 
 def _ages_ms(status: Status) -> dict[str, int]:

@@ -185,7 +185,7 @@ def _divergence(views: Views) -> Iterator[Problem]:
             continue
         first, first_head = seen.setdefault(index, (name, head))
         if head != first_head:
-            remedy = 'See STATE_DIVERGENCE under "Troubleshooting" in the manual'
+            remedy = 'See STATE_DIVERGENCE under "Reasons and events" in the manual'
             sentence = f"{first} and {name} DIFFER at log index {index}. {remedy}"
             yield Problem(Cause.HISTORIES_DIFFER, sentence)
 

@@ -47,6 +47,7 @@ ROLES: Final = (VOTER, LEARNER, WITNESS)
 LEVEL_MIN: Final = 1
 LEVEL_MAX: Final = 4
 
+# Nodes in `cluster.conf` and in a cluster. With more, a node does not start, or the change is refused.
 MEMBERS_MAX: Final = 64
 SETTINGS_MAX: Final = 64
 TEXT_MAX: Final = 512  # the maximum length of a string in the map

@@ -15,7 +15,9 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import Final
 
-REVOKED_NAMES_MAX: Final = 512  # Even with the longest names, the map still fits in a request of the default size.
+# Revoked names in the cluster map, which then still fits into a request of the default size. Beyond that, or beyond
+# `limits.entry_bytes_max`, `cert revoke` writes only the file and reports that. `cert forget` makes room.
+REVOKED_NAMES_MAX: Final = 512
 # How far a new entry's time may be ahead of the leader's clock. Beyond that, `cert revoke` writes only the file.
 REVOKED_AHEAD_MAX_S: Final = 300
 NOBODY: Final[Mapping[str, int]] = MappingProxyType({})

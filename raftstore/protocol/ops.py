@@ -33,7 +33,7 @@ NUMBER_MAX: Final = 2**53 - 1  # the largest version or time, so that every JSON
 SEQ_MAX: Final = 2**63 - 1
 ID_CHARS_MAX: Final = 64  # the longest id of a session or a node, and the longest reason
 BINDING_TEXT_CHARS_MAX: Final = 128
-SESSION_VALUE_BYTES_MAX: Final = 512
+SESSION_VALUE_BYTES_MAX: Final = 512  # A session's value. A longer one raises InvalidArgument.
 VALUES_LEVEL: Final = 3  # the first protocol level at which a session can carry a value
 HANDLES_LEVEL: Final = 4  # the first protocol level with the operations of `SessionHost`
 # The most spent tokens that a session remembers in one life. The next is rejected with TOKENS_EXHAUSTED.
@@ -41,15 +41,19 @@ TOKENS_MAX: Final = 128
 TOKEN_DIGEST_BYTES: Final = 8  # A collision makes a fresh token look spent, and never a spent one fresh.
 SWEEP_MAX: Final = 512  # how many sessions one `sweep`, `failover_in_bulk` or `move_in_bulk` may name
 CANDIDATE_BYTES_MAX: Final = 96  # the most bytes that one such session takes in a log entry
-TABLE_CHANGES_MAX: Final = 32  # how many entries of the table one operation may change
-TABLE_VALUE_BYTES_MAX: Final = 1_024
-# About 20 MB with maximum-size values. Not `Final`, so that tests can lower it in compiled modules.
+# Entries in one change of the table at protocol level 1, or if log entries are too small for a bulk change.
+TABLE_CHANGES_MAX: Final = 32
+TABLE_VALUE_BYTES_MAX: Final = 1_024  # One value in the shared table. A longer one raises InvalidArgument.
+# The next two are not `Final`, so that tests can lower them in compiled modules.
+
+# Entries in the shared table, which then takes up to 20 MB. A change that adds one more gets LIMIT_EXCEEDED.
 TABLE_ENTRIES_MAX = 16_384
-TABLE_RESERVE = 128  # table entries reserved for the gateways' reports and their rotated key
-TABLE_CHANGE_BYTES_MAX: Final = 1_536  # names and values in one operation, which must fit into the smallest log entry
-BULK_CHANGES_MAX: Final = 256  # the same for `change_table_in_bulk`
-BULK_CHANGE_BYTES_MAX: Final = 32_768  # fits the default `limits.api_body_bytes_max` in Base64
-BULK_ENTRY_BYTES_MIN: Final = 131_072  # the smallest `limits.entry_bytes_max` that allows a bulk change
+TABLE_RESERVE = 128  # Further entries, for the gateways' reports and their rotated key.
+TABLE_CHANGE_BYTES_MAX: Final = 1_536  # Names and values in such a change, which must fit into the smallest log entry.
+BULK_CHANGES_MAX: Final = 256  # Entries in one change of the table. More raise InvalidArgument.
+# Names and values in one change of the table. That fits the default `limits.api_body_bytes_max` in Base64.
+BULK_CHANGE_BYTES_MAX: Final = 32_768
+BULK_ENTRY_BYTES_MIN: Final = 131_072  # The smallest `limits.entry_bytes_max` that allows a bulk change.
 FREEZE_REASONS: Final = ("MIGRATION", "DRAIN")
 
 # Positions within an operation as stored in the log. Code that needs the fields of one kind unpacks the whole list.

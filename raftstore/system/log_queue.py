@@ -22,7 +22,7 @@ from queue import SimpleQueue
 
 from raftstore.system.threads import NodeThread, start_thread
 
-LOG_QUEUE_MAX = 10_000  # the most queued log records. Further ones are dropped, and the log reports how many.
+LOG_QUEUE_MAX = 10_000  # Records queued for a slow log handler. Further ones are dropped, and the log reports how many.
 LOG_FLUSH_MAX_S = 2.0  # how long a stop or process exit waits for the log handlers
 PACKAGES = ("raftstore", "asyncio", "aiohttp", "pysyncobj", "concurrent")  # those that log on the node's threads
 

@@ -367,7 +367,7 @@ class WireguardGateway(Gateway, DataPath):
         }
 
     def _count(self, served: Mapping[str, Peer]) -> dict[str, int]:
-        """Count the clients by state, for the status and the metrics. docs/run/trouble.md explains each state."""
+        """Count the clients by state, for the status and the metrics. `wireguard list --help` explains them."""
         counts = dict.fromkeys(CLIENT_STATES, 0)
         for session_id, peer in served.items():
             if peer.is_connected:

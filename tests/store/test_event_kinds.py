@@ -1,4 +1,4 @@
-"""Each kind of event that the source reports has a severity, and a row in the manual."""
+"""Each kind of event that the source reports has a severity."""
 
 import ast
 import re
@@ -10,7 +10,6 @@ import raftstore
 from raftstore.store.event_kinds import LASTS_UNTIL, SEVERITIES, Severity, severity_of
 
 PACKAGE = Path(raftstore.__file__).parent
-MANUAL = Path(__file__).parents[2] / "docs/run/trouble.md"
 KIND = re.compile(r"[A-Z]+(_[A-Z]+)+")
 # The first argument of these calls is a kind, or a pair that begins with one.
 REPORTERS = re.compile(
@@ -58,11 +57,6 @@ def test_the_table_has_exactly_the_kinds_that_the_source_reports():
 )
 def test_a_new_kind_is_found(source):
     assert list(kinds_in(source)) == ["NEW_KIND"]
-
-
-def test_the_manual_explains_each_kind():
-    explained = re.findall(r"^\| (`.*?`) \|", MANUAL.read_text(), re.MULTILINE)
-    assert set(SEVERITIES) <= set(re.findall(r"\w+", " ".join(explained)))
 
 
 def test_the_end_of_a_condition_is_good_news():

@@ -1,4 +1,4 @@
-"""Follows docs/run/change-vpn.md in an office that has migrated to raftstore.
+"""Follows docs/run/maintain.md in an office that has migrated to raftstore.
 
 Both gateways must serve after each change.
 """
@@ -18,7 +18,7 @@ from tests.systemd.old_vpn import (
     wait_for_gateways,
 )
 
-PAGE = GUIDE.with_name("change-vpn.md")
+PAGE = GUIDE.with_name("maintain.md")
 CLIENTS_FILE = "/etc/wireguard/wg0.conf"
 GATEWAYS = ("vpn-1", "vpn-2")
 NEW_ADDRESS, NEW_PORT = "10.0.0.11", 51821

@@ -309,7 +309,7 @@ def gateways_of(cluster: Cluster) -> WireguardTable:
     """Return the [wireguard] table of cluster.conf. Raises ConfigError if there is none."""
     if cluster.config.wireguard is None:
         problem = "this cluster has no [wireguard] table. Add one"
-        guide = '"WireGuard gateways" in the manual'
+        guide = '"Your first VPN" in the manual'
         raise ConfigError(f"{cluster.config_path}: wireguard: {problem}, as {guide} explains.")
     return cluster.config.wireguard
 

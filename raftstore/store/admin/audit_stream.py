@@ -25,8 +25,8 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
-READERS_MAX = 32  # concurrent streams; further ones are refused with OVERLOADED
-READERS_OF_ONE_MAX = 8  # the same limit per certificate or local user
+READERS_MAX = 32  # Concurrent audit streams. Further ones get OVERLOADED.
+READERS_OF_ONE_MAX = 8  # The same for one certificate or local user.
 READER_STALL_MAX_S = 30.0  # the stream ends if the caller reads nothing for this long
 QUIET_MAX_S = 5.0  # without `follow`, how long to wait for events that the node has counted but not yet written
 

@@ -57,7 +57,7 @@ SHUTDOWN_TIMEOUT_S = 3.0  # how long a stopping server waits for requests in pro
 IDLE_TIMEOUT_S = 30.0  # after a response, the head of the next request must arrive within this time
 REVOCATION_POLL_S = 1.0  # how often the API checks for newly revoked certificates
 REQUEST_HEAD_BYTES_MAX = 8_190
-ONE_IN = 4  # One certificate gets at most 1/ONE_IN of the connections, which leaves room for others.
+ONE_IN = 4  # One certificate gets at most one in this many of the API's connections. Further ones get OVERLOADED.
 DESCRIPTORS_MAX = 65_536  # as many as `raftstore run` asks for
 
 # These limits apply to callers that have not sent a request yet. With TLS each of them costs about 100 KB, and its

@@ -19,7 +19,7 @@ from raftstore.system.platform import peer_process_id
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
-HELLO_TIMEOUT_S = 30.0  # how long an upgraded connection may go without `hello`. After that it is closed.
+HELLO_TIMEOUT_S = 30.0  # A worker's connection is closed if it sends no `hello` within this time.
 
 _UPGRADE = {"Connection": "Upgrade", "Upgrade": WORKER_PROTOCOL}
 

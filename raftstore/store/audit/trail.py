@@ -11,7 +11,7 @@ transition. Events that do not fit in the bounded queue are dropped. The trail t
 after it, so that even a hole is accounted for.
 
 Before compacting the log, the caller must wait until its events are durable here (`wait_durable`). Otherwise a crash
-leaves a gap. `docs/run/trouble.md` explains the problems that the trail reports. Their names start with AUDIT_.
+leaves a gap. `event_kinds.py` explains the problems that the trail reports. Their names start with AUDIT_.
 """
 
 from __future__ import annotations

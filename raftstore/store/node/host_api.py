@@ -75,9 +75,14 @@ class SessionHost(HostMethods):
 
     If `on_release` returns up to 512 bytes, the node saves them as the session's last value before it hands the session
     over, and the session stays here until they are saved. A `str`, a `bytearray` or a longer value is logged as an
-    error, and the session continues with its previous value. Other results are ignored. A last value is lost if the
-    node crashes, or if a majority of the nodes stop together, so use `SessionHandle.save` for anything that must
-    survive.
+    error, and the session continues with its previous value. Other results are ignored. Use `SessionHandle.save` for
+    anything that must survive, because a last value is dropped in these cases, and logged unless its process has died:
+
+    - The process crashes, or a worker loses its connection to the node.
+    - The session's life, owner, binding or value changes first, for example by a takeover after a lost lease.
+    - A worker misses its deadline, and the session gets its next handle before that worker has answered.
+    - The cluster cannot save it before the session arrives again on the same node.
+    - The node stops without a majority, as when you stop the whole cluster.
 
     Both callbacks can be plain functions or `async def`. They run on the event loop that started the node, so a plain
     function must return quickly. With a `BlockingNode` they run on a dedicated thread, and may block.
@@ -85,6 +90,10 @@ class SessionHost(HostMethods):
     Calls wait out an election or a dead owner's lease for up to `timeout_ms`, which defaults to one lease plus twice
     `timing.op_timeout_ms`. A node that is cut off from the majority refuses immediately. A call that fails raises
     `Rejected` or `Unavailable` if it had no effect, and `OutcomeUnknown` otherwise.
+
+    Only the wait for `on_release` comes on top of the timeout. If the node does not answer at all, because it is paused
+    or blocked, the call ends half a second after its timeout. If the caller has timed out or was cancelled, the host
+    closes the handle that it would have returned.
     """
 
     def __init__(

@@ -13,7 +13,7 @@ from raftstore.store.codec import FRAME_BYTES_MAX
 Entry = tuple[bytes, int, int]
 """One entry of the log: its payload, its index and its term. `raftstore.store.raft` keeps entries in this form."""
 
-# The kinds of StorageAlert. docs/run/trouble.md tells the operator what each one means.
+# The kinds of StorageAlert. `event_kinds.py` tells the operator what each one means.
 PARTIAL_WRITE = "PARTIAL_WRITE"  # a write was interrupted before it was acknowledged, and has been undone
 SNAPSHOT_CORRUPT = "SNAPSHOT_CORRUPT"  # the newest snapshot is damaged; the older one and the log have replaced it
 

@@ -23,32 +23,53 @@ PERIOD_S = 60
 class LinkEvent(StrEnum):
     """What can happen to a connection. These names stay the same, because metrics and logs show them."""
 
-    # The other side failed to authenticate, or was refused.
-    UNAUTHENTICATED_PEER = "UNAUTHENTICATED_PEER"  # It has no TLS 1.3, no certificate of this cluster, or a wrong one.
-    HELLO_REFUSED = "HELLO_REFUSED"  # This node refused the other one. The reason is counted too.
-    REFUSED_BY_PEER = "REFUSED_BY_PEER"  # The other node refused this one.
-    HANDSHAKE_TIMEOUT = "HANDSHAKE_TIMEOUT"  # TLS or the first message took too long.
-    HANDSHAKE_ABORTED = "HANDSHAKE_ABORTED"  # The other side disconnected before it identified itself.
-    ACCEPT_LIMIT = "ACCEPT_LIMIT"  # There were too many unidentified connections or unknown nodes, so one was closed.
-    # A node violated the protocol.
+    # The peer does not support TLS 1.3, has no certificate from this cluster, or presents another node's. If it is a
+    # member, its certificate is wrong or has expired. Otherwise find out who is scanning your ports.
+    UNAUTHENTICATED_PEER = "UNAUTHENTICATED_PEER"
+    # This node refused the other one. The reason is counted too.
+    HELLO_REFUSED = "HELLO_REFUSED"
+    # The other node refused this one.
+    REFUSED_BY_PEER = "REFUSED_BY_PEER"
+    # TLS or the first message took too long. Either a machine is very slow, or strangers reach the port.
+    HANDSHAKE_TIMEOUT = "HANDSHAKE_TIMEOUT"
+    # The other side disconnected before it identified itself, as a port scan does.
+    HANDSHAKE_ABORTED = "HANDSHAKE_ABORTED"
+    # There were too many unidentified connections or unknown nodes, so one was closed. Protect the port with a
+    # firewall.
+    ACCEPT_LIMIT = "ACCEPT_LIMIT"
+    # A message exceeds the limit. Run the same release on all nodes. If you already do, keep the log.
     FRAME_TOO_BIG = "FRAME_TOO_BIG"
+    # The other side sent garbage. Run the same release on all nodes. If you already do, keep the log.
     BAD_FRAME = "BAD_FRAME"
-    MALFORMED_MESSAGE = "MALFORMED_MESSAGE"  # The handler could not decode a message.
-    # A connection was opened or closed.
+    # A message could not be decoded.
+    MALFORMED_MESSAGE = "MALFORMED_MESSAGE"
+    # A connection was opened.
     CONNECTED = "CONNECTED"
-    SUPERSEDED = "SUPERSEDED"  # Another connection with the same node has taken its place.
-    SLOW_PEER = "SLOW_PEER"  # Too many bytes were queued for the other node.
-    IDLE_PEER = "IDLE_PEER"  # The other node was silent for too long.
-    PEER_CLOSED = "PEER_CLOSED"  # The other node closed it, or the network did.
-    CLOSED_HERE = "CLOSED_HERE"  # This node is stopping.
-    ISOLATED = "ISOLATED"  # A test or a demo cut it.
-    PEER_REMOVED = "PEER_REMOVED"  # The other node is no longer a member of the cluster.
-    GREETS_AGAIN = "GREETS_AGAIN"  # This node has learned its cluster id, and must announce it in a new hello.
-    UNSENDABLE = "UNSENDABLE"  # A message was too long, so it was not sent.
-    DIAL_FAILED = "DIAL_FAILED"  # The other node could not be reached.
-    # This node had a problem with its port.
-    FD_EXHAUSTED = "FD_EXHAUSTED"  # The process ran out of file descriptors.
-    LISTEN_LOST = "LISTEN_LOST"  # The listening socket failed.
+    # Another connection with the same node has taken its place.
+    SUPERSEDED = "SUPERSEDED"
+    # The other node is not reading, so too many bytes were queued for it. Check that node and the network.
+    SLOW_PEER = "SLOW_PEER"
+    # The other node was silent for too long. If that happens three times in a minute, the log and `raftstore status`
+    # point to the MTU, because the path may drop large packets.
+    IDLE_PEER = "IDLE_PEER"
+    # The other node closed the connection, or the network did.
+    PEER_CLOSED = "PEER_CLOSED"
+    # This node is stopping.
+    CLOSED_HERE = "CLOSED_HERE"
+    # A test or a demo cut the connection.
+    ISOLATED = "ISOLATED"
+    # The other node is no longer a member of the cluster.
+    PEER_REMOVED = "PEER_REMOVED"
+    # This node has learned its cluster id, and must announce it in a new hello.
+    GREETS_AGAIN = "GREETS_AGAIN"
+    # A message was too long, so it was not sent. Run the same release on all nodes. If you already do, keep the log.
+    UNSENDABLE = "UNSENDABLE"
+    # The other node could not be reached. Check that node and the network.
+    DIAL_FAILED = "DIAL_FAILED"
+    # The process ran out of file descriptors. It recovers automatically. Raise `ulimit -n`.
+    FD_EXHAUSTED = "FD_EXHAUSTED"
+    # The listening socket failed. The node opens it again.
+    LISTEN_LOST = "LISTEN_LOST"
 
 
 class Notices:

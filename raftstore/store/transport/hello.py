@@ -48,18 +48,36 @@ _FIRST_REFUSAL = [str, str]
 class RefusalReason(StrEnum):
     """Why a hello is refused. These names stay the same, because metrics, logs and other releases use them."""
 
+    # The other side's first message is not a hello.
     MALFORMED_HELLO = "MALFORMED_HELLO"
+    # One node's release is incompatible with the others. Install a compatible one there. If the message names data
+    # format 1, stop all nodes and convert their data with `raftstore upgrade`.
     PROTOCOL_VERSION = "PROTOCOL_VERSION"
+    # The other node belongs to a different cluster. Correct the address or the file that the message names.
     WRONG_CLUSTER = "WRONG_CLUSTER"
+    # The other node is not the one that its address or its certificate names. Correct the address or the file that the
+    # message names.
     IDENTITY_MISMATCH = "IDENTITY_MISMATCH"
+    # The node has connected to itself, or to a process with its id. Correct the address or the file that the message
+    # names.
     SELF_CONNECTION = "SELF_CONNECTION"
+    # Two clusters were bootstrapped under the same name, and their nodes have met. Find out which node is in the wrong
+    # cluster, and start it with an empty data directory.
     OTHER_FOUNDING = "OTHER_FOUNDING"
+    # The other node has the data of the cluster from which this one was restored. Start it with an empty data
+    # directory.
     REPLACED = "REPLACED"
+    # One node's release does not support the cluster's protocol level. Install a newer one there.
     PROTOCOL_LEVEL = "PROTOCOL_LEVEL"
+    # The other node was removed from the cluster. Add it again with `raftstore member add`, or stop it.
     REMOVED = "REMOVED"
+    # The certificate of the other node is revoked. If that node is yours, give it the new certificate. Otherwise
+    # someone is using a stolen key.
     REVOKED = "REVOKED"
+    # The other node was never added to the cluster, and keeps trying. Add it with `raftstore member add`, or stop it.
     NOT_A_MEMBER = "NOT_A_MEMBER"
-    OTHER = "OTHER"  # The other node gave a reason that this release does not know.
+    # The other node gave a reason that this release does not know.
+    OTHER = "OTHER"
 
 
 class Refusal(NamedTuple):

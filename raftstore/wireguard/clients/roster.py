@@ -30,7 +30,7 @@ from raftstore.wireguard.clients.keys import check_key
 from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.kernel.state import covers
 
-LABEL_CHARS_MAX = 200
+LABEL_CHARS_MAX = 200  # The label of a WireGuard client. A longer one raises InvalidArgument.
 
 # No router forwards packets from these addresses, and a route to them would harm the gateway.
 _NOT_ROUTED = tuple(map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", "::/127", "fe80::/10", "ff00::/8")))

@@ -23,7 +23,9 @@ from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.routes import KernelRoute, NextHop, machine_routes, table_routes
 from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, RoutingRule
 
-SOURCE_TABLES = range(5182, 5198)  # The gateway takes the first one that is not otherwise in use.
+# The gateway takes the first of these routing tables that is free. Without one, it warns that clients behind NAT will
+# not receive its handshakes.
+SOURCE_TABLES = range(5182, 5198)
 RULE_PRIORITY = 5182
 FIRST_PRIORITY = 1  # The rule moves here if another rule diverts WireGuard's packets.
 COPIED_ROUTES_MAX = 1_000  # If there are more routes, those for the LANs and the largest networks are copied.

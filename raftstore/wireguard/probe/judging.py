@@ -1,7 +1,7 @@
 """Turns the current blame into one gateway's faults and disputes, which persist until their step passes.
 
 Results vanish whenever a lease expires or a prober restarts, although nothing was fixed, so the judge remembers them.
-Nothing here uses a socket or a clock. docs/reference/health.md explains the rules and the reasons for them.
+Nothing here uses a socket or a clock.
 """
 
 from __future__ import annotations

@@ -20,7 +20,9 @@ from raftstore.wireguard.server_files.peer_names import give_names
 from raftstore.wireguard.server_files.wg_easy import read_wg_easy
 from raftstore.wireguard.server_files.wg_quick import read_wg_quick
 
-SERVER_FILE_BYTES_MAX = 16 * 2**20  # 1 KiB for each entry that the shared table can hold
+# A larger file for `wireguard import` or `init --from` raises ConfigError. That is 1 KiB for each entry that the shared
+# table can hold.
+SERVER_FILE_BYTES_MAX = 16 * 2**20
 # Memory use and parse time depend more on these than on the size in bytes.
 SERVER_FILE_LINES_MAX = 500_000
 SERVER_FILE_WORDS_MAX = 1_500_000  # A file with more words is rejected.

@@ -20,7 +20,9 @@ from raftstore.errors import Unavailable
 from raftstore.store.node.intake.bridge import settle
 from raftstore.types import Reason
 
-CALL_SLOTS_MAX = 128  # How many logins, reconnects and reads of its hosts a node runs at once. The others are queued.
+# How many logins, reconnects and reads of its hosts a node runs at once, and how many hand-overs it requests from each
+# other node. The others are queued, and get OVERLOADED shortly before their timeout.
+CALL_SLOTS_MAX = 128
 CALL_WAKES_MAX = 32  # How many of the queued or sleeping ones it lets continue in one iteration of its event loop.
 # A call stops waiting for a slot this long before its timeout, or after three quarters of a short one. With less time,
 # it could disconnect a client and then fail.

@@ -19,7 +19,7 @@ WORKER_PROTOCOL = "raftstore-worker/1"  # the value of the Upgrade header
 WORKER_LINE_BYTES_MAX = 16_384  # A longer request of a worker is refused.
 WORKER_SKIPPED_BYTES_MAX = 1 << 20  # A longer line closes a worker's connection.
 WORKER_UNSENT_BYTES_MAX = 32 << 20  # It is also closed if this much data is queued for a peer that does not read.
-WORKER_CALLS_MAX = 4_096  # concurrent calls per worker, and as many reads. Further ones are refused with OVERLOADED.
+WORKER_CALLS_MAX = 4_096  # Concurrent calls of one worker, and as many reads. Further ones get OVERLOADED.
 
 Message = dict[str, Any]
 
