@@ -80,8 +80,8 @@ def test_a_phone_is_added_moved_and_disabled_in_the_browser(net, page, tmp_path)
     _, standby = net.holder_and_standby()
     page.until(f"$('moves').textContent === 'Move the virtual IP to {standby}'")
     confirm(net, page, "#moves button", f"{standby} holds the virtual IP")
-    net.wait(lambda: pings(net))
-    page.until(f"$('sentence').textContent === 'The VPN is up on {standby}.'")
+    # The page says so only while a client gets answers.
+    net.wait(lambda: pings(net) and page.text("#sentence") == f"The VPN is up on {standby}.")
     assert page.ask("visible.map((lane) => lane.label)") == ["virtual IP"]
 
     page.click("[data-kind=edit]")

@@ -5,7 +5,7 @@ import io
 import pytest
 
 from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore import RaftstoreError, __version__, manage
+from raftstore import OutcomeUnknown, RaftstoreError, Unavailable, __version__, manage
 from raftstore.manage import Cause
 from raftstore.manage.views import answers
 from raftstore.manage.wireguard.clients import change_table
@@ -27,6 +27,16 @@ async def until_health(cluster, condition):
         return health if condition(health) else None
 
     return await until(fitting, within_s=WAIT_S, poll_s=0.2, forgiven=(RaftstoreError,))
+
+
+async def set_entry(client, name, value):
+    """The node may have no leader for a moment, because the test has just killed that."""
+
+    async def is_set():
+        await change_table(client, lambda _: {name: value})
+        return True
+
+    await until(is_set, within_s=WAIT_S, poll_s=0.2, forgiven=(Unavailable, OutcomeUnknown))
 
 
 def told(health, key):
@@ -78,11 +88,11 @@ async def test_a_different_key_a_refused_client_and_a_lost_file_show_until_they_
         site.kill(odd)
         site.start(odd)
 
-        await change_table(site.clients[other], lambda _: {CLIENTS + "damaged": b"{}"})
+        await set_entry(site.clients[other], CLIENTS + "damaged", b"{}")
         key_file = site.directory / "server.key"
         await until_health(cluster, lambda health: health.causes == [Cause.CLIENTS_REFUSED])
         hidden = key_file.rename(site.directory / "hidden.key")
-        await change_table(site.clients[other], lambda _: {CLIENTS + "damaged": None})
+        await set_entry(site.clients[other], CLIENTS + "damaged", None)
         health = await until_health(cluster, lambda health: health.causes == [Cause.DOCTOR_OBJECTS])
         assert health.verdict.condition == 6 and "server.key: No such file" in health.verdict.sentence
         hidden.rename(key_file)

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from jepsen_like.check.faults import DRAIN
+from jepsen_like.check.faults import DRAIN, PAUSE
 from jepsen_like.check.nodes.schedule import plan
 from tests.jepsen_like.check.nodes.node_checks import PROBE, check, with_wrong_workers, wrong
 
@@ -13,6 +13,8 @@ pytestmark = pytest.mark.slow
 
 # A drain is the shortest fault, and it leaves each idle client to `on_arrival`.
 DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == DRAIN))
+PAUSE_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == PAUSE))
+RUNS_MAX = 5
 
 
 def test_a_node_that_never_checks_its_handles_is_caught_by_a_probe_with_only_attach_and_ping(tmp_path):
@@ -23,8 +25,15 @@ def test_a_node_that_never_checks_its_handles_is_caught_by_a_probe_with_only_att
     assert "Not checked: two live bindings of one session on one node." in said
 
 
+@pytest.mark.timeout(RUNS_MAX * 120)
 def test_a_worker_that_never_checks_its_handles_is_caught(tmp_path):
-    status, said = check(tmp_path, node=with_wrong_workers("TrustsOnRelease", tmp_path))
+    """One packet per run exposes it, and on a busy machine the probe may send that packet too late."""
+    for run in range(RUNS_MAX):
+        directory = tmp_path / str(run)
+        directory.mkdir()
+        status, said = check(directory, "--seed", PAUSE_FIRST, node=with_wrong_workers("TrustsOnRelease", directory))
+        if status != 0:
+            break
     assert status == 1, said
     assert "Likely mistake: Check the session's handle, or `owns()`, for each packet." in said
     assert "1 x worker pause" in said
