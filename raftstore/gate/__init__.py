@@ -22,7 +22,8 @@ devices. A restarted process finds the old deadline, which remains in force unti
 `attach_tunnel` and the related methods replace the old programs without letting a packet slip through.
 
 **The gate must run first,** because an earlier program could accept a packet. So each program is a `tc` filter with
-priority 1 and, since Linux 6.6, also the first tcx program of its device.
+priority 1 and, since Linux 6.6, also the first tcx program of its device. Only a running process can restore that
+order. A program that gets ahead of the gate after the last `is_attached` therefore stays ahead if the node dies.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ not remove it with ordinary tools.
 
 The name of a pin is `raftstore-GATE-_USE_DEVICE_HOOK`, with the use in hexadecimal and the last two as numbers.
 Releases that predate tcx support treat such a name as a leftover from a crash, so their `uninstall` deletes it too.
+After a rollback to such a release the links can stay, because they read the same deadline as its filters. They must be
+deleted by hand only if the node is also renamed.
 
 All functions work in the network namespace of the calling thread.
 """

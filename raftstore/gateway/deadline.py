@@ -20,6 +20,7 @@ gateways wait for this very lease to expire before they serve it. The client blo
 
 The gate therefore stays open during a continuous stream of departures, as long as each client is removed before the
 gate's current lease expires. That gives each one about two thirds of `timing.lease_ttl_ms`.
+A client that cannot be removed closes the gate for all, because the gate cannot tell its packets from the others'.
 
 **With a short lease,** the deadline is the earlier of two expiry times, and advances with each promise from the voters.
 A client that is found later blocks only later *logged* leases, because the others wait for the logged lease to expire

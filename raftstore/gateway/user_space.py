@@ -33,7 +33,7 @@ class UserSpaceGate(Gate):
             forward(packet)
 
     A `Gateway` with this gate tells the others that they may take over its clients when its lease expires. So use it
-    only if every packet goes through this process, and you check `allows` for each one.
+    only if every packet goes through this process, and you check `allows` for each one. The library cannot verify that.
     """
 
     def __init__(self, node: Node) -> None:

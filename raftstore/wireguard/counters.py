@@ -10,6 +10,9 @@ heard.
 
 Detecting this takes one poll per second. A gateway with many clients reads the counters less often, until all its
 senders have shown a remainder without a handshake.
+
+Two kinds of client delay the detection by up to three minutes, until their keys expire. One that sends only keepalives
+expects no reply. One that sends more than a full-size packet between two polls hides the remainder.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ date, so it is rejected if the client was extended in the meantime. It does not 
 
 **Only the owner of a client's session expires it,** so a fast clock cannot lock out another gateway's clients. A client
 without a live owner is not served at all. A gateway that gets the session after the date does not install the client
-(`has_expired`), and expires it.
+(`has_expired`), and expires it. A slow clock lets its clients stay past their dates.
 
 **A client is never re-enabled automatically,** because the clock that disagrees may be the slow one. Gateways only warn
 about clients that have expired although their date is in the future.

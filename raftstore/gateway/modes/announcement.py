@@ -29,7 +29,7 @@ class AnnounceSchedule(NamedTuple):
     """The timeout of an announcement, and how often it is repeated."""
 
     timeout_s: float = 30.0
-    every_s: float = 30.0  # 0 disables repeats.
+    every_s: float = 30.0  # 0 disables repeats. Nothing then corrects a request that takes effect late.
     lag_s: float = 0.0  # how long after a success packets may still go elsewhere
 
     def retry_pauses_s(self) -> Iterator[float]:

@@ -12,6 +12,9 @@ Checks and probes cannot detect every fault, and cannot always attribute one. Cl
 
 A holder with a fault of its own gives the address to a healthier gateway, as in every mode (`health.py`).
 
+A silent client counts as unanswered here, although it may simply have left, because a needless move costs nothing while
+no client is served. An alarm needs more evidence (`raftstore/manage/traffic.py`).
+
 A choice is only a request. The address moves by an ordinary handover, so a wrong choice cannot result in two holders.
 """
 

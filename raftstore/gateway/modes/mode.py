@@ -31,7 +31,9 @@ from raftstore.store.node.gateway_api import Steering
 from raftstore.types import Binding, Session
 
 MODES_LEVEL = 2  # A level 1 gateway would terminate a mode's own sessions, and refuse to hand over clients.
-NETWORK_LEAVES_S = 30.0  # how long a drain waits for clients to be fetched
+# How long a drain waits for clients to be fetched. In `balanced` it then hands the rest over. In `floating` it fails,
+# and they stay.
+NETWORK_LEAVES_S = 30.0
 
 
 class HealthSummary(NamedTuple):

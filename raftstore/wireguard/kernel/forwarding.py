@@ -11,6 +11,8 @@ IPv6 one to the whole machine. So each interface that forwards only because of t
 The gateway sets such a sysctl (a *switch*) to `MARK`, which the kernel treats as "on" like any nonzero value. The value
 itself thus shows a later process who set it. If an operator or Docker sets it to 1, the machine is meant to route, and
 the rules are removed.
+
+Rules of others with a lower priority number take precedence. Those with a higher one see no packets from such a device.
 """
 
 from __future__ import annotations

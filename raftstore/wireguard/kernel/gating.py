@@ -4,6 +4,9 @@ The gate guards the tunnel, the UDP port on `outer`, and every ARP or NDP reply 
 kernel sends such replies on `inner` because of our proxy entries. On an interface with the `proxy_arp` sysctl, it sends
 them because of our routes into the tunnel.
 
+The gate's order is not watched on those additional interfaces. A program that displaces it there never counts as a
+bypass, and only `restore_proxy_interfaces` puts the gate first again.
+
 **Why removing a filter never lets a second gateway serve a client.** Filters are removed only after the current ones
 are attached, and after the devices and proxy entries of previous configurations are gone. Every client packet passes
 through a tunnel, and ours keeps its gate. If another device has this node's tunnel filter and could still pass packets,

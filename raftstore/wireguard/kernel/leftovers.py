@@ -2,7 +2,7 @@
 
 Each step is planned from the kernel's current state, and marks are removed last, so a later call finishes an
 interrupted one. Anything that another gateway on this machine needs is kept. `gating.py` removes the gate's stale
-filters once all of this is gone.
+filters once all of this is gone. The sysctls for ARP and NDP stay, because they cannot be marked.
 """
 
 from __future__ import annotations

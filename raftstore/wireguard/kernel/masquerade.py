@@ -8,6 +8,10 @@ gateways, so nothing has to change during a takeover. A cloud may drop such pack
 has clients. Using that gateway's own address would not help, because it would break all of those connections
 permanently.
 
+Without conntrackd, a connection resumes only with the client's next packet, and only if NAT did not have to change its
+port. A previous holder that gets the address back still tracks the old sequence numbers. It discards the connection's
+packets unless `nf_conntrack_tcp_be_liberal` is set.
+
 Packets to another gateway are the exception. It has the virtual IP too, so it would drop them, or send the reply to
 itself. That does not matter for a probe, which is translated to the virtual IP like a client's packet, to test whether
 the network accepts it.

@@ -35,6 +35,7 @@ from raftstore.wireguard.kernel.message_tap import COOKIE_REPLY, DATA, INITIATIO
 # With more peers than this, the device is dumped less than once a second, to keep the cost flat.
 SWEEP_CLIENTS_PER_S = 500
 # The longest time between sweeps. A client's counter must not grow by four initiations, which would look like data.
+# The counters are read only in a sweep, so each step of a trial can take this much longer.
 SWEEP_MAX_S = 13.0
 # With many clients, the gateway checks for new endpoints less often, to keep the cost flat. From this many on, it
 # checks once a second.

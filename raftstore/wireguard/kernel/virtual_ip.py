@@ -1,4 +1,8 @@
-"""The virtual IP that clients send to. All gateways accept its packets, and the modes differ in who answers ARP."""
+"""The virtual IP that clients send to. All gateways accept its packets, and the modes differ in who answers ARP.
+
+Every gateway has the address on `lo` from the bootstrap on, so that it can start serving immediately. One that connects
+to the address therefore reaches itself, not the holder.
+"""
 
 from __future__ import annotations
 

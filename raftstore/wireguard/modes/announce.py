@@ -1,6 +1,7 @@
 """Runs the `raftstore run --announce` program, and its check. `raftstore/gateway/modes/floating.py` decides when.
 
 The output of both goes to the node's log and never into the status, because it may contain cloud secrets.
+Both inherit the node's environment, and both are killed after `announce_timeout_ms`.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from raftstore.system.programs import CommandError, start_program, wait_or_kill
 
 REPETITION = "RAFTSTORE_ANNOUNCE_REPETITION"
 CHECK_SUFFIX = ".check"
-CHECK_EVERY_S = 600.0
+CHECK_EVERY_S = 600.0  # between runs of `PROGRAM.check`. The first one comes when the gateway becomes a standby.
 CHECK_AGAIN_S = 10.0  # after a first failure, which may be the API's
-CHECK_WHILE_FAILING_S = 120.0
+CHECK_WHILE_FAILING_S = 120.0  # between runs of `PROGRAM.check` while the gateway warns
 CHECK_POLL_S = 1.0
 
 log = logging.getLogger("raftstore.gateway")

@@ -14,6 +14,9 @@ target is blamed only if a control rules out the other two:
 A control from a different attempt can be several seconds old. It therefore makes the blame only likely, and
 `judging.py` waits to see whether it persists.
 
+A filter that only keeps the prober from sending to WireGuard's port on `outer` passes the control for the handshake. It
+counts against the target, unless a third gateway gets through.
+
 **Why two gateways cannot take turns silencing each other.** A faulty prober cannot accuse another gateway. `blames`
 finds the suspects in a first pass, and silences them in a second. The second pass never feeds back into the first.
 """

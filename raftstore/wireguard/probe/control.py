@@ -4,6 +4,10 @@ A prober sends itself a datagram through the target's tunnel. If it is lost, the
 network between the two may be broken, or the prober may be unable to receive. So when the target sees the datagram come
 out of its tunnel, it also sends a plain one to the same address and port, from its own address on `inner`. The only
 difference is that one of them is forwarded. If only the plain one arrives, the target is at fault.
+
+A control cannot locate a filter that treats the two differently. One in front of the prober that drops only the
+clients' source addresses counts against the target, unless a third gateway gets through. If the target's `output` chain
+drops the control, the failure is only disputed.
 """
 
 from __future__ import annotations

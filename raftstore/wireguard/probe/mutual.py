@@ -83,6 +83,7 @@ class MutualProbes:
         self._virtual_ip = ip_address(settings.address) if is_floating and settings.address else None
         self._health_host = ip_address(settings.health_address) if is_floating and settings.health_address else None
         self._tunnel_addresses = [ip_address(text) for text in settings.tunnel_addresses]
+        # The return path never counts as closed, because setting `health_address` asks for it to work.
         self._judge = Judge(self._node_id, asked=[ProbeCheck.RETURN_PATH])
         self._prober = Prober(settings, self._cluster_time_ns, self._hurry, self._send_control)
         self._has_news = asyncio.Event()
