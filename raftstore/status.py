@@ -40,7 +40,7 @@ class LeaseStatus(TypedDict):
     live: bool  #: Whether its lease has not expired and it has not left.
     draining: bool  #: Whether it accepts no new sessions.
     left: bool  #: Whether it has given up its lease in a graceful shutdown.
-    lease_until_ms: int  #: When its lease expires, in cluster time.
+    lease_until_ms: int  #: When its logged lease expires, in cluster time. Its short lease may end sooner.
     lease_remaining_ms: int  #: The time until then, or 0.
     may_act_ms: int  #: How long the node, or a previous process of it, may still act for a session.
     sessions: int  #: How many sessions it owns.
@@ -191,7 +191,7 @@ class Status(GatewayStatus):
     quorum: bool  #: Whether it knows of a leader with a majority.
     ready: bool  #: Whether it accepts operations now, and its gateway, if it has one, can serve clients.
     not_ready: str | None  #: Why it is not ready, or None.
-    lease_remaining_ms: int  #: The time until its lease expires, or 0.
+    lease_remaining_ms: int  #: The time until its logged lease or its short lease expires, whichever is first, or 0.
     cluster_time_ms: int  #: The cluster time, which starts at bootstrap and is not wall-clock time.
     wall_ms: NotRequired[int]  #: The Unix time on its machine at that moment. Not in older releases.
     sessions_owned: int  #: How many sessions this node may act for.

@@ -73,7 +73,7 @@ class Reason(StrEnum):
     # The operation reached the log after its deadline. It had no effect, so retry. If it happens often, the cluster is
     # slow: check disks, CPUs and network.
     REQUEST_EXPIRED = "REQUEST_EXPIRED"
-    # `sessions_max` or `ttl_max_ms` is reached, or the shared table is full. Raise the limit with `raftstore config
+    # `sessions_max` or `ttl_max_ms` is reached, or the shared table is full. Raise the first two with `raftstore config
     # set`. Ended sessions count too, until the cluster forgets them.
     LIMIT_EXCEEDED = "LIMIT_EXCEEDED"
     # The operation cannot be decoded, because of a bug or an incompatible client. Keep the log.
@@ -83,8 +83,8 @@ class Reason(StrEnum):
 
     # A node refuses with these before it proposes the operation, so the operation never has an effect.
 
-    # The node has no leader with a majority. The message names the peers that are not connected. See "A node has no
-    # quorum".
+    # The node has no leader with a majority. The message names the peers that are not connected. See "The majority is
+    # lost".
     NO_QUORUM = "NO_QUORUM"
     # The node has no lease, or the cluster has not agreed on its parameters yet. This is normal just after startup. If
     # it persists, check `status`, the CPU load and the clock.

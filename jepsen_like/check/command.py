@@ -85,6 +85,8 @@ def check_command(time_limit: float, seed: int | None, store: str, **given: Any)
     For a program that embeds a Node without a Gateway, pass --node and --probe. The probe reads lines. It answers
     "attach ADDRESS" with the id of its session or "no", and "ping ADDRESS" with "yes" or "no". With
     --ping-previous it also answers "ping-previous": whether the connection that its last attach replaced is served.
+    Each client needs its own session, and each fault adds a client, so prepare enough accounts. Every kind of fault
+    occurs at least once, so a run can take longer than --time-limit.
     """
     seed = int.from_bytes(os.urandom(4), "big") if seed is None else seed
     try:

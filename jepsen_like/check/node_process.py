@@ -181,7 +181,7 @@ async def _make_gateway(node: Node, maker: Callable[..., Any], journal: JournalW
     if isinstance(asked_for, UserSpaceGate):
         note_deadlines(asked_for, journal)
         journal.note("attach")
-    elif asked_for is not None:
+    elif asked_for is not None:  # The stand-in also replaces a user's own function, which therefore goes unchecked.
         is_stand_in = isinstance(asked_for, partial) and asked_for.func is StandInGate
         deadline.open_gate = partial(WatchedGate, journal, deadline_file(node), is_attached=is_stand_in)
     in_user_space = isinstance(asked_for, UserSpaceGate)

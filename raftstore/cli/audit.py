@@ -140,6 +140,9 @@ def archive(target: Target, directory: Path | None) -> None:
     A node deletes its oldest files once it has more than `audit.files_max`, so run this regularly to keep them all. If
     the command is interrupted, run it again. The default directory is `audit.archive` in cluster.conf, which is also
     where `audit owner` and `audit verify` search.
+
+    The two newest files stay, so `audit.files_max` must be greater than 2. To plan disk space, run `wc -lc` on an audit
+    file for the size of an event, and watch the metric raftstore_audit_events for the rate.
     """
     place = directory.absolute() if directory else target.config.base_dir / target.config.audit.archive
     for node in target.nodes:

@@ -42,6 +42,9 @@ def verify(
     The exit status is 1 if anything is damaged, missing or different. It is 6 if no fault was found, but a node could
     not be reached or compared. Sticky nodes are not compared, because each has its own trail.
 
+    A trail may start late, because nodes delete old files. FIRST shows where. NOT VERIFIED means that a copy was
+    converted or renamed, or is not an audit file. The message names the fix.
+
     \b
       raftstore audit verify
       raftstore audit verify --api

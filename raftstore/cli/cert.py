@@ -201,6 +201,8 @@ def forget(target: Target, names: tuple[str, ...]) -> None:
     Their old certificates become valid again, unless a node's `revoked` file lists them. Do this only if the
     certificates have expired, their CA has been retired, or they were never compromised. No file is changed.
 
+    To bring a node back, renew its certificate instead, because a node that misses this change would keep refusing it.
+
     \b
       raftstore cert forget alice
     """

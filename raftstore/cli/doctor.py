@@ -41,6 +41,10 @@ def doctor(
     also checks programs, the kernel, eBPF, interfaces, the firewall and routes. Each check prints one line, with a fix
     if one is needed. Some checks are skipped unless you are root.
 
+    A problem means that the node cannot start, reach another node or pass packets. A warning does not stop it from
+    working. The nodes come from cluster.conf, and not from the running cluster. To see whether the others can reach
+    this machine, run the command on theirs.
+
     If a node of this cluster is installed here, its files are checked, unless you pass --config.
 
     With --replacing, it checks the machine as it will be after that server has stopped: without its device, its port,

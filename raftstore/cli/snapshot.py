@@ -49,10 +49,12 @@ def save(target: Target, file: str, local: bool) -> None:
     """Save all sessions, nodes and settings of the cluster to FILE, which must not exist.
 
     The file contains client addresses, so only you can read it. If FILE is -, the backup goes to standard output once
-    it is verified, and the report goes to standard error.
+    it is verified, and the report goes to standard error. Your shell then creates the file, so set `umask 077`, and use
+    `set -o pipefail` in a script.
 
     This also works if the cluster runs a later release. The command then verifies the checksums, and warns about what
-    it cannot check and about unknown keys in cluster.conf.
+    it cannot check and about unknown keys in cluster.conf. It still refuses a value that it does not accept for a known
+    key. In that case, give it a copy of the old cluster.conf.
 
     \b
       raftstore snapshot save monday.snap

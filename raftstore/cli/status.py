@@ -39,7 +39,8 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
 
     SESSIONS counts the sessions that a node owns, even if the node is gone. Each WireGuard client is one session, and
     so is the virtual IP. LEASE is how much longer the node may serve without a renewal. LAG is the number of log
-    entries by which it is behind the leader.
+    entries by which it is behind the leader. The RELEASE "earlier" means 0.2.0 or earlier. Mixed releases raise no
+    alarm.
 
     With --wide, BOUND counts the sessions that the node may act for right now. Equal CHAIN HEADs at the same index
     (after the @) prove equal histories.

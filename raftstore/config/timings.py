@@ -8,6 +8,10 @@ The values follow from the short lease (raftstore/store/core/short_lease.py):
 - The others take over one short lease after the last lease heartbeat. If the lost node was the leader, they need a new
   one by then. So the longest election timeout is below the short lease.
 - The logged lease outlasts a short lease, an election and a leadership transfer, even when its renewal was due.
+
+A worker renews its deadline after a quarter of what is left, so its handles survive a pause of only about half the
+short lease. Without a short lease, `loop_stall_max_ms` limits the pause of a node or a worker. All handles then survive
+about two thirds of that time.
 """
 
 from __future__ import annotations

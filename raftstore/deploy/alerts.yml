@@ -309,7 +309,8 @@ groups:
           summary: '{{ $labels.instance }} cannot serve {{ $value }} clients'
           description: '`raftstore status` says which ones, and why.'
       - alert: RaftstoreLinkMissing
-        # Both ends have a majority through other nodes.
+        # Both ends have a majority through other nodes. This is stricter than `raftstore status`, which reports only a
+        # connection that the next majority needs.
         expr: >-
           (raftstore_peer_connected == 0 and on (job, instance) raftstore_quorum == 1)
           * on (job, instance) group_left (cluster) raftstore:node

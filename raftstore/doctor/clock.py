@@ -17,7 +17,7 @@ _TIMEX_BYTES = 512  # more than `struct timex` takes on any architecture
 
 
 def check_clock() -> Iterator[Check]:
-    """Ask the kernel whether the clock is synchronized."""
+    """Ask the kernel whether the clock is synchronized. Inside the systemd unit, `ProtectClock` forbids that call."""
     request = ctypes.create_string_buffer(_TIMEX_BYTES)  # An all-zero request only reads.
     state = ctypes.CDLL(None, use_errno=True).adjtimex(request)
     if state < 0:

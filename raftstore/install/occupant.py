@@ -1,4 +1,8 @@
-"""Finds out whether the machine belongs to another cluster or node, or has newer files than a bundle."""
+"""Finds out whether the machine belongs to another cluster or node, or has newer files than a bundle.
+
+One machine runs one node of one cluster. A second VPN on the same gateways is not supported, because the gate and the
+service are named after the node alone.
+"""
 
 from __future__ import annotations
 

@@ -49,7 +49,8 @@ TABLE_VALUE_BYTES_MAX: Final = 1_024  # One value in the shared table. A longer 
 # Entries in the shared table, which then takes up to 20 MB. A change that adds one more gets LIMIT_EXCEEDED.
 TABLE_ENTRIES_MAX = 16_384
 TABLE_RESERVE = 128  # Further entries, for the gateways' reports and their rotated key.
-TABLE_CHANGE_BYTES_MAX: Final = 1_536  # Names and values in such a change, which must fit into the smallest log entry.
+# Names and values in a change that TABLE_CHANGES_MAX applies to. It must fit into the smallest log entry.
+TABLE_CHANGE_BYTES_MAX: Final = 1_536
 BULK_CHANGES_MAX: Final = 256  # Entries in one change of the table. More raise InvalidArgument.
 # Names and values in one change of the table. That fits the default `limits.api_body_bytes_max` in Base64.
 BULK_CHANGE_BYTES_MAX: Final = 32_768

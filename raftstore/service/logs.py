@@ -51,7 +51,7 @@ class QueuedStderr(io.TextIOBase):
 
     The node's own queue covers only its threads and its loggers. This one also covers other libraries, warnings,
     tracebacks and the last line of the command. Its thread holds no lock while it waits, so the process can always
-    exit.
+    exit. A hook writes directly to the same descriptor, so it can still block.
     """
 
     encoding = "utf-8"

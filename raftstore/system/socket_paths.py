@@ -1,4 +1,7 @@
-"""Reaches a Unix socket whose path is too long for `bind` and `connect`, as happens in deeply nested directories."""
+"""Reaches a Unix socket whose path is too long for `bind` and `connect`, as happens in deeply nested directories.
+
+Other programs, such as curl, need a relative path to such a socket.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Signed chain heads. One that is stored elsewhere proves later that the trail was not rewritten."""
+"""Signed chain heads. One that is stored elsewhere proves later that the trail was not rewritten or truncated.
+
+Anyone with a node's key can sign a false head, but cannot change one that is already stored.
+"""
 
 from __future__ import annotations
 

@@ -61,14 +61,15 @@ class SessionHost(HostMethods):
     moves the expiry earlier.
 
     Pass `on_arrival(handle)` if your server can initiate contact with its clients. It receives a new handle, with the
-    client's last binding, for each session that is moved here, is taken over, or is still here after an outage or a
-    failed move. If it raises, the handle is closed. Omit it if only the client can open a connection; such sessions
-    then wait for `reconnect`.
+    client's last binding, for each session that is moved here, is taken over, or is still here after an outage, a
+    restart or a failed move. If it raises, the handle is closed. Omit it if only the client can open a connection; such
+    sessions then wait for `reconnect`.
 
     `on_release(handle)` is called for each handle that has ended. Use it to stop any traffic that does not check the
     handle. The node waits for the callback before the session moves, ends, or is bound again here. If the callback
-    raises or takes longer than three seconds, the session stays here, and the next attempt calls it again. If this node
-    loses its lease, however, other nodes take over without waiting for the callback.
+    raises or takes longer than three seconds, the session stays here, and `raftstore status` names it. The next attempt
+    calls the callback again, so it must be idempotent. If this node loses its lease, however, other nodes take over
+    without waiting for the callback.
 
     If all your traffic checks its handle, pass `release_veto=False`. A failure or a timeout of `on_release` is then
     logged, and counts as a release. A callback that has timed out may still be running when the session moves on.
@@ -94,6 +95,8 @@ class SessionHost(HostMethods):
     Only the wait for `on_release` comes on top of the timeout. If the node does not answer at all, because it is paused
     or blocked, the call ends half a second after its timeout. If the caller has timed out or was cancelled, the host
     closes the handle that it would have returned.
+
+    raftstore routes no messages between owners. `Session.owner` names the node, and reaching it is up to your program.
     """
 
     def __init__(

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from raftstore.store.admin.server import AdminServer
 
 T = TypeVar("T")
-START_TIMEOUT_MS = 30_000
+START_TIMEOUT_MS = 30_000  # how long `Node.start` and `async with node` wait for the lease by default
 ASKED_BY = ops.Word("asked_by")
 STOPPED_BEFORE_ANSWER = Answer(False, Reason.NODE_STOPPING)  # what a caller gets if the node's loop ends first
 

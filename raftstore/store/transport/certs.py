@@ -11,6 +11,9 @@ with other tools. A single URI in each certificate states its purpose:
 
 The forms differ, so an API certificate cannot be used to impersonate a node. A name has no "/", so a role cannot be
 smuggled in through a name. `tls.py` reads the URIs. Private keys are written so that only their owner can read them.
+
+The subject is ignored, because a CA may copy it from a request unchecked. A certificate whose URI names another cluster
+may only read.
 """
 
 from __future__ import annotations

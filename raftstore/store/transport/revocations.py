@@ -5,6 +5,9 @@ A line has a name, and may have a time such as 2026-12-22T10:00:00Z. Anything af
 
 A time starts with its date, and is in UTC unless it has a zone. "yesterday" or "2h" would shift each time the file is
 read.
+
+To undo a line, delete it on each machine that has it. The command line relies on its own file alone, because it would
+have to trust a node to learn more.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ A follower's crash delays no renewal. A leader's crash delays it by one election
 only half as long, and the dead leader's lease outlasts the election and that wait together, so neither takeover is
 delayed. With a short lease, the lease heartbeats take the place of renewals, and no election delays them.
 
+An outage that is as short as one election looks like a leader's crash. If leases are short, it can therefore still cost
+a healthy node its sessions.
+
 No safety guarantee depends on this module.
 """
 
