@@ -67,8 +67,8 @@ __all__ = [
     "local_cluster",
 ]
 
-# Whether the compiled build is installed (docs/internals/speed.md). This only looks for the file of the ownership machine,
-# because importing the machine would slow down every start of the command line.
+# Whether the compiled build is installed (docs/internals/speed.md). This only looks for the file of the ownership
+# machine, because importing the machine would slow down every start of the command line.
 _machine = PathFinder.find_spec("machine", [f"{path}/store/ownership" for path in __path__])
 IS_COMPILED = _machine is not None and not str(_machine.origin).endswith(".py")
 

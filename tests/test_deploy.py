@@ -31,7 +31,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     ("typed", "offered"), [("audit o", "owner"), ("cert client alice --role g", "gateway"), ("status --wi", "--wide")]
 )
 def test_bash_completes_commands_and_options(typed: str, offered: str) -> None:
-    """This line from docs/reference/commands.md loads the completion, even for commands whose modules are not imported yet."""
+    """This line from docs/reference/commands.md loads the completion, even for commands that are not imported yet."""
     load = 'eval "$(_RAFTSTORE_COMPLETE=bash_source raftstore)"'
     assert load in (ROOT / "docs/reference/commands.md").read_text()
     words = ["raftstore", *typed.split(" ")]

@@ -92,7 +92,8 @@ def test_every_planted_defect_names_a_check_that_exists() -> None:
 
 def test_the_map_shows_each_part_in_the_layer_that_the_import_contract_gives_it() -> None:
     """Readers start there, so it must also name nothing that was removed, and fit on one screen."""
-    section = (ROOT / "docs/internals/architecture.md").read_text().partition("## Where things are")[2].partition("\n## ")[0]
+    page = (ROOT / "docs/internals/architecture.md").read_text()
+    section = page.partition("## Where things are")[2].partition("\n## ")[0]
     assert len(section.splitlines()) <= 36
     drawn = re.split(r"\n(?=\w)", section.partition("```text\n")[2].partition("```")[0])
     floors = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"][0]["layers"]

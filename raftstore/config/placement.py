@@ -169,7 +169,8 @@ def _seed(node_id: str) -> int:
 # A load balancer cannot compute hashes, but it can compare the beginning of a session id with a list. The files for
 # nginx and HAProxy are such lists, with one regular expression for each node. The expression describes a whole id, so
 # that it matches exactly the ids for which `Placement.named_node` returns that node. The load balancer may send all
-# other requests to any node, because each node names the right one. `docs/embed/routing.md` shows how to use these files.
+# other requests to any node, because each node names the right one. `docs/embed/routing.md` shows how to use these
+# files.
 
 TITLE = "# raftstore: minted session ids, and the node that each names\n"
 _NAME = re.compile(r"[A-Za-z0-9._-]+")  # in both programs these characters mean themselves and need no quotes

@@ -1,6 +1,7 @@
 """Runs the image's entry point without a container engine, on three machines in network namespaces.
 
-Each node gets what docs/run/containers.md gives its container: the user, the capabilities, a read-only root and a volume.
+Each node gets what docs/run/containers.md gives its container: the user, the capabilities, a read-only root and a
+volume.
 """
 
 import os

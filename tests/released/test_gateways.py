@@ -108,7 +108,7 @@ def test_a_download_survives_the_upgrade(release, tree_of, network):
 @pytest.mark.parametrize("network", [Lan], indirect=True)
 @pytest.mark.parametrize("release", WITH_MODES)
 def test_a_download_survives_the_upgrade_in_floating_mode(release, tree_of, network):
-    """Each gateway is replaced while it holds the virtual IP, as docs/run/upgrading.md says. Then the level is raised."""
+    """Each gateway is replaced while it holds the virtual IP, as docs/run/upgrading.md says. Then the level rises."""
     released = tree_of(release)
     with gateways(released, network, "--mode", "floating") as cluster:
         cluster.begin(released)

@@ -1,4 +1,4 @@
-"""Follows docs/run/first-vpn.md from three machines to a client whose TCP connection survives a move and a power failure.
+"""Follows docs/run/first-vpn.md up to a client whose TCP connection survives a move and a power failure.
 
 laptop -- "Internet" -- router --+-- vpn-1, vpn-2, witness
                                  +-- server

@@ -1,4 +1,4 @@
-"""The worker's side of the worker protocol (docs/reference/worker-protocol.md). It imports neither the node nor aiohttp.
+"""The worker's side of docs/reference/worker-protocol.md. It imports neither the node nor aiohttp.
 
 raftstore/store/node/workers/deadline.py explains why no two workers serve one session. The connection runs on an event
 loop of its own, and `application.py` explains why that is safe.

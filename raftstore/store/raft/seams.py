@@ -6,8 +6,8 @@ readable name and a type, and disables the methods that are unsafe. The modules 
 `hardened.py` calls three private methods itself.
 
 Another version of PySyncObj may use the same names for other things. This module therefore refuses to be imported with
-any version but the one whose source was reviewed. docs/internals/divergence.md lists every defect of the original, with labels
-such as H4, and what raftstore does instead.
+any version but the one whose source was reviewed. docs/internals/divergence.md lists every defect of the original, with
+labels such as H4, and what raftstore does instead.
 """
 
 from __future__ import annotations

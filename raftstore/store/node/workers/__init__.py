@@ -1,4 +1,4 @@
-"""The node's end of the worker protocol (docs/reference/worker-protocol.md). The other end is in raftstore/client/worker.
+"""The node's end of docs/reference/worker-protocol.md. The other end is in raftstore/client/worker.
 
 | file | job |
 |---|---|
