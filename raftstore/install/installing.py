@@ -155,8 +155,8 @@ class _Plan:
         """Raise InstallError if the bundle would undo a newer one."""
         if why := occupant.why_older(self._bundle, self._config, self._previous):
             raise InstallError(
-                f"The bundle is older than what is installed: {why}. Rebuild it with `raftstore bundle`. To "
-                "downgrade deliberately, add --allow-older."
+                f"The bundle is older than what is installed: {why}. Rebuild it with `raftstore bundle`, in the "
+                "newest copy of the operator's directory. To downgrade deliberately, add --allow-older."
             )
 
     def check_key_is_expected(self) -> None:

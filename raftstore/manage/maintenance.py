@@ -36,7 +36,7 @@ async def drain_node(
 
     If an earlier call was interrupted, the node continues that drain. This waits for it, and then moves the rest.
     """
-    async with cluster.client(cluster.config.node(node_id)) as client:
+    async with cluster.at(node_id).connect() as client:
 
         async def remaining() -> str | None:
             drain = (await client.status()).get("drain")
@@ -75,7 +75,7 @@ async def undrain_node(cluster: Cluster, node_id: str, *, progress: Progress = s
 
     Raises Unavailable below protocol level 3, where only a restart ends a drain. The call is idempotent.
     """
-    async with cluster.client(cluster.config.node(node_id)) as client:
+    async with cluster.at(node_id).connect() as client:
         # A node of an earlier release would only answer that the route does not exist.
         now = await client.cluster_map()
         if now is not None and (too_low := why_level_too_low(now, ops.undrain.level, ops.undrain.name)):

@@ -21,6 +21,10 @@ from raftstore.system.descriptors import RESERVE, keep_from_children
 from raftstore.system.platform import allocate, sync_data, sync_file
 
 
+class DanglingLinkError(FileExistsError):
+    """A directory cannot be created, because a symbolic link to nowhere has its name."""
+
+
 class ReadOnlyFile(Protocol):
     """The read-only part of an open file."""
 
@@ -186,8 +190,10 @@ class OsDisk:
             self.makedirs(parent)
             try:
                 os.mkdir(path, mode=0o700)
-            except FileExistsError:  # another node on this machine has just created it
-                if not os.path.isdir(path):
+            except FileExistsError:
+                if os.path.islink(path) and not os.path.exists(path):
+                    raise DanglingLinkError(f"{path} is a link to {os.readlink(path)}, which does not exist") from None
+                if not os.path.isdir(path):  # Otherwise another node on this machine has just created it.
                     raise
         # The process that created the directory may have been killed before it was durable, so always sync the parent.
         # If this process cannot read the parent, the directory can only have been created by someone else, before this

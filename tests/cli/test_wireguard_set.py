@@ -75,6 +75,13 @@ def test_a_refusal_changes_nothing(gateways, first_file, options, said):
     assert result.exit_code != 0 and said in result.stderr and table(gateways) == before
 
 
+def test_a_new_key_for_a_disabled_client_comes_with_a_reminder(gateways, first_file):
+    reminder = "alice is still disabled. To let it connect, run: raftstore wireguard enable alice"
+    assert reminder not in gateways.run("wireguard", "set", "alice", "--new-key").stderr
+    gateways.run("wireguard", "disable", "alice")
+    assert reminder in gateways.run("wireguard", "set", "alice", "--new-key").stderr
+
+
 def test_a_disabled_client_stays_disabled_and_keeps_its_label_until_it_is_removed(gateways, first_file):
     gateways.run("wireguard", "disable", "alice")
     change(gateways, "--address", "10.0.0.13")

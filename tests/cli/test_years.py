@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import BlockingNode, ClusterConfig
+from raftstore.client import Forbidden
 from raftstore.store.transport import certs
 from raftstore.store.transport.pem import certificates_in
 from raftstore.testing.waiting import wait_until
@@ -65,6 +66,19 @@ def test_only_a_command_that_changes_the_operators_directory_reminds_of_its_copy
     config = ("--config", str(tmp_path / "cluster.conf"))
     assert REMINDER not in cli("bundle", *config).stderr
     assert REMINDER in cli("cert", "rotate-ca", *config).stderr
+
+
+@pytest.mark.parametrize("command", ["drain", "undrain"])
+def test_a_nodes_own_machine_says_where_to_run_an_operators_command(tmp_path, monkeypatch, command):
+    async def refuse(*_, **__):
+        raise Forbidden("this needs the role operator")
+
+    monkeypatch.setattr("raftstore.client.Client._call", refuse)
+    assert cli("init", str(tmp_path), *HOSTS).exit_code == 0
+    for name in ("operator", "ca", "vpn-2", "vpn-3"):
+        (tmp_path / f"{name}.key").unlink()
+    result = cli(command, "--node", "vpn-2", "--config", str(tmp_path / "cluster.conf"))
+    assert (result.exit_code, "Run this where you ran `raftstore init`" in result.stderr) == (1, True), result.stderr
 
 
 @pytest.mark.parametrize(("status", "is_heard"), [(0, False), (6, True)])

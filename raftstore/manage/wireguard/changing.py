@@ -29,6 +29,7 @@ from raftstore.manage.wireguard.clients import (
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.system.reprs import repr_without
+from raftstore.system.shell import shell_command
 from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, pack_label
@@ -134,10 +135,13 @@ async def set_wireguard_client(
         hosts = await hosts_in_use(cluster, gateways, applied, statuses)
         in_file = gateways if keeps_file else for_files(gateways, table.entries)
         endpoints = [] if keeps_file else await addresses_of(Address.parse(in_file.public_endpoint))
-        is_interrupted = CLIENTS + name in await change_table(client, edit)
+        written = await change_table(client, edit)
     if expires_at is not None:
         progress(about_expiry(name, expires_at))
-    if is_interrupted:
+    if DISABLED + name in written:
+        enable = shell_command("raftstore wireguard enable", name)
+        progress(f"{name} is still disabled. To let it connect, run: {enable}")
+    if CLIENTS + name in written:
         settings = {} if applied is None else dict(applied.settings)
         lease_ms = settings.get("timing.lease_ttl_ms", cluster.config.timing.lease_ttl_ms)
         progress(f"The gateways serve {name} again within {int(lease_ms) / 1_000:g} s.")

@@ -62,7 +62,7 @@ from raftstore.store.storage.wal_reading import (
     read_log,
 )
 from raftstore.system.descriptors import SHORTAGE
-from raftstore.system.disk import Disk
+from raftstore.system.disk import DanglingLinkError, Disk
 
 DEFAULT_LIMITS = Limits()
 
@@ -411,6 +411,8 @@ class Store:
             )
             if error.errno in SHORTAGE:
                 remedy = ""  # the disk works, and the error already says how to get more file descriptors
+            elif isinstance(error, DanglingLinkError):
+                remedy = "; mount the node's volume there, or create that directory if the old disk is lost"
             elif isinstance(error, PermissionError):
                 remedy = "; give the user who runs the node permission to read and write there"
             self.failure = StorageError(f"{self.directory}: {doing} failed: {error}{remedy}")

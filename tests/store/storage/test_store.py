@@ -50,6 +50,14 @@ def test_the_real_disk_keeps_everything(tmp_path: Path) -> None:
     store.close()
 
 
+def test_a_link_to_a_missing_directory_is_named(tmp_path: Path) -> None:
+    """`install` creates such a link, and a new disk lacks its target."""
+    (tmp_path / "data").symlink_to(tmp_path / "volume")
+    with pytest.raises(StorageError, match=f"data is a link to {tmp_path}/volume, which does not exist; mount [^;]*$"):
+        open_store(OsDisk(), str(tmp_path / "data" / "n1"))
+    assert not (tmp_path / "volume").exists()
+
+
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     """The error names the process that uses the directory."""
     for disk, directory in ((FakeDisk(), DATA), (OsDisk(), str(tmp_path / "d"))):
