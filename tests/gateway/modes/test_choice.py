@@ -178,6 +178,7 @@ def test_a_holder_with_a_failed_check_loses_its_clients_immediately_even_if_it_h
 
 
 @pytest.mark.parametrize("names", ["ab", pytest.param("abc", marks=pytest.mark.slow)])
+@pytest.mark.timeout(900)
 def test_the_address_settles_for_any_faults_of_two_gateways(names):
     for run in cases(names, 2):
         assert len(run.moves) <= 2 * len(names) + 1, run

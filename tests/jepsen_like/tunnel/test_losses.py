@@ -23,7 +23,7 @@ from jepsen_like.tunnel.losses.long_link import LongLink
 from jepsen_like.tunnel.losses.network import OUTER, LossesNetwork, address_of, port_of
 from jepsen_like.tunnel.losses.results import RESULT_NAME, RowResult, markdown
 from jepsen_like.tunnel.losses.rows import ROWS
-from jepsen_like.tunnel.losses.sites import timing_for
+from jepsen_like.tunnel.losses.sites import Layout, timing_for
 from jepsen_like.tunnel.user import received, udp, why_no_laboratory
 from raftstore.config.timings import DEDICATED, GATEWAY_DEFAULT
 from raftstore.testing.files import write_config
@@ -167,11 +167,12 @@ def test_a_long_link_delays_frames_or_loses_them(loss: float) -> None:
 
 
 @pytest.mark.slow
-def test_a_power_failure_stops_the_plain_server_and_moves_the_virtual_ip(tmp_path: Path) -> None:
+@pytest.mark.parametrize("masquerades", [False, True], ids=["proxy-arp", "nat"])
+def test_a_power_failure_stops_the_plain_server_and_moves_the_virtual_ip(masquerades: bool, tmp_path: Path) -> None:
     if why := why_no_laboratory():
         pytest.skip(why)
     habits = (TrafficPattern(), TrafficPattern(wakes_s=8, is_late=True), TrafficPattern(wakes_s=8, also_sends_to=SINK))
-    row = replace(ROWS["holder-off"], clients=habits, watch_s=16)
+    row = replace(ROWS["holder-off"], clients=habits, layout=Layout(masquerades=masquerades), watch_s=16)
     result = asyncio.run(trial.run(row, tmp_path, timing_for(2_000), settle_s=0))
 
     assert result.plain.is_still_down
@@ -182,5 +183,5 @@ def test_a_power_failure_stops_the_plain_server_and_moves_the_virtual_ip(tmp_pat
     assert not result.cluster.is_still_down
     assert 0 < result.cluster.lost_s < result.plain.lost_s
     assert result.moves == 1
-    assert result.cluster.broken >= 1  # NAT changes the source address of the active client's connection.
+    assert bool(result.cluster.broken) == masquerades  # NAT changes the source address of a connection.
     assert "has announced it" in (tmp_path / f"{result.holders[-1][1]}.log").read_text()

@@ -240,6 +240,7 @@ def run_python(*arguments):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_schemathesis_finds_no_response_that_the_document_does_not_allow():
     done = run_python("-m", "tests.store.admin.fuzz_api", "--seed", "1", "--max-examples", "2")
     assert done.returncode == 0, done.stdout + done.stderr
