@@ -1,8 +1,8 @@
 """The gate's deadline, and why it is safe to advance it.
 
 The gate is an eBPF filter that drops the data path's packets after a deadline (`raftstore/gate/__init__.py`). It works
-even if the process has crashed or hangs. Only `GateDeadline.advance` extends the deadline. Ten times a second, a
-gateway runs this check:
+even if the process has crashed or hangs. Only `GateDeadline.advance` extends the deadline. Ten times a second,
+and after each renewal, a gateway runs this check:
 
 1. It reads the expiry time of its node's lease. The node has applied everything that precedes that lease in the log.
 2. It finds the clients that are in its data path, but do not belong to this node. These must be removed.

@@ -52,7 +52,7 @@ from raftstore.gateway.deadline import GateDeadline, Observation
 from raftstore.gateway.health import GatewayHealth, Trouble
 from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
 from raftstore.gateway.lifecycle import Lifecycle
-from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
+from raftstore.gateway.loops import COMPARE_S, GATE, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import LEASE_LAPSED, Fitness, GatewayApi, Node, take_up
@@ -193,7 +193,8 @@ class Hook:
         await self._reset()
         self._is_reset.set()
         loops = self._loops
-        loops.repeat("the gate", self._guard, GUARD_S)
+        loops.repeat(GATE, self._guard, GUARD_S)
+        self._store.on_lease(lambda: loops.hurry(GATE))  # A promise that arrives late may expire before the next poll.
         loops.repeat(DEVICES, self._maintain, COMPARE_S)
         loops.repeat("renewals", self._renew, GUARD_S)
         loops.repeat("bindings after an outage", self._bind_kept, GUARD_S)

@@ -35,6 +35,15 @@ async def test_a_session_moves_only_after_its_release(tmp_path: Path) -> None:
         assert second.node.owns("alice") and first.calls() == ["reset", "release alice"]
 
 
+async def test_the_gate_follows_each_renewal_without_waiting_for_a_poll(tmp_path, monkeypatch):
+    """A promise that arrives late may expire before the next poll."""
+    monkeypatch.setattr(hook, "GUARD_S", 600)
+    async with gateways(tmp_path, 1) as (vpn,):
+        opened = vpn.wall.opened
+        await until(lambda: vpn.wall.opened >= opened + 3)
+        monkeypatch.undo()  # Stopping waits for one poll interval.
+
+
 async def test_a_release_that_fails_keeps_the_session(tmp_path: Path) -> None:
     """Then the program is told to serve the client again."""
     async with gateways(tmp_path) as (first, second, _):
