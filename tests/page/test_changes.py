@@ -203,8 +203,9 @@ def test_a_double_click_adds_one_client_whose_key_is_shown_once(gateways, manage
     page.urls.clear()
     add_in_browser(page, MARKUP, times=2)
     page.click("#download")
-    wait_until((tmp_path / "alice.conf").exists)
-    [key] = value((tmp_path / "alice.conf").read_text(), "PrivateKey")
+    saved = tmp_path / "alice.conf"
+    wait_until(lambda: saved.exists() and saved.read_text())  # The browser reserves the name with an empty file.
+    [key] = value(saved.read_text(), "PrivateKey")
     assert public_key(key) == alice(gateways).key
     assert page.ask("[$('file').scrollWidth, document.documentElement.scrollWidth].every((width) => width <= 360)")
     page.click("#file [data-close]")
