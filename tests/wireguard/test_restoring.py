@@ -10,6 +10,7 @@ from raftstore.system.programs import which
 from raftstore.testing.network import INSIDE, PORT, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
+from raftstore.wireguard.kernel.inspection import check_routes
 from raftstore.wireguard.kernel.return_path import UNANSWERED_POLLS
 from tests.wireguard.host_checks import STATE
 from tests.wireguard.rig import sh
@@ -167,6 +168,18 @@ def test_a_wrong_source_that_cannot_be_fixed_is_reported(lone):
     gateway.sh("ip rule del priority 0 lookup main")
     gateway.restore()
     assert not gateway.path.warnings()
+
+
+def test_the_rule_of_a_stopped_gateway_that_has_lost_its_routes_is_no_fault(lone):
+    """The next start restores them."""
+    gateway = lone.first
+    gateway.start()
+    gateway.end_process()
+    gateway.sh("ip link set outer down; ip link set outer up; ip route add default via 203.0.113.7")
+    assert gateway.host.inside(lambda: check_routes(gateway.settings)) == []
+    gateway.sh("ip rule add priority 0 lookup main")  # This diverts the routes that remain.
+    [finding] = gateway.host.inside(lambda: check_routes(gateway.settings))
+    assert "handshake initiations are not sent from" in finding.problem
 
 
 def test_a_gateway_needs_no_list_of_protocols(lone):

@@ -43,6 +43,7 @@ class SourceRoutes:
         self._port = port
         self._source = str(ip_address(address))
         self._version = ip_address(address).version
+        self._has_restored = False
 
     def restore(self) -> list[str]:
         """Reconcile the table and the rule, and return what was changed."""
@@ -52,6 +53,7 @@ class SourceRoutes:
             return []  # `findings` reports this.
         previous = self._our_routes()
         current = self._set_routes(self._copies(table), previous)
+        self._has_restored = True
         changed = [] if current == previous else ["the routes for handshake initiations"]
         priority = min((rule.priority for rule in rules if self._is_our_rule(rule)), default=RULE_PRIORITY)
         changed += self._set_rule(priority, table, rules)
@@ -70,7 +72,7 @@ class SourceRoutes:
         if not any(copy.next_hops[0].device == self._outer for copy in copies):
             problem = f"there is no IPv{self._version} route through {self._outer}, where the clients are"
             return [Finding(Impact.WARNS, problem, f"give {self._outer} an address, or set wireguard.outer")]
-        if any(map(self._is_our_rule, rules)) and (place := self._misrouted(copies)):
+        if any(map(self._is_our_rule, rules)) and (place := self._misrouted(self._expected(copies))):
             question = f"ip route get {place} ipproto 17 sport {self._port}"
             remedy = f"`{question}` shows the route; remove the rule before ours in `ip -{self._version} rule`"
             return [Finding(Impact.WARNS, f"towards {place}, {self._consequence()}", remedy)]
@@ -82,6 +84,13 @@ class SourceRoutes:
     def is_of_old_release(self) -> bool:
         """Return whether the rule was left by the release that did not mark its state."""
         return any(self._is_our_rule(rule) and not rule.is_kept for rule in kernel.rules(self._version))
+
+    def _expected(self, copies: list[KernelRoute]) -> list[KernelRoute]:
+        """Return the copies that should work by now. A stopped gateway loses those of a device that goes down."""
+        if self._has_restored:
+            return copies
+        present = self._our_routes()
+        return [copy for copy in copies if copy in present]
 
     def _consequence(self) -> str:
         return f"handshake initiations are not sent from {self._source}, and do not reach clients behind NAT"
