@@ -29,7 +29,11 @@ def check_disk(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
 
 
 def _check_directory(config: ClusterConfig, directory: Path, key: str) -> Check:
-    existing = next(path for path in (directory, *directory.parents) if os.path.exists(path))
+    existing = next(path for path in (directory, *directory.parents) if os.path.lexists(path))
+    if not os.path.exists(existing):
+        detail = f"{existing} is a link to {existing.readlink()}, which does not exist or is not accessible"
+        remedy = "Mount the node's volume there, or create that directory if the old disk is lost."
+        return Check("disk", Verdict.WARNING, detail, remedy)
     if not existing.is_dir():
         return Check("disk", Verdict.PROBLEM, f"{existing} is not a directory", f"Move it away, or change {key}.")
     info = os.statvfs(existing)

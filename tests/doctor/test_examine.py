@@ -196,6 +196,15 @@ def test_a_full_disk_and_the_data_of_another_node_are_problems(directory: Path, 
     assert "belongs to node 'vpn-2'" in owner.detail
 
 
+def test_a_link_to_a_missing_data_directory_gets_a_warning(directory: Path) -> None:
+    """Its volume may still be mounted before the node starts."""
+    config = cluster(directory)
+    link = config.node("vpn-1").data_dir.parent
+    link.symlink_to(directory / "volume")
+    check = saying(examine(config, "vpn-1"), f"{link} is a link to {directory}/volume, which does not exist")
+    assert check.verdict is Verdict.WARNING
+
+
 def test_data_in_memory_gets_a_warning(directory: Path, monkeypatch) -> None:
     config = cluster(directory)
     (directory / "mounts").write_text(f"/dev/sda1 / ext4 rw 0 0\ntmpfs {directory} tmpfs rw 0 0\n")
