@@ -104,7 +104,9 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Run more processes than there are cores, because many tests wait. If files are named, run them in this one."""
     if all(Path(argument.partition("::")[0]).is_file() for argument in config.args):
         return 0
-    return min(3 * len(os.sched_getaffinity(0)), PROCESSES_MAX)
+    # Slow tests start processes of their own. More of them at once would only make their nodes miss heartbeats.
+    per_core = 2 if config.getoption("markexpr") == "slow" else 3
+    return min(per_core * len(os.sched_getaffinity(0)), PROCESSES_MAX)
 
 
 class Scheduling(LoadFileScheduling):
