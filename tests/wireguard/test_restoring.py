@@ -170,16 +170,17 @@ def test_a_wrong_source_that_cannot_be_fixed_is_reported(lone):
     assert not gateway.path.warnings()
 
 
-def test_the_rule_of_a_stopped_gateway_that_has_lost_its_routes_is_no_fault(lone):
-    """The next start restores them."""
+def test_a_stopped_gateway_reports_a_diverting_rule_but_not_routes_that_it_will_restore(lone):
     gateway = lone.first
     gateway.start()
     gateway.end_process()
-    gateway.sh("ip link set outer down; ip link set outer up; ip route add default via 203.0.113.7")
-    assert gateway.host.inside(lambda: check_routes(gateway.settings)) == []
-    gateway.sh("ip rule add priority 0 lookup main")  # This diverts the routes that remain.
+    gateway.sh("ip rule add priority 0 lookup main")
     [finding] = gateway.host.inside(lambda: check_routes(gateway.settings))
     assert "handshake initiations are not sent from" in finding.problem
+
+    gateway.sh("ip rule del priority 0 lookup main")
+    gateway.sh("ip link set outer down; ip link set outer up; ip route add default via 203.0.113.7")
+    assert gateway.host.inside(lambda: check_routes(gateway.settings)) == []
 
 
 def test_a_gateway_needs_no_list_of_protocols(lone):
