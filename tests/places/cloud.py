@@ -56,6 +56,8 @@ class Cloud(RunningNetwork):
         self.addresses = {node["id"]: node["peer"].partition(":")[0] for node in config["node"]}
         self.hosts = {name: self._host() for name in self.addresses}
         self.machines = {name: host for name, host in self.hosts.items() if name != "witness"}
+        for host in self.machines.values():  # A gateway's `wireguard-go` outlives its node, and exits with its device.
+            stack.callback(sh, host, "ip link delete wg0 || true")
         self.own = {}  # the address at the machine's end of each link
         sh(self.router, f"ip address flush dev eth0; ip address add {SERVER} dev lo; ip address add {API} dev lo")
         sh(self.router, "sysctl -q net.ipv4.conf.all.rp_filter=0")

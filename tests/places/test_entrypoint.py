@@ -28,6 +28,7 @@ CAPABILITIES = ",+".join(["-all", *re.search(r"--cap-add (\S+)", PAGE)[1].lower(
 AS_GATEWAY = ["setpriv", "--no-new-privs", f"--bounding-set={CAPABILITIES}"]
 # The one capability lets this user reach the interpreter that runs the tests, which may be in a private directory.
 AS_USER = ["setpriv", "--no-new-privs", "--reuid=1000", "--regid=0", "--clear-groups"]
+AS_USER += ["--pdeathsig=keep"]  # Otherwise changing the user undoes the `--kill-child` below.
 AS_USER += [f"--{kind}=-all,+dac_read_search" for kind in ("bounding-set", "inh-caps", "ambient-caps")]
 NUMBERS = {"vpn-1": 1, "vpn-2": 2, "witness": 9}
 ROUTER = "10.0.0.254"
