@@ -5,6 +5,7 @@ Plain `pytest` skips the tests marked `slow`. It runs them if files or folders a
 """
 
 import functools
+import gc
 import logging
 import multiprocessing.util
 import os
@@ -184,6 +185,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_collection_finish() -> None:
     """Run the garbage collector as rarely as a node does. Otherwise it takes a tenth of the CPU time."""
     calm_collector()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
+    """Collect each test's garbage before the next test starts, and exempt what outlives a file from collections.
+
+    A collection stops all nodes in this process. If it had to examine what earlier tests have left, it could take a
+    second on a busy machine, and the nodes would start an election in the middle of a test.
+    """
+    result = yield
+    gc.collect()
+    if nextitem is None or nextitem.path != item.path:
+        gc.freeze()
+    return result
 
 
 @pytest.fixture(scope="session", autouse=True)
