@@ -218,6 +218,26 @@ def fast_starts() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def steady_leaders() -> Iterator[None]:
+    """Give each `local_cluster` long election timeouts, unless the test sets its own.
+
+    Its nodes share this process with the test, and the CPUs with all other tests. With the default timeouts, a stall of
+    a quarter of a second could start an election.
+    """
+    from raftstore.testing.files import write_cluster  # not at the top, like those of `fast_starts`
+    from tests.support.effort import with_steady_leader
+
+    def write_steady_cluster(directory: Path, nodes: Any, **settings: Any) -> Any:
+        if len(nodes) > 1:  # A single node cannot lose its majority, and would only restart more slowly.
+            settings["timing"] = with_steady_leader(settings.get("timing", {}))
+        return write_cluster(directory, nodes, **settings)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftstore.local.write_cluster", write_steady_cluster)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def without_the_machines_config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Keep commands in this process from finding a real cluster. A command in another one must be given its file."""
     with pytest.MonkeyPatch.context() as patch:

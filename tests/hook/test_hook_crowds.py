@@ -82,12 +82,7 @@ def programs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.asynccontextmanager
 async def gateways(size: int = 3, *, has_gate: bool = True, lease_ms: int = 1_200, **more: Any) -> AsyncIterator[Any]:
-    timing = {  # the longest timeouts that the lease allows, because many clients can stall a busy machine
-        "lease_ttl_ms": lease_ms,
-        "election_timeout_min_ms": min(lease_ms // 4, 1_500),
-        "election_timeout_max_ms": min(lease_ms // 2, 2_000),
-        "loop_stall_max_ms": 30_000,
-    }
+    timing = {"lease_ttl_ms": lease_ms, "loop_stall_max_ms": 30_000}  # Many clients can stall a busy machine.
     async with local_cluster(size, timing=timing, **more) as nodes:
         vpns = [Vpn(node, has_gate) for node in nodes.values()]
         await asyncio.gather(*(vpn.hook.start() for vpn in vpns))

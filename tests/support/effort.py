@@ -1,7 +1,8 @@
-"""Scales the tests to the machine: how many seeds they try, how large their log files are, and the gateways' timing."""
+"""Scales the tests to the machine: how many seeds they try, how large their log files are, and their nodes' timing."""
 
 import os
 
+from raftstore.config.tables import TimingTable
 from raftstore.store.storage.values import Limits
 
 IS_THOROUGH = bool(os.environ.get("RAFTSTORE_THOROUGH"))
@@ -18,6 +19,19 @@ BUSY_TIMING = {
     "election_timeout_max_ms": 600,
     "heartbeat_interval_ms": 75,
 }
+
+STEADY_ELECTION_MS = 1_500  # longer than any stall of a busy machine
+ELECTION_SPREAD_MS = 400  # enough to make split votes rare
+
+
+def with_steady_leader(timing: dict[str, int]) -> dict[str, int]:
+    """Add the longest election timeouts that let the lease outlast an election, unless `timing` has its own."""
+    lease_ms = timing.get("lease_ttl_ms", TimingTable().lease_ttl_ms)
+    shortest_ms = min(lease_ms // 4, STEADY_ELECTION_MS)
+    if shortest_ms <= TimingTable().election_timeout_min_ms or any(key.startswith("election_") for key in timing):
+        return timing
+    longest_ms = min(lease_ms // 2, shortest_ms + ELECTION_SPREAD_MS)
+    return timing | {"election_timeout_min_ms": shortest_ms, "election_timeout_max_ms": longest_ms}
 
 
 def some_of(seeds: range) -> range:
