@@ -290,7 +290,7 @@ async def test_a_gateway_without_a_gate_does_not_say_goodbye_until_its_data_path
 
 async def test_a_gateway_that_cannot_start_does_not_say_goodbye() -> None:
     """An earlier process may have left clients in the data path, and without a gate they stay there."""
-    async with local_cluster(3, timing=TIMING) as nodes:
+    async with local_cluster(3) as nodes:
         path = DataPath(nodes["vpn-1"], [], has_gate=False)
         path.preparations_that_fail = 1
         with pytest.raises(OSError, match="the device is busy"):

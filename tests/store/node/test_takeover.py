@@ -93,7 +93,7 @@ async def test_sessions_that_follow_an_anchor_come_in_few_operations(entry_bytes
 
 async def test_an_operator_requests_the_takeover_of_all_sessions() -> None:
     """Until then no node takes them. All live nodes share them, although only one was asked."""
-    async with local_cluster(3, timing=TIMING) as nodes:
+    async with local_cluster(3) as nodes:
         await fill(nodes["vpn-3"])
         with pytest.raises(Rejected) as refused:
             await nodes["vpn-1"].failover_all("vpn-3")
@@ -188,7 +188,7 @@ async def test_another_node_takes_what_the_chosen_node_does_not(monkeypatch: pyt
         nodes["vpn-1"].on_assigned(taken.append)
         await fill(nodes["vpn-3"])
         await nodes["vpn-3"].stop()
-        await until(lambda: len(taken) == len(NAMES))
+        await until(lambda: {session.session_id for session in taken} == set(NAMES))
 
 
 @pytest.mark.plain
