@@ -131,8 +131,19 @@ class Cloud(RunningNetwork):
         """Add a stock client, and return its download from the server."""
         added = self.wait(lambda: self.command("wireguard", "add", "alice").stdout)
         make_device(self.client).connect(added)
+        self.key = sh(self.client, "wg show wg0 public-key").strip()
         self.wait(self.is_served)
         return self.download(re.search("Address = (.*)", added)[1], SERVER)
 
     def is_served(self):
         return "1 received" in sh(self.client, f"ping -c 1 -W 1 {SERVER} || true")
+
+    def wait_until_served_by(self, name):
+        """Wait for the client's handshake there. After a move, the previous holder still answers pings for a while."""
+
+        def has_shaken_hands():
+            times = dict(line.split() for line in sh(self.hosts[name], "wg show wg0 latest-handshakes").splitlines())
+            return times.get(self.key, "0") != "0"
+
+        self.wait(has_shaken_hands)
+        self.wait(self.is_served)

@@ -34,14 +34,14 @@ def move_and_power_off(cloud, go_on):
     holder, standby = cloud.holder_and_standby()
     cloud.wait_until_proven()
     cloud.move_to(standby)
-    cloud.wait(cloud.is_served)
+    cloud.wait_until_served_by(standby)
     go_on()
     cloud.wait_until_proven()
     assert cloud.alarms() == []
     cloud.power_off(standby)
-    cloud.wait(cloud.is_served)
+    cloud.wait_until_served_by(holder)
     go_on()
-    assert cloud.told(holder)["address"]["state"] == "announced"
+    cloud.wait(lambda: cloud.told(holder).get("address", {}).get("state") == "announced")
 
 
 def test_a_secondary_address_moves_although_the_image_puts_it_on_the_interface(stack, tmp_path):
