@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
@@ -12,8 +14,12 @@ from rich.console import Console
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.cli.demo import command
 from raftstore.cli.demo.scenes import Demo, DemoFailed, Promise, Watcher
+from raftstore.cli.demo.wireguard import WireguardDemo
 from raftstore.cli.main import main
+from raftstore.errors import Unavailable
+from raftstore.system.programs import CommandError
 from raftstore.testing import devices
+from raftstore.types import Reason
 
 PATIENCE_S = 120.0
 NODES = ("vpn-1", "vpn-2", "vpn-3")
@@ -103,6 +109,23 @@ async def test_failed_scene() -> None:
     stage = Failing(FakeCluster({}), str, str)  # type: ignore[arg-type]
     promises = await stage.run()
     assert [(kept, evidence) for _, kept, evidence in promises[:2]] == [(True, "seen"), (False, "waited in vain")]
+
+
+@pytest.mark.parametrize(("problem", "calls"), [("unavailable: NO_QUORUM", 2), ("outcome unknown: TIMEOUT", 1)])
+async def test_only_a_refused_command_is_repeated(monkeypatch: pytest.MonkeyPatch, problem: str, calls: int) -> None:
+    """A busy machine may start an election at any time."""
+    run = Mock(side_effect=[CommandError(f"`raftstore` failed: raftstore: {problem}"), "done"])
+    monkeypatch.setattr("raftstore.cli.demo.scenes.run", run)
+    demo = WireguardDemo(Mock(), str, str)
+    with contextlib.suppress(CommandError):
+        assert await demo.operate("wireguard", "add", "alice") == "done"
+    assert run.call_count == calls
+
+
+async def test_asking_for_the_gateway_outlasts_an_election() -> None:
+    get = AsyncMock(side_effect=[Unavailable(Reason.NO_QUORUM, "no leader"), Mock(owner="vpn-2")])
+    cluster = Mock(clients={"vpn-1": Mock(get=get)}, running=lambda: ["vpn-1"])
+    assert await WireguardDemo(cluster, str, str)._gateway() == "vpn-2"
 
 
 # --- the watcher -----------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
-from raftstore.system.programs import run
+from raftstore.system.programs import CommandError, run
 from raftstore.testing.processes import POLL_S, LocalProcesses
 from raftstore.testing.waiting import until
 from raftstore.types import Binding, Reason, Session, SessionState
@@ -147,9 +147,19 @@ class Demo(ABC):
         return answer
 
     async def operate(self, *arguments: str) -> str:
-        """Run a `raftstore` command as an operator would, and show and return its output."""
+        """Run a `raftstore` command as an operator would, and show and return its output.
+
+        A command that is refused as unavailable, for example during an election, is repeated for up to WAIT_S.
+        """
         command = sys.executable, "-m", "raftstore", *arguments, "--config", f"{self.cluster.directory}/cluster.conf"
-        output = await asyncio.to_thread(run, *command)
+        deadline_s = time.monotonic() + WAIT_S
+        while True:
+            try:
+                output = await asyncio.to_thread(run, *command)
+                break
+            except CommandError as problem:
+                if "raftstore: unavailable: " not in str(problem) or time.monotonic() > deadline_s:
+                    raise
         for line in (f"$ raftstore {' '.join(arguments)}", *output.splitlines()):
             self.say(f"  {line}")
         return output

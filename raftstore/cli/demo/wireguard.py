@@ -137,7 +137,8 @@ class WireguardDemo(Demo):
     # --- what the scenes use --------------------------------------------------------------------------------------
     async def _gateway(self) -> str:
         """Return which gateway serves the client."""
-        return (await self.clients[self.cluster.running()[0]].get(CLIENT)).owner
+        read = partial(self.clients[self.cluster.running()[0]].get, CLIENT)
+        return (await self.until(read, "a gateway says who serves the client")).owner
 
     async def _flow(self) -> float:
         """Wait until the download makes progress, and return its rate in MB per second."""
