@@ -11,12 +11,12 @@ IS_THOROUGH = bool(os.environ.get("RAFTSTORE_THOROUGH"))
 SMALL_LOG = Limits(segment_bytes=2 << 20)
 SMALL_STORAGE = {"disk_free_min_bytes": 0, "wal_segment_bytes": SMALL_LOG.segment_bytes}  # [storage] in cluster.conf
 
-# For gateways in tests. Their nodes share one disk with all other tests, which may stall it for longer than the timing
-# of `raftstore init` allows.
+# For nodes that run as processes. They share the CPUs and the disk with all other tests, so a stall of half a second
+# must start no election. The lease is still short, because most of these tests wait for one to expire.
 BUSY_TIMING = {
-    "lease_ttl_ms": 1_500,
-    "election_timeout_min_ms": 300,
-    "election_timeout_max_ms": 600,
+    "lease_ttl_ms": 2_400,
+    "election_timeout_min_ms": 600,
+    "election_timeout_max_ms": 900,
     "heartbeat_interval_ms": 75,
 }
 
