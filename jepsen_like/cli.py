@@ -11,6 +11,7 @@ from jepsen_like.check.command import check_command
 from jepsen_like.commands import analyze_command, serve_command, test_all_command, test_command
 from jepsen_like.sim.commands import mutants, sim
 from jepsen_like.tunnel.command import tunnel_command
+from jepsen_like.workers.command import workers_command
 
 BAD_ARGUMENTS = 254
 
@@ -48,7 +49,7 @@ def main(context: click.Context) -> None:
     checkers find them. `test` runs real nodes and injects disk, network and process faults. `test-all` does so for many
     combinations. `analyze` rechecks a stored run. `serve` shows the reports of all runs in a browser. `bench` compares
     raftstore's performance with other systems. `tunnel` injects faults into WireGuard gateways while a client uses
-    them.
+    them. `workers` reloads, kills and pauses real worker processes, and checks that no session's value is lost.
 
     The exit status is 0 if everything passed, 1 if something failed, 2 if the verdict is unknown, 254 for bad arguments
     and 255 after a crash.
@@ -66,3 +67,4 @@ main.add_command(analyze_command)
 main.add_command(serve_command)
 main.add_command(bench_command)
 main.add_command(tunnel_command)
+main.add_command(workers_command)

@@ -1,0 +1,10 @@
+"""Checks that real worker processes never lose a session's value, through reloads, kills and pauses.
+
+| file | job |
+|---|---|
+| `command.py` | The `workers` command, and one run from start to verdict. |
+| `program.py` | The server that each worker process runs, and its journal. |
+| `processes.py` | The processes of the nodes and the workers, and their faults. |
+| `schedule.py` | The order of the faults, from a seed. |
+| `outcome.py` | Applies the model of values to the history, and says whether the run could have found anything. |
+"""
