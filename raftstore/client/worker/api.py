@@ -93,10 +93,10 @@ class WorkerHost(HostMethods):
     so check your handles and send your packets there. If it has not run for three seconds, the host stops renewing,
     and all handles end.
 
-    A call without `timeout_ms` waits for as long as the node answers the requests for a deadline. When a TTL expires,
-    the handle ends once the cluster has recorded that, up to about a second later. Renewals do not update
-    `handle.session`. A move, a `detach` and a `terminate` through the HTTP API wait for the worker's release, and an
-    `attach` or a `reattach` is refused with NOT_RELEASED. Under gevent, use the HTTP API instead.
+    A call without `timeout_ms` waits for as long as the node answers the requests for a deadline. Renewals do not
+    update `handle.session`, so it is the node that ends a handle when its TTL expires. If the node is paused then, the
+    handle lasts until the deadline. A move, a `detach` and a `terminate` through the HTTP API wait for the worker's
+    release, and an `attach` or a `reattach` is refused with NOT_RELEASED. Under gevent, use the HTTP API instead.
     """
 
     def __init__(

@@ -21,7 +21,7 @@ from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import NodeLink
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
-from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, TTL_MS, checked_proof
+from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, TTL_MS, Verified, checked_proof
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle, MakeHandle
 from raftstore.store.node.intake.bridge import Bridge
@@ -202,7 +202,7 @@ class WorkerClient:
 
     async def reconnect(
         self,
-        life: tuple[str, int],
+        verified: Verified,
         binding: Binding,
         counter: int | None,
         token: bytes | None,
@@ -211,14 +211,21 @@ class WorkerClient:
         timeout_ms: int | None,
     ) -> Any:
         """Continue the life that the caller has verified, and return the new handle."""
-        session_id, created_at_ms = life
+        session_id, created_at_ms, expected_value = verified
         ops.SESSION_ID.validate(session_id)
         checked_proof(counter, token)
         of_life = {"session_id": session_id, "created_at_ms": created_at_ms}
         proof = {"counter": counter, "token": encoded(token)}
         request = {"op": "reconnect", **of_life, **proof, **_shared_fields(binding, value, ttl_ms, timeout_ms)}
+        if expected_value is not None:  # A node of an older release refuses this key, even if it is null.
+            request["expected_value"] = encoded(expected_value)
         self._enter()
-        return await self._awaiting_release(Call(request, session_id))
+        try:
+            return await self._awaiting_release(Call(request, session_id))
+        except InvalidArgument as mistake:
+            if mistake.field != "expected_value":
+                raise
+            raise InvalidArgument("if_unchanged", "needs a node of 0.6.0 or later; upgrade the node first") from None
 
     async def _awaiting_release(self, call: Call) -> Any:
         """Make a call that may need `on_release` for its session. The caller may be a blocked callback."""
@@ -260,9 +267,10 @@ class WorkerClient:
         _TIMEOUT_MS.validate(timeout_ms)
         self._check_process()
         remote = handle._remote
-        is_repeated = handle.reason == LOGOUT and not remote.is_logged_out and remote.link.is_connected
+        is_repeated = handle._is_logout_called and not remote.is_logged_out and remote.link.is_connected
         if not handle and not is_repeated:
             raise await self._has_ended(handle, timeout_ms)
+        handle._is_logout_called = True
         handle._end(LOGOUT)
         call = _call_for(handle, "logout", timeout_ms=timeout_ms)
         call.may_wait_for_release = self._options.on_release is not None

@@ -151,6 +151,7 @@ class Owned:
         self.fences = 0  # how many times the list was emptied, so that a gap in the lease can be detected later
         self.before_grant: Callable[[str], None] | None = None  # ends the handle of the session's previous binding
         self.on_removal: Callable[[Sequence[str], str], None] | None = None  # ends the handles of these sessions
+        self.on_earlier_expiry: Callable[[str], None] | None = None  # called when a renewal has shortened a session
         self._emptying: list[None] = []  # one item for each thread in `strike_all`
         self.lease_until_ns = 0  # when this node's lease expires, by its own monotonic clock
         self._own_until_ns = 0  # `owns` is false from this time on. Never later than the lease expiry.
@@ -189,7 +190,11 @@ class Owned:
 
     def ends_ns(self, session_id: str) -> int:
         """Return when the lease or the session's TTL expires, whichever comes first, or 0 if it is not on the list."""
-        return min(self.lease_until_ns, self._held.get(session_id, 0) >> EPOCH_BITS)
+        return min(self.lease_until_ns, self.expires_ns(session_id))
+
+    def expires_ns(self, session_id: str) -> int:
+        """Return when the session's TTL expires, or 0 if it is not on the list."""
+        return self._held.get(session_id, 0) >> EPOCH_BITS
 
     def __len__(self) -> int:
         return len(self._held)
@@ -222,6 +227,8 @@ class Owned:
         previous_ns = held >> EPOCH_BITS
         if self._now_ns() < previous_ns:
             self._held[session_id] = expires_ns << EPOCH_BITS | epoch
+            if expires_ns < previous_ns and self.on_earlier_expiry is not None:
+                self.on_earlier_expiry(session_id)
         return self._now_ns() < previous_ns  # This thread may have been paused just before it stored the new expiry.
 
     def _remove(self, session_ids: Sequence[str], reason: str) -> None:

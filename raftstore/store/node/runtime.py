@@ -148,6 +148,7 @@ class Runtime(ServingNode):
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
         self.owned = self.core.owned
         self.core.replica.on_detach_over = self.bindings.note_detach_over
+        self.core.replica.on_taken_unbound = self.bindings.arrivals.offer_after_turn
         self.core.why_storage_refuses = persistence.watch.why_refused
         self.core.lease.on_extended = self._follow_lease
         self.core.mark_replaced = persistence.mark_replaced
@@ -180,7 +181,7 @@ class Runtime(ServingNode):
                 self.persistence.tick()
                 self.takeovers.tick()
                 self.comeback.tick()
-                self.bindings.unreleased.tick()
+                self.bindings.tick()
             # This is a bug. Without snapshots, the node would eventually run out of memory.
             except Exception as problem:
                 log.exception("%s: housekeeping failed", self.node_id)

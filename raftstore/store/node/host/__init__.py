@@ -13,8 +13,10 @@
 | `arrivals.py` | Finds a holder for each session that is here without a handle. |
 | `unreleased.py` | Calls `on_release` for each handle that has ended, and saves its last value. |
 | `writes.py` | The writes that a handle makes to its session: save, close and logout. |
-| `keep_alive.py` | Renews the TTL. |
+| `write_queue.py` | Keeps a handle's writes in order, and merges the saves that wait. |
+| `undecided.py` | The writes that can still commit. **Explains why a new handle has every acknowledged value.** |
+| `keep_alive.py`, `expiries.py` | Renews the TTL, and ends a worker's handle when it expires. |
 | `slots.py` | Bounds the calls that run at once. |
 | `sleepers.py` | Lets calls sleep until another attempt can succeed. |
-| `backlog.py` | Bounds and slices the background work. |
+| `backlog.py`, `notes.py` | Bounds and slices the background work, and what the node remembers about sessions. |
 """

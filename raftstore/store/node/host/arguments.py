@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument
 from raftstore.protocol import ops
@@ -17,13 +18,23 @@ RELEASE_VETO = ops.Flag("release_veto")
 BINDING = ops.Transport("binding")
 MAYBE_VALUE = ops.Value(optional=True)
 _COUNTER = ops.Number("counter", 1)
+_IF_UNCHANGED = ops.Flag("if_unchanged")
 
 
-def checked_life(session: Session) -> tuple[str, int]:
-    """Return the identity of the life that a caller has verified: the session id and its creation time."""
+class Verified(NamedTuple):
+    """What the caller of `reconnect` has verified. The id and the creation time identify a life."""
+
+    session_id: str
+    created_at_ms: int
+    expected_value: bytes | None  # None if any value will do. Empty bytes also match a session without a value.
+
+
+def checked_session(session: Session, if_unchanged: bool) -> Verified:
+    """Return what a reconnect requires of the session. Raises InvalidArgument."""
     if not isinstance(session, Session):
         raise InvalidArgument("session", "must be the Session whose value you verified; `get` returns it")
-    return session.session_id, session.created_at_ms
+    _IF_UNCHANGED.validate(if_unchanged)
+    return Verified(session.session_id, session.created_at_ms, (session.value or b"") if if_unchanged else None)
 
 
 def checked_proof(counter: int | None, token: bytes | None) -> bytes | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftstore.errors import RaftstoreError
@@ -61,6 +62,18 @@ class Arrivals:
         if self._takers and not self._runtime.core.is_stopping:
             self._offered.add(session_id)
 
+    def offer_after_turn(self, session_id: str) -> None:
+        """Offer a session that was taken over, unless the call that has its turn binds it."""
+
+        def offer_if_waiting() -> None:
+            record = living(self._runtime, session_id, self._runtime.node_id)
+            if record is not None and self.is_waiting(record):
+                self._bindings.offer(session_id)
+
+        later = partial(self._runtime.post, offer_if_waiting)
+        if self._takers and not self._runtime.turns.defer(session_id, later):
+            later()
+
     def offer_later(self, session_id: str) -> None:
         """Offer a session again as soon as the node accepts operations. That ends when it no longer waits here."""
         if not self._refused:
@@ -86,6 +99,8 @@ class Arrivals:
         """Return whether the session is here without a handle, and its client may still be at its last address."""
         runtime = self._runtime
         if record.owner != runtime.node_id or record.binding is None or self._bindings.is_taken(record.session_id):
+            return False
+        if self._bindings.writes.has_open_logout(record.session_id):
             return False
         if record.state == ATTACHED:
             return runtime.owned.owns(record.session_id, record.epoch)

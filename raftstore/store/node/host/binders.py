@@ -23,6 +23,7 @@ from raftstore.members import why_level_too_low
 from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
+from raftstore.store.node.host.arguments import Verified
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.writes import is_same_binding, is_transient
@@ -217,7 +218,7 @@ class Binder(Claim[BaseHandle]):
                 and not core.owned.is_giving_up(bound.session_id)
             ):
                 core.replica.confirm(record)  # comeback.py explains why this is safe.
-            if core.owned.owns(self._session_id, record.epoch):
+            if core.owned.owns(self._session_id, record.epoch) and self._may_open():
                 return self._bindings.open(record, self._holder, self._asked_ttl_ms)
             if self._is_late():
                 break
@@ -225,6 +226,9 @@ class Binder(Claim[BaseHandle]):
                 await self._sleep(attempts=0)
         reason = Reason.NODE_STOPPING if core.is_stopping else Reason.LEASE_LOST
         raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=to_session(bound))
+
+    def _may_open(self) -> bool:
+        return not self._bindings.undecided.may_commit(self._session_id)
 
 
 class Login(Binder):
@@ -278,20 +282,25 @@ class Login(Binder):
 
 
 class Reconnect(Binder):
-    """Continues the life that started at `created_at_ms`. `request` carries the proof of freshness."""
+    """Continues the life that the caller has verified. `request` carries the proof of freshness.
+
+    Each step follows a check, and the binding expects the version that was checked. So no other write comes between
+    the comparison of the value and the transition that spends the proof.
+    """
 
     def __init__(
         self,
         holder: HandleHolder,
         request: HandOverRequest,
-        created_at_ms: int,
+        verified: Verified,
         binding: Binding,
         ttl_ms: int | None,
         value: bytes | None,
     ) -> None:
         super().__init__(holder, request)
         self._token = request.token
-        self._created_at_ms = created_at_ms
+        self._created_at_ms = verified.created_at_ms
+        self._expected_value = verified.expected_value
         self._binding = binding
         self._asked_ttl_ms = ttl_ms
         self._value = value
@@ -313,6 +322,9 @@ class Reconnect(Binder):
             detail = "the token is spent" if self._nonce is None else f"the last counter was {record.nonce}"
             raise Rejected(stale, session, detail=detail)
         self._was_fresh = True
+        if self._expected_value not in (None, record.value or b""):
+            detail = "the session's value is not the one that you verified; get the session, and verify it again"
+            raise Rejected(Reason.VERSION_MISMATCH, session, detail=detail)
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
@@ -353,14 +365,28 @@ class TakeUp(Binder):
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
-        if await self._bindings.unreleased.release_or_forget(self._session_id, self._left_ms(), self._holder):
+        if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
+            await self._bindings.unreleased.release_for(self._holder, self._session_id, self._left_ms())
             return None
-        if record.state == ATTACHED:
+        undecided = self._bindings.undecided
+        if undecided.is_in_flight(self._session_id):
+            raise Rejected(Reason.SESSION_FROZEN, to_session(record), detail="its previous handle is still writing")
+        if record.state == ATTACHED and not undecided.may_commit(self._session_id):
             return record
         op = ops.resume if record.state == FROZEN else ops.reattach
         request = self._request(op, record.state_version, to_binding(record.binding))
         request.is_upkeep = True
+        request.is_own_version = True
         return await self._commit(request)
+
+    def _may_open(self) -> bool:
+        """The previous handle may have had a logout, a last value or a release while the binding was in flight."""
+        if self._bindings.writes.has_open_logout(self._session_id):
+            raise NothingToTakeUp
+        if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
+            detail = "its previous handle is being released"
+            raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
+        return super()._may_open()
 
 
 class NothingToTakeUp(Exception):  # noqa: N818 - an outcome, not a failure

@@ -12,10 +12,12 @@ from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.proposals import Requests
 from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arrivals import Arrivals
+from raftstore.store.node.host.expiries import Expiries
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.keep_alive import KeepAlive
 from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
+from raftstore.store.node.host.undecided import UndecidedWrites
 from raftstore.store.node.host.unreleased import Release, Unreleased
 from raftstore.store.node.host.writes import HandleWrites, is_same_binding
 from raftstore.store.node.intake.session_lists import living
@@ -40,7 +42,9 @@ class Bindings:
         self.has_workers = False  # whether it has had a worker
         self.unreleased = Unreleased(self)
         self.writes = HandleWrites(self)
+        self.undecided = UndecidedWrites(runtime)
         self.keep_alive = KeepAlive(self)
+        self._expiries = Expiries(self)
         self.arrivals = Arrivals(self)
         self.slots = Slots()
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots)  # for the hand-overs that this node requests
@@ -51,7 +55,7 @@ class Bindings:
         self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions
         self._live: dict[str, BaseHandle] = {}
         self._fences: list[str] = []  # the reason of each fence whose handles have not all been ended yet
-        self._remembered: WeakValueDictionary[str, BaseHandle] = WeakValueDictionary()  # see `remember`
+        self._remembered: WeakValueDictionary[str, BaseHandle] = WeakValueDictionary()  # see `newest`
 
     def serve_host(self, node: Caller, release: Release | None) -> None:
         """Serve an embedded host from now on. Any thread may call this, before or after the node starts."""
@@ -75,10 +79,19 @@ class Bindings:
         """Return the session's handle, or None. It may have become false a moment ago."""
         return self._live.get(session_id)
 
+    def newest(self, session_id: str) -> BaseHandle | None:
+        """Return the session's handle, even if it has ended, unless this node has bound the session since.
+
+        That is how a failed logout is repeated, and how a lost worker's last value is still saved.
+        """
+        handle = self._live.get(session_id)
+        return self._remembered.get(session_id) if handle is None else handle
+
     def open(self, record: SessionRecord, holder: HandleHolder, ttl_ms: int | None = None) -> BaseHandle:
         """Return a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""
         session_id, owned = record.session_id, self.runtime.owned
         owned.before_grant, owned.on_removal = self._granted, self._removed
+        owned.on_earlier_expiry = self._expiries.watch
         self.end(session_id, REPLACED)
         self._remembered.pop(session_id, None)
         self.unreleased.supersede(session_id)
@@ -90,6 +103,7 @@ class Bindings:
         if session_id not in owned:  # The watchdog's thread removed it a moment before it could find this handle.
             self._removed((session_id,), LOOP_STALLED)
         self.keep_alive.plan(handle)
+        self._expiries.watch(session_id)
         return handle
 
     def _granted(self, session_id: str) -> None:
@@ -98,17 +112,6 @@ class Bindings:
             record = self.runtime.machine.sessions.get(session_id)
             if record is None or not is_same_binding(record, previous._record):
                 del self._remembered[session_id]
-
-    def remember(self, handle: BaseHandle) -> None:
-        """Let the session's newest handle, which has ended, speak for it once more, until it is bound again.
-
-        That is how a failed logout is repeated, and how a lost worker's last value is still saved.
-        """
-        self._remembered[handle.session_id] = handle
-
-    def is_remembered(self, handle: BaseHandle) -> bool:
-        """Return whether this node has not bound the session since `remember`."""
-        return self._remembered.get(handle.session_id) is handle
 
     def is_taken(self, session_id: str) -> bool:
         """Return whether the session has a handle, or the program is currently closing one."""
@@ -179,7 +182,9 @@ class Bindings:
         session_id = handle.session_id
         if self._live.get(session_id) is handle:
             del self._live[session_id]
+            self._remembered[session_id] = handle
             self.keep_alive.cancel(session_id)
+            self._expiries.cancel(session_id)
             self.unreleased.add(handle)
 
     def offer(self, session_id: str) -> None:
@@ -192,6 +197,12 @@ class Bindings:
         record = living(self.runtime, session_id, self.runtime.node_id) if self.is_used else None
         if record is not None and record.state == ATTACHED:
             self.runtime.comeback.reconsider(record)
+
+    def tick(self) -> None:
+        """Do the periodic work."""
+        self.unreleased.tick()
+        self.undecided.tick()
+        self.writes.tick()
 
     async def stop(self, within_ms: int) -> bool:
         """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished."""

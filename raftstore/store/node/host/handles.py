@@ -24,7 +24,7 @@ from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.holder import HandleHolder
-    from raftstore.store.node.host.writes import WriteQueue
+    from raftstore.store.node.host.write_queue import WriteQueue
     from raftstore.store.ownership import SessionRecord
 
 REPLACED = "REPLACED"  # the end reason when the session was bound again on the same node
@@ -61,6 +61,7 @@ class BaseHandle:
     #: Why the handle ended, or None. After a process pause, it is set shortly after the handle becomes false.
     reason: str | None
 
+    _is_logout_called = False  # whether `logout` was called while the handle was true
     _remote: Any  # Only a worker's handles have this (raftstore/client/worker/held.py).
     # Only the handles in a node's process use these.
     _record: SessionRecord  # the session as it was bound
@@ -152,7 +153,8 @@ class SessionHandle(BaseHandle):
     async def save(self, value: bytes, *, timeout_ms: int | None = None) -> None:
         """Replace the session's value. Raises Rejected if the handle has ended, except inside its `on_release`.
 
-        Calls may overlap. They take effect in the order in which they were made, and before a later `close`.
+        Calls may overlap. They take effect in the order in which they were made, and before a later `close`. Those that
+        wait for a commit are merged: the next commit stores only the newest value, and completes them all.
         """
         await self._writes.save(self, value, timeout_ms)
 
@@ -168,7 +170,8 @@ class SessionHandle(BaseHandle):
         """End the session, so that its client must log in again. Raises Rejected if the handle has already ended.
 
         The handle is false afterwards, even if the call fails. The client can then still reconnect, so call this again:
-        it retries the logout, unless the session has been bound or moved since.
+        it retries the logout, unless the session has been bound or moved since, the node has restarted, or a worker has
+        lost its connection. Meanwhile the node does not offer the session to `on_arrival`.
         """
         await self._writes.logout(self, timeout_ms)
 

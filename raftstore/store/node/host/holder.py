@@ -10,7 +10,7 @@ from typing import Any
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, checked_proof
+from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, Verified, checked_proof
 from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import BaseHandle
@@ -25,7 +25,8 @@ log = logging.getLogger("raftstore.node")
 
 SESSION_CALLS_MAX = 16  # How many logins and reconnects may be in progress for one session. More get OVERLOADED.
 
-_PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST)  # refusals that concern the node, not the session
+# After these refusals, a session that has arrived is offered again.
+_PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.SESSION_FROZEN)
 
 
 class HandleHolder(ABC):
@@ -121,7 +122,7 @@ class HandleHolder(ABC):
 
     async def reconnect(
         self,
-        life: tuple[str, int],
+        verified: Verified,
         binding: Binding,
         counter: int | None,
         token: bytes | None,
@@ -129,13 +130,13 @@ class HandleHolder(ABC):
         ttl_ms: int | None,
         timeout_ms: int | None,
     ) -> Any:
-        """Continue a life, identified by the session id and its creation time. Returns the new handle."""
-        session_id, created_at_ms = life
+        """Continue the life that the caller has verified, and return the new handle."""
+        session_id = verified.session_id
         digest = checked_proof(counter, token)
         time = self._time(timeout_ms)
         self.requests.make(ops.reconnect, (session_id, 0, binding, counter, digest, ttl_ms, value))
         request = HandOverRequest(session_id, counter, token=digest)
-        binder = Reconnect(self, request, created_at_ms, binding, ttl_ms, value)
+        binder = Reconnect(self, request, verified, binding, ttl_ms, value)
         return await self._bind(binder, session_id, time)
 
     async def _bind(self, binder: Binder, session_id: str, time: CallTime) -> BaseHandle:
@@ -175,7 +176,9 @@ class HandleHolder(ABC):
             return
         except RaftstoreError as problem:
             log.info("%s could not adopt session %s: %s", self.node.node_id, session_id, problem)
-            if isinstance(problem, OutcomeUnknown) or (isinstance(problem, Unavailable) and problem.reason in _PASSING):
+            if isinstance(problem, OutcomeUnknown) or (
+                isinstance(problem, (Rejected, Unavailable)) and problem.reason in _PASSING
+            ):
                 self.bindings.arrivals.offer_later(session_id)
             return
         self.announce(handle)

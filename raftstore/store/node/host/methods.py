@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from typing import Any, Protocol, TypeVar
 
-from raftstore.store.node.host.arguments import checked_life
+from raftstore.store.node.host.arguments import Verified, checked_session
 from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
 from raftstore.types import Binding, Session
 
@@ -32,7 +32,7 @@ class Calls(Protocol):
 
     async def reconnect(
         self,
-        life: tuple[str, int],
+        verified: Verified,
         binding: Binding,
         counter: int | None,
         token: bytes | None,
@@ -40,7 +40,7 @@ class Calls(Protocol):
         ttl_ms: int | None,
         timeout_ms: int | None,
     ) -> Any:
-        """Continue a life, identified by the session id and its creation time. Returns the new handle."""
+        """Continue the life that the caller has verified, and return the new handle."""
 
 
 class HostMethods:
@@ -92,6 +92,7 @@ class HostMethods:
         value: bytes | None = None,
         ttl_ms: int | None = None,
         timeout_ms: int | None = None,
+        if_unchanged: bool = False,
     ) -> SessionHandle:
         """Continue the life that you verified with `get`, and return a handle that replaces the previous one.
 
@@ -105,11 +106,18 @@ class HostMethods:
         retries a request needs a new proof. The loser of a race gets OWNERSHIP_CONFLICT. After 128 tokens you get
         TOKENS_EXHAUSTED, and the client must log in again.
 
-        If you pass `value` or `ttl_ms`, they are set atomically with the new binding. That `value` replaces any last
-        value from the previous handle's `on_release`.
+        If you pass `value` or `ttl_ms`, they are set atomically with the new binding. **By default, that `value`
+        overwrites whatever was stored since your `get`:** an acknowledged `save`, the `value` of another reconnect, or
+        the last value from the previous handle's `on_release`.
+
+        With `if_unchanged=True`, the call binds only if the stored value still equals `session.value`. Otherwise it
+        raises Rejected with VERSION_MISMATCH, or OutcomeUnknown if the previous handle had already been released for
+        it. A mismatch never spends the proof, so you can get the session and verify it again. A last value changes the
+        value during each reconnect. If your program returns those, reconnect without `value` and without this option,
+        and then save what you derive from the handle's `value`.
         """
         handle: SessionHandle = await self._host.reconnect(
-            checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms
+            checked_session(session, if_unchanged), binding, counter, token, value, ttl_ms, timeout_ms
         )
         return handle
 
@@ -153,9 +161,12 @@ class BlockingHostMethods(ABC):
         value: bytes | None = None,
         ttl_ms: int | None = None,
         timeout_ms: int | None = None,
+        if_unchanged: bool = False,
     ) -> BlockingSessionHandle:
         """Continue the life that you have verified. See `SessionHost.reconnect`."""
         handle: BlockingSessionHandle = self._run(
-            self._host.reconnect(checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms)
+            self._host.reconnect(
+                checked_session(session, if_unchanged), binding, counter, token, value, ttl_ms, timeout_ms
+            )
         )
         return handle

@@ -42,7 +42,7 @@ class HandleServer(Server):
 
     def why_refused(self, request: Request) -> Answer | None:
         """Workers' calls wait for the release. Other callers do not, and would serve the session beside the worker."""
-        if not self._bindings.has_workers or (request.op is not ops.attach and request.op is not ops.reattach):
+        if not self._bindings.has_workers or request.op not in (ops.attach, ops.reattach) or request.is_own_version:
             return None
         is_served = request.session_id is not None and self._unreleased.must_release(request.session_id)
         return SERVED_BY_A_WORKER if is_served else None

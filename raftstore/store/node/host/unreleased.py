@@ -31,7 +31,7 @@ from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving.server import LastValueNotSavedError
-from raftstore.store.ownership import TERMINATED
+from raftstore.store.ownership.transitions import standing
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -52,6 +52,7 @@ class _EndedHandle:
     waiters: int = 0  # the calls that wait for this release, and so save the last value themselves
     saving: asyncio.Lock = field(default_factory=asyncio.Lock)
     may_be_saved: bool = False  # whether a write of the last value has had an unknown outcome
+    cover: HandleHolder | None = None  # the holder whose next handle may supersede the last, failed callback
 
     @property
     def has_value(self) -> bool:
@@ -87,7 +88,7 @@ class Unreleased:
             if entry is not None and entry.call is None:
                 self._forget(entry)
             return
-        if entry is None and self._bindings.is_remembered(handle):
+        if entry is None and self._bindings.newest(handle.session_id) is handle:
             entry = self._entries[handle.session_id] = _EndedHandle(handle)
         if entry is None:
             self._log_drop(handle, "the session has had another handle since")
@@ -96,10 +97,15 @@ class Unreleased:
         self._save_soon(entry)
 
     def supersede(self, session_id: str) -> None:
-        """Drop a last value that came too late for the handle that is now being opened."""
+        """Drop a failed release, or a last value that came too late, because the next handle is now being opened."""
         entry = self._entries.get(session_id)
-        if entry is not None and entry.has_value:
+        if entry is not None and (entry.has_value or entry.cover is not None):
             self._drop(entry, "the session has got another handle")
+
+    def is_in_the_way(self, session_id: str, taker: HandleHolder) -> bool:
+        """Return whether a release must come before this holder gets the session's next handle."""
+        entry = self._entries.get(session_id)
+        return self.must_release(session_id) and (entry is None or entry.has_value or entry.cover is not taker)
 
     def _entry_of(self, handle: BaseHandle) -> _EndedHandle | None:
         entry = self._entries.get(handle.session_id)
@@ -205,15 +211,13 @@ class Unreleased:
                 self._drop(entry, "the session's owner, binding or value has changed")
             self._forget(entry)
 
-    async def release_or_forget(self, session_id: str, left_ms: int, taker: HandleHolder) -> bool:
-        """Release an ended handle, if any, and return whether there was one. The next handle supersedes a failure.
+    async def release_for(self, taker: HandleHolder, session_id: str, left_ms: int) -> None:
+        """Release an ended handle, so that it is no longer in the way. Only the next handle supersedes a failure.
 
         Raises Unavailable if a gap in the lease interrupted the write of the last value. The value is then kept,
         because the session is offered again if it comes back. Also raises Unavailable if the release fails, unless the
         next handle is for the same holder and that holder knows that the handle has ended.
         """
-        if not self.must_release(session_id):
-            return False
         self._bindings.end(session_id, REPLACED)
         fences = self._runtime.owned.fences
         try:
@@ -225,9 +229,11 @@ class Unreleased:
                 raise self._runtime.releases.failure(session_id, problem) from None
             why = str(problem) if isinstance(problem, LastValueNotSavedError) else f"its release failed: {problem!r}"
             log.warning("session %s gets a new handle, although %s", session_id, why)
-            if entry := self._entries.get(session_id):
+            entry = self._entries.get(session_id)
+            if entry is not None and entry.has_value:
                 self._forget(entry)
-        return True
+            elif entry is not None:
+                entry.cover = taker
 
     def _may_cover(self, session_id: str, taker: HandleHolder, problem: Exception) -> bool:
         """A worker that has not answered may still serve its handle, and the next one might never reach it."""
@@ -250,6 +256,7 @@ class Unreleased:
 
     async def _run_callback(self, entry: _EndedHandle) -> None:
         if entry.call is None:
+            entry.cover = None
             entry.call = asyncio.get_running_loop().create_task(self._call(entry))
         call = entry.call
         try:
@@ -284,9 +291,14 @@ class Unreleased:
 
     def _log_drop(self, handle: BaseHandle, why: str, *, may_be_saved: bool = False) -> None:
         """The end of a life is routine, and needs no value."""
-        record = self._runtime.machine.sessions.get(handle.session_id)
+        machine = self._runtime.machine
+        record = machine.sessions.get(handle.session_id)
         level = logging.WARNING
-        if record is None or record.state == TERMINATED or record.created_at_ms != handle.session.created_at_ms:
+        if (
+            record is None
+            or record.created_at_ms != handle.session.created_at_ms
+            or standing(machine, record, machine.clock_ms)
+        ):
             level, why = logging.INFO, "its life has ended"
         outcome = "may not have been saved" if may_be_saved else "was not saved"
         log.log(level, "the last value of session %s %s, because %s", handle.session_id, outcome, why)

@@ -3,16 +3,19 @@
 A write is proposed only while the session still has the handle's binding. A newer binding that is committed first
 increases the version, so a write from an old handle never affects it.
 
-**Order.** A handle's writes take turns, first in, first out, and a write is retried only during its turn. One that was
+**Order.** A handle's writes take turns (write_queue.py), and a write is retried only during its turn. One that was
 cancelled or has timed out may still be undecided when the next is proposed. It expects the same version as that one or
-an older one, so it either commits first, or never.
+an older one, so it either commits first, or never. undecided.py extends that to the session's next handle.
+
+**Logout.** It counts if the handle was true when the program called it, whatever has ended the handle since. Until the
+session is bound or moved, it can be repeated, and the session is not offered to `on_arrival`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
@@ -21,8 +24,10 @@ from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailab
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, WORKER_LOST, BaseHandle
+from raftstore.store.node.host.notes import Notes
 from raftstore.store.node.host.sleepers import may_recover
 from raftstore.store.node.host.timeouts import CallTime
+from raftstore.store.node.host.write_queue import Save, WriteQueue
 from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.moves.fetch import TRANSIENT
@@ -60,36 +65,10 @@ def is_same_binding(record: SessionRecord, bound: SessionRecord) -> bool:
     return record.state == ATTACHED and unchanged == bound
 
 
-class WriteQueue:
-    """The writes of one handle."""
-
-    __slots__ = ("logout", "saves", "turn", "values", "version")
-
-    def __init__(self) -> None:
-        self.turn = asyncio.Lock()
-        self.logout = asyncio.Lock()  # A logout cannot keep the turn, because its `on_release` may save.
-        self.saves = 0  # how many are in progress
-        self.values: set[bytes | None] = set()  # those that this handle has stored, or may still store
-        self.version = 0  # the version that the last of them expects
-
-
 def _queue_of(handle: BaseHandle) -> WriteQueue:
     if handle._queue is None:
         handle._queue = WriteQueue()
     return handle._queue
-
-
-@asynccontextmanager
-async def _holding(lock: asyncio.Lock, time: CallTime) -> AsyncIterator[None]:
-    try:
-        async with asyncio.timeout(time.left_ms / 1_000 if lock.locked() else None):
-            await lock.acquire()
-    except TimeoutError:
-        raise Unavailable(Reason.OVERLOADED, "the call timed out behind earlier writes of its handle") from None
-    try:
-        yield
-    finally:
-        lock.release()
 
 
 class HandleWrites:
@@ -99,10 +78,26 @@ class HandleWrites:
         self._bindings = bindings
         self._runtime = bindings.runtime
         self._leaving: dict[str, BaseHandle] = {}  # closed or logged out, until the cluster has decided
+        # The node remembers a handle only while it exists. One whose logout has failed must outlive its holder.
+        self._logouts: Notes[BaseHandle] = Notes(lambda _, handle: self.can_log_out(handle))
 
     def is_leaving(self, session_id: str) -> bool:
         """Return whether the program is currently closing a handle of this session, or logging it out."""
         return session_id in self._leaving
+
+    def can_log_out(self, handle: BaseHandle) -> bool:
+        """Return whether this handle's logout was called in time, and the session has not been bound or moved since."""
+        is_newest = self._bindings.newest(handle.session_id) is handle
+        return handle._is_logout_called and is_newest and self._own_record_of(handle) is not None
+
+    def has_open_logout(self, session_id: str) -> bool:
+        """Return whether the program wants to end this session, and has not succeeded yet."""
+        handle = self._bindings.newest(session_id)
+        return handle is not None and self.can_log_out(handle)
+
+    def tick(self) -> None:
+        """Forget the logouts that can no longer be repeated. Call this periodically."""
+        self._logouts.prune()
 
     def default_timeout_ms(self) -> int:
         """Return the timeout of a host's calls. It outlasts the lease of a dead owner. Any thread may call this."""
@@ -122,6 +117,8 @@ class HandleWrites:
     async def logout(self, handle: BaseHandle, timeout_ms: int | None) -> None:
         """End the handle's session, or try again to end it."""
         time = self._time(timeout_ms)
+        if handle:
+            handle._is_logout_called = True
         await self._run_last(handle, LOGOUT, self._logout(handle, time), time)
 
     async def close(self, handle: BaseHandle) -> None:
@@ -140,7 +137,7 @@ class HandleWrites:
         except (OutcomeUnknown, asyncio.CancelledError):
             if handle:
                 handle._end(reason)
-                self._runtime.post(partial(self._abandon, handle))
+            self._runtime.post(partial(self._abandon, handle))
             raise
 
     async def _save(self, handle: BaseHandle, value: bytes, time: CallTime) -> None:
@@ -150,12 +147,13 @@ class HandleWrites:
         if queue.saves >= HANDLE_SAVES_MAX:
             self._runtime.count_refusal(Reason.OVERLOADED)
             raise Unavailable(Reason.OVERLOADED, f"this handle has {HANDLE_SAVES_MAX} saves in progress; try again")
-        queue.saves += 1
-        try:
-            async with _holding(queue.turn, time):
-                await self._write(handle, ops.set_value, (value,), time, self._record_for_save)
-        finally:
-            queue.saves -= 1
+        await queue.save(Save(value, time), partial(self._write_save, handle))
+
+    async def _write_save(self, handle: BaseHandle, save: Save) -> None:
+        def find(handle: BaseHandle) -> SessionRecord | None:
+            return None if save.answer.cancelled() else self._record_for_save(handle)
+
+        await self._write(handle, ops.set_value, (save.value,), save.time, find)
 
     async def _close(self, handle: BaseHandle, time: CallTime) -> None:
         if handle:
@@ -163,13 +161,15 @@ class HandleWrites:
             await self._leave(handle, ops.detach, (DETACHED,), time, self._record_of)
 
     async def _logout(self, handle: BaseHandle, time: CallTime) -> None:
-        async with _holding(_queue_of(handle).logout, time):
-            if handle:
-                self._bindings.end(handle.session_id, LOGOUT)
-                self._bindings.remember(handle)
-            elif handle.reason != LOGOUT or self._record_for_logout(handle) is None:
+        async with _queue_of(handle).logouts.take(time):
+            if not self.can_log_out(handle):
                 raise self._has_ended(handle)
-            await self._leave(handle, ops.terminate, (LOGOUT, False), time, self._record_for_logout)
+            self._bindings.end(handle.session_id, LOGOUT)
+            self._logouts.put(handle.session_id, handle)
+            try:
+                await self._leave(handle, ops.terminate, (LOGOUT, False), time, self._record_for_logout)
+            finally:
+                self._logouts.review(handle.session_id)
 
     async def _leave(
         self, handle: BaseHandle, op: ops.Operation, fields: tuple[Any, ...], time: CallTime, find: Find
@@ -178,7 +178,7 @@ class HandleWrites:
         self._leaving[session_id] = handle
         try:
             if handle._queue is not None:
-                async with _holding(handle._queue.turn, time):
+                async with handle._queue.turns.take(time):
                     pass  # The earlier saves are done. Keeping the turn would block those of `on_release`.
             await self._write(handle, op, fields, time, find)
         except BaseException:
@@ -189,9 +189,12 @@ class HandleWrites:
                 del self._leaving[session_id]
 
     def _abandon(self, handle: BaseHandle) -> None:
-        """Clean up after a close or a logout whose caller has ended the handle itself."""
-        if self._bindings.current(handle.session_id) is handle:
-            self._bindings.remember(handle)
+        """Clean up after a close or a logout whose caller has given up before the node began it."""
+        session_id = handle.session_id
+        if self.can_log_out(handle) and self._logouts.get(session_id) is not handle:
+            self._logouts.put(session_id, handle)
+            self.drop(handle)
+        elif self._bindings.current(session_id) is handle:
             self.drop(handle)
 
     def _has_ended(self, handle: BaseHandle) -> Rejected:
@@ -207,13 +210,13 @@ class HandleWrites:
     async def renew(self, handle: BaseHandle, ttl_ms: int) -> None:
         """Renew the session's TTL, unless that would move its expiry earlier."""
         time = self._time()
-        async with _holding(_queue_of(handle).turn, time):
+        async with _queue_of(handle).turns.take(time):
             await self._write(handle, ops.renew, (ttl_ms,), time, self._record_of)
 
     async def save_last_value(self, handle: BaseHandle, timeout_ms: int) -> None:
         """Save what the handle's `on_release` has returned. Raises Rejected if the session has changed since."""
         time = self._time(timeout_ms)
-        async with _holding(_queue_of(handle).turn, time):
+        async with _queue_of(handle).turns.take(time):
             await self._write(handle, ops.set_value, (handle._last_value,), time, self._record_for_last_value)
 
     async def detach(self, handle: BaseHandle, reason: str) -> None:
@@ -270,8 +273,8 @@ class HandleWrites:
         return record if record.value in _queue_of(handle).values else None
 
     def _record_for_logout(self, handle: BaseHandle) -> SessionRecord | None:
-        """A failed logout leaves the session detached."""
-        if not self._bindings.is_remembered(handle):
+        """A failed logout leaves the session detached, and so may a stall."""
+        if not self.can_log_out(handle):
             return None
         return self._record_of(handle) or self._detached_record_of(handle)
 
@@ -300,8 +303,9 @@ class HandleWrites:
             if op is ops.renew and not self._bindings.keep_alive.extends(record, fields[0]):
                 handle.session = to_session(record)
                 return
-            try:
-                written = await self.commit(self._request(handle, record, op, fields, time))
+            commit = self.commit(self._request(handle, record, op, fields, time))
+            try:  # The node does not act for a session while an operation that gives it up is undecided.
+                written = await (commit if op.gives_up else self._bindings.undecided.track(record, commit))
             except (Rejected, Unavailable) as refusal:
                 if not may_succeed_later(self._runtime, refusal) or time.is_over:
                     raise

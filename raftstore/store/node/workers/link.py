@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.node.host import slots
-from raftstore.store.node.host.arguments import MAYBE_VALUE
+from raftstore.store.node.host.arguments import MAYBE_VALUE, Verified
 from raftstore.store.node.workers.queues import RequestQueues
 from raftstore.store.node.workers.wire import (
     CallCount,
@@ -43,7 +43,7 @@ _FIELDS = {
         "leave": (),
         "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms"),
         "get": ("session_id", "timeout_ms"),
-        "reconnect": ("session_id", "created_at_ms", "binding", "counter", "token", "value", "ttl_ms", "timeout_ms"),
+        "reconnect": (*Verified._fields, "binding", "counter", "token", "value", "ttl_ms", "timeout_ms"),
         "save": ("handle", "value", "timeout_ms"),
         "close": ("handle",),
         "logout": ("handle", "timeout_ms"),
@@ -136,7 +136,9 @@ class WorkerLink(Lines):
             self.send({"id": request["id"]})
             return
         self._node._requests.timeout_ms.validate(request.get("timeout_ms"))
-        if not self._is_first_leave(op, number) and self._unanswered.is_full(op):
+        # The first close and the first logout of a handle are never refused, because it is already false.
+        is_first_leave = number is not None and op != "save" and self._worker.note_leave(op, number)
+        if not is_first_leave and self._unanswered.is_full(op):
             self._node._runtime.count_refusal(Reason.OVERLOADED)
             raise too_many_calls()
         self._unanswered.add(op)
@@ -148,14 +150,6 @@ class WorkerLink(Lines):
             self._queues.add_new_call(
                 request["timeout_ms"], start, partial(self._refuse_late, request), is_read=op == "get"
             )
-
-    def _is_first_leave(self, op: str, number: int | None) -> bool:
-        """The first close and the first logout of a handle are never refused, because it is already false."""
-        handle = None if number is None or op == "save" else self._worker.find(number)
-        if handle is None or op in handle.leaves:
-            return False
-        handle.leaves += (op,)
-        return True
 
     def _is_crowded(self) -> bool:
         return self._worker.calls_in_line >= slots.CALL_SLOTS_MAX
@@ -243,10 +237,13 @@ class WorkerLink(Lines):
     async def _reconnect(self, request: Message) -> Message:
         get = request.get
         _CREATED_AT_MS.validate(_required(request, "created_at_ms"))
-        life = (_required(request, "session_id"), request["created_at_ms"])
+        verified = Verified(
+            _required(request, "session_id"), request["created_at_ms"], decoded(request, "expected_value")
+        )
         counter, token = get("counter"), decoded(request, "token")
         options = (decoded(request, "value"), get("ttl_ms"), get("timeout_ms"))
-        return self._worker.hand_out(await self._worker.reconnect(life, _binding_of(request), counter, token, *options))
+        handle = await self._worker.reconnect(verified, _binding_of(request), counter, token, *options)
+        return self._worker.hand_out(handle)
 
     async def _save(self, request: Message) -> Message:
         value = decoded(request, "value")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from raftstore.errors import Rejected
 from raftstore.store.node.host.backlog import run_in_slices
-from raftstore.store.node.host.handles import LOGOUT, WORKER_LOST, BaseHandle
+from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
 from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.serving import dispatch
@@ -116,18 +116,29 @@ class RemoteWorker(HandleHolder):
             raise Rejected(Reason.OWNERSHIP_CONFLICT, detail="the handle has ended")
         return self._handles[number]
 
-    async def logout(self, number: int, timeout_ms: int | None) -> None:
-        """End the session of a handle. After a failure the worker may repeat this, although it has released it."""
-        handle = self._logouts.get(number)
-        if handle is None:
-            handle = self._logouts[number] = self.require(number)
+    def note_leave(self, op: str, number: int) -> bool:
+        """Record a `close` or a `logout` as soon as its line is read. Returns whether it is the handle's first.
+
+        The worker has not released the handle, so it may have been true there, even if the node's copy has ended.
+        """
+        handle = self._handles.get(number, self._lost.get(number))
+        if handle is None or op in handle.leaves:
+            return False
+        handle.leaves += (op,)
+        if op == "logout":
+            handle._is_logout_called = True
+            self._logouts[number] = handle
             if len(self._logouts) > WORKER_LOGOUTS_MAX:
                 self._logouts.popitem(last=False)
+        return True
+
+    async def logout(self, number: int, timeout_ms: int | None) -> None:
+        """End the session of a handle. After a failure the worker may repeat this, although it has released it."""
+        handle = self._logouts[number] if number in self._logouts else self.require(number)
         try:
             await self.bindings.writes.logout(handle, timeout_ms)
-            self._logouts.pop(number, None)
         finally:
-            if handle.reason != LOGOUT:  # This was no attempt, so there is nothing to repeat.
+            if not self.bindings.writes.can_log_out(handle):
                 self._logouts.pop(number, None)
 
     # --- events and deadlines --------------------------------------------------------------------------------------
@@ -288,8 +299,6 @@ class RemoteWorker(HandleHolder):
         self._ask_once(handle)
         if self._is_connected:  # It may wake up, and still send a last value.
             self._lost[handle.number] = handle
-            if self.bindings.unreleased.is_releasing(handle):
-                self.bindings.remember(handle)
         self.confirm_release(handle, None)
         if was_live:
             self.bindings.arrivals.orphan(handle)

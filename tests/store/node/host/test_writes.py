@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
-from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
+from raftstore import OutcomeUnknown, Reason, SessionState
 from raftstore.protocol import ops
 from raftstore.store.node.host import writes
 from raftstore.testing.waiting import until
-from tests.store.node.host.rig import PATIENCE_MS, both_hosts, is_in_state, refusal_of, rejections, servers
+from tests.store.node.host.held_commits import refuse_once
+from tests.store.node.host.rig import PATIENCE_MS, both_hosts, refusal_of, rejections, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 HOUR_MS = 3_600_000
@@ -16,19 +17,6 @@ HOUR_MS = 3_600_000
 
 def start_saves(handle, numbers):
     return [asyncio.create_task(handle.save(b"%d" % number, timeout_ms=PATIENCE_MS)) for number in numbers]
-
-
-def refuse_once(server, op):
-    """Refuse the next such operation, as an overloaded node does."""
-    writes = server.node._runtime.bindings.writes
-
-    async def commit(request):
-        if request.op is not op:
-            return await type(writes).commit(writes, request)
-        del writes.commit
-        raise Unavailable(Reason.OVERLOADED)
-
-    writes.commit = commit
 
 
 @both_hosts
@@ -72,36 +60,6 @@ async def test_saves_beyond_the_limit_are_refused_and_a_close_is_not(monkeypatch
         results = await asyncio.gather(*start_saves(handle, range(50)), handle.close(), return_exceptions=True)
         assert {result.reason for result in results if result} == {Reason.OVERLOADED}
         assert (await server.host.get("alice")).state is SessionState.RECOVERING
-
-
-@pytest.mark.parametrize("on_release", [None, lambda handle: b"last"], ids=["plain", "last value"])
-@both_hosts
-async def test_a_failed_logout_can_be_repeated(is_worker, on_release):
-    async with servers(1, is_worker=is_worker, on_release=on_release) as (server,):
-        handle = await server.login()
-        refuse_once(server, ops.terminate)
-        with pytest.raises(Unavailable):
-            await handle.logout()
-        await is_in_state(server, SessionState.RECOVERING)
-        assert await refusal_of(handle.save(b"late")) is Reason.OWNERSHIP_CONFLICT
-        await handle.logout()
-        assert await refusal_of(server.host.get("alice")) is Reason.SESSION_TERMINATED
-        assert await refusal_of(handle.logout()) is Reason.SESSION_TERMINATED
-
-
-@pytest.mark.parametrize("is_closed", [False, True])
-@both_hosts
-async def test_a_failed_logout_cannot_end_a_later_binding(is_worker, is_closed):
-    async with servers(1, is_worker=is_worker) as (server,):
-        old = await server.login()
-        refuse_once(server, ops.terminate)
-        with pytest.raises(Unavailable):
-            await old.logout()
-        new = await server.reconnect(counter=1, binding=old.binding)
-        if is_closed:
-            await new.close()
-        assert await refusal_of(old.logout()) is Reason.OWNERSHIP_CONFLICT
-        assert await server.host.get("alice") and bool(new) is not is_closed
 
 
 @both_hosts

@@ -1,0 +1,64 @@
+"""Tracks the writes of handles that can still commit, so that no later handle begins without their values.
+
+**Why a new handle has every acknowledged value.** A write expects a version of its session, and can commit only while
+the session has that version. Another node's or process's binding has raised the version, so only the writes of this
+process matter. Each is noted here before it is proposed, and a handle is opened only in a step of the node's loop in
+which none can commit at the current version. From that step on, no earlier handle proposes anything (writes.py).
+
+A write that is in flight is simply awaited. One whose outcome is unknown may stay so until its deadline, so the next
+handle gets a binding of its own. That raises the version, and the write has then either committed, or never will.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from raftstore.errors import OutcomeUnknown
+from raftstore.store.node.host.notes import Notes
+from raftstore.store.node.intake.admission import Admission
+from raftstore.store.ownership import SessionRecord
+
+T = TypeVar("T")
+
+
+class UndecidedWrites:
+    """Those of one node. Only the node's event loop uses it."""
+
+    def __init__(self, runtime: Admission) -> None:
+        self._runtime = runtime
+        self._in_flight: Counter[str] = Counter()
+        self._in_doubt: Notes[int] = Notes(self._is_current)  # the version that a write of unknown outcome expects
+
+    async def track(self, record: SessionRecord, commit: Awaitable[T]) -> T:
+        """Await the commit of a write that expects this record's version."""
+        session_id = record.session_id
+        self._in_flight[session_id] += 1
+        try:
+            return await commit
+        except (OutcomeUnknown, asyncio.CancelledError):
+            if self._is_current(session_id, record.state_version):
+                self._in_doubt.put(session_id, record.state_version)
+            raise
+        finally:
+            self._in_flight[session_id] -= 1
+            if not self._in_flight[session_id]:
+                del self._in_flight[session_id]
+
+    def is_in_flight(self, session_id: str) -> bool:
+        """Return whether a write to the session is waiting for the cluster's decision."""
+        return session_id in self._in_flight
+
+    def may_commit(self, session_id: str) -> bool:
+        """Return whether any write can still change the session."""
+        return session_id in self._in_flight or self._in_doubt.get(session_id) is not None
+
+    def tick(self) -> None:
+        """Forget writes that can no longer commit. Call this periodically."""
+        self._in_doubt.prune()
+
+    def _is_current(self, session_id: str, version: int) -> bool:
+        record = self._runtime.machine.sessions.get(session_id)
+        return record is not None and record.state_version == version

@@ -1,0 +1,72 @@
+"""Delays or refuses a node's operations, as a slow disk, a long link or an overload would."""
+
+from contextlib import contextmanager
+
+from raftstore import Reason, Unavailable
+from raftstore.store.core.proposals import Answer
+from raftstore.testing.waiting import until
+
+
+class HeldCommits:
+    """The held operations of one kind, oldest first."""
+
+    def __init__(self, server, op):
+        self._node = server.node
+        self._submit = server.node._runtime.submit
+        self._op = op
+        self.tickets = []
+        self.sent = []  # the last field of each one that the node has tried to propose
+
+    def submit(self, ticket):
+        if ticket.request.op is self._op:
+            self.sent.append(ticket.request.fields[-1])
+            self.tickets.append(ticket)
+        else:
+            self._submit(ticket)
+
+    async def wait(self):
+        await until(lambda: self.tickets)
+
+    async def let_through(self):
+        """Propose the next one, and wait for the cluster's decision."""
+        await self.wait()
+        ticket = self.tickets.pop(0)
+        self._node._call(lambda _: self._submit(ticket))
+        await until(lambda: ticket.answer is not None and ticket.answer.decided)
+
+    async def refuse(self):
+        await self.wait()
+        ticket = self.tickets.pop(0)
+        self._node._call(lambda _: ticket.answered(Answer(True, Reason.OVERLOADED)))
+
+    async def time_out(self):
+        """Tell the caller that the outcome is unknown. The operation can still be let through."""
+        await self.wait()
+        ticket = self.tickets[-1]
+        self._node._call(lambda _: ticket.answered(Answer(False, Reason.DEADLINE_PASSED)))
+
+
+@contextmanager
+def held(server, op):
+    commits = HeldCommits(server, op)
+    runtime = server.node._runtime
+    runtime.submit = commits.submit
+    try:
+        yield commits
+    finally:
+        del runtime.submit
+        for ticket in commits.tickets:
+            server.node._call(lambda _, ticket=ticket: runtime.submit(ticket))
+
+
+def refuse_once(server, op):
+    """Refuse the next such operation, as an overloaded node does."""
+    writes = server.node._runtime.bindings.writes
+
+    async def commit(request):
+        if request.op is not op:
+            return await type(writes).commit(writes, request)
+        del writes.commit
+        raise Unavailable(Reason.OVERLOADED)
+
+    writes.commit = commit
