@@ -12,12 +12,12 @@ _COMMIT_ALL = "self._SyncObj__raftCommitIndex = journal.last_index"
 RAFT_MUTANTS: dict[str, Defect] = {
     "acknowledge-before-sync": Defect(
         "Acknowledgements are sent before the entry is on disk.",
-        "node_failed",
+        "acknowledged",
         edit(Outbox.release, "job if promises else ", ""),
     ),
     "leader-counts-itself-before-sync": Defect(
         "The leader counts its own copy before it is on disk.",
-        "node_failed",
+        "acknowledged",
         edit(Raft._held_by_majority, "journal.durable_index", "journal.last_index"),
     ),
     "commit-by-a-minority": Defect(

@@ -139,13 +139,21 @@ def election_as_soon_as_the_promises_end(run: ScriptedRun) -> None:
 
 
 def _entry_on_one_disk(run: ScriptedRun, *, slow: Process, keeper: Process) -> None:
-    """Two nodes get an entry, but `slow` loses power before its sync. It then elects a leader with the third."""
+    """Two nodes get an entry, but `slow` loses power before its sync. It then elects a leader with the third.
+
+    `keeper` loses power too, with nothing on its disk but the entry. If it remembered the commit, it would stop itself
+    when the entry is overwritten, and the run would end before the check for lost writes.
+    """
     [third] = run.others(slow, keeper)
     connect_third = run.cut(third)
     _hang_disk(run, slow)
+    last_index = keeper.core.journal.last_index
     run.ask(run.leader, "create")
+    run.until("one disk has the entry", lambda: keeper.core.journal.durable_index > last_index)
+    _hang_disk(run, keeper)
     run.wait(TIMING["heartbeat_interval_ms"] + ROUND_TRIP_MS)
     heal = run.cut(keeper)
+    _power_cycle(run, keeper.machine)
     restarted = _power_cycle(run, slow.machine)
     run.world.network.break_connections(slow.node_id, third.node_id)
     connect_third()
