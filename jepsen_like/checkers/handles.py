@@ -10,6 +10,8 @@ A server in the simulator records these events. Each value names its `handle`, a
     handle_lingers   it is false and has not ended, although its process has run for `false_ms` since
     handle_release   `on_release` was called: its `outcome` (ok, fail or null), `until` when it ran, its last `value`
     handle_lapsed    its worker missed its deadline, disconnected or died, for the first time since it got this handle
+
+`host_rules.py` explains the event `transition`. Each exemption quotes the manual.
 """
 
 from __future__ import annotations
@@ -27,9 +29,8 @@ TRUE_AGAIN = "a handle that was false turned true again"
 NEVER_ENDED = "a handle was false and did not end"
 WRONG_RELEASE = "on_release did not run once, between the end of a handle and the next one"
 LOST_WITHOUT_CAUSE = "a worker that had kept its deadline was given up"
-# A handle whose TTL has expired ends with the sweep, or else when its node's lease lapses.
 RELEASE_MAX_NS = 3_000_000_000  # the documented timeout of `on_release`
-END_SLACK_MS = 5_000
+END_SLACK_MS = 5_000  # how much longer than a lease a false handle may take to end, while its process runs
 
 
 @dataclass
@@ -109,13 +110,22 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             others.pop(value["handle"], None)
         elif value["handle"] in others:
             errors.add(TRUE_AGAIN, f"{handle} is still true at event {event['index']} ({event['f']})")
-        elif value.get("reason") == "WORKER_LOST" and handle.was_live and not handle.has_lapsed_by(event):
+        elif value.get("reason") == "WORKER_LOST" and not _may_be_lost(handle, event):
             errors.add(LOST_WITHOUT_CAUSE, f"{handle} was taken from a worker whose deadline had not passed")
         elif value.get("false_ms", 0) > timeout_ms:
             errors.add(NEVER_ENDED, f"{handle} has been false for {value['false_ms']} ms at event {event['index']}")
-    for what in (*_wrong_releases(list(handles.values())), *_early_successors(list(handles.values()))):
+    for what in (*_wrong_releases(list(handles.values())), *_early_successors(list(handles.values()), history)):
         errors.add(WRONG_RELEASE, what)
     return errors.verdict(NAME, {"handles": len(handles)}, not_checked="" if handles else "no handle was recorded")
+
+
+def _may_be_lost(handle: Handle, event: Event) -> bool:
+    """Whether the handle may end with WORKER_LOST. One that its server got only after the lapse was never true.
+
+    Allowed by docs/embed/embed.md, "Why a handle ends": "A worker is stopping, has lost its connection, or has missed
+    its deadline."
+    """
+    return handle.has_lapsed_by(event) or not handle.was_live
 
 
 def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
@@ -126,33 +136,79 @@ def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
             yield f"{handle} was released again after on_release had succeeded"
         if len(handle.releases) > 1 and not handle.opened["value"]["release_veto"]:
             yield f"{handle} was released again, although its server has no veto"
-        if not handle.was_live:
-            continue
         place = (handle.server, handle.opened["key"])
         before, previous[place] = previous.get(place), handle
         if before is not None and not _was_released_by(before, handle.opened["time"]):
             yield f"{handle} was opened before on_release had ended for {before}"
 
 
-def _early_successors(handles: Sequence[Handle]) -> Iterator[str]:
-    """A live session leaves a worker only after `on_release`, or when the worker's deadline has passed."""
-    previous: dict[tuple[str, str, int], Handle] = {}  # by cluster, session and life
+def _early_successors(handles: Sequence[Handle], history: Sequence[Event]) -> Iterator[str]:
+    """A session leaves a worker only after `on_release`.
+
+    The nodes do not always wait for an embedded host. `dual_owner.py` checks the data path that its callback stops.
+
+    Allowed by `SessionHost`: "If this node loses its lease, however, other nodes take over without waiting for the
+    callback."
+    """
+    ends = [event for event in history if event["f"] == "transition" and event["value"]["to_state"] == "TERMINATED"]
+    previous: dict[str, Handle] = {}  # by session
     for handle in handles:
-        opened = handle.opened
-        if not handle.was_live or "worker" not in opened["value"]:
+        session_id = handle.opened["key"]
+        if "worker" not in handle.opened["value"]:
             continue
-        life = (opened["value"]["cluster"], opened["key"], opened["value"]["life"])
-        before, previous[life] = previous.get(life), handle
-        if before is not None and not before.has_lapsed_by(opened) and not _was_released_by(before, opened["time"]):
+        before = previous.get(session_id)
+        # A server may get such a handle long after it was made. It can only replace one whose release has failed.
+        # Allowed by `SessionHost`: "Never serve a client without a live handle."
+        if not handle.was_live:
+            if before is not None and before.server == handle.server and _has_vetoed(before):
+                del previous[session_id]
+            continue
+        previous[session_id] = handle
+        if before is not None and not _may_follow(before, handle, ends):
             yield f"{handle} was opened while the worker of {before} was within its deadline and had not released it"
 
 
+def _may_follow(before: Handle, handle: Handle, ends: Sequence[Event]) -> bool:
+    """Whether a worker may get this handle after `before`. `ends` are the transitions that have ended a life."""
+    # Allowed by docs/reference/never-two.md, "Workers": "That means the worker's confirmation, or the end of its last
+    # deadline."
+    if before.has_lapsed_by(handle.opened):
+        return True
+    # Allowed by docs/reference/never-two.md, "Workers": "The same worker gets a new handle only after it has answered."
+    if _was_released_by(before, handle.opened["time"]) and (before.server == handle.server or not _has_vetoed(before)):
+        return True
+    # Allowed by docs/reference/never-two.md, "Workers": "The session expires, or another node ends it | Its id stays
+    # reserved until the lease that the log had granted by then has expired."
+    return any(_is_involuntary(end, before) and end["index"] < handle.opened["index"] for end in ends)
+
+
+def _is_involuntary(end: Event, handle: Handle) -> bool:
+    """Whether this transition has ended the handle's session without a request from the handle's node."""
+    opened = handle.opened
+    is_later = end["key"] == opened["key"] and end["value"]["state_version"] > opened["value"]["state_version"]
+    return bool(is_later and (end["value"]["op"] == "sweep" or end["node"] != opened["node"]))
+
+
+def _has_vetoed(handle: Handle) -> bool:
+    """Whether the handle's last `on_release` has failed, and its server has the veto.
+
+    Allowed by `SessionHost`: "A failure or a timeout of `on_release` is then logged, and counts as a release."
+    """
+    has_failed = bool(handle.releases) and handle.releases[-1]["value"]["outcome"] == "fail"
+    return has_failed and bool(handle.opened["value"]["release_veto"])
+
+
 def _has_succeeded_in_time(release: Event) -> bool:
-    """A callback that outlasts its timeout has failed, even if it returns in the same instant, as after a pause."""
+    """A callback that outlasts its timeout has failed, even if it returns in the same instant, as after a pause.
+
+    Allowed by `SessionHost`: "If the callback raises or takes longer than three seconds, the session stays here, and
+    `raftstore status` names it. The next attempt calls the callback again, so it must be idempotent."
+    """
     return bool(release["value"]["outcome"] == "ok" and release["value"]["until"] < release["time"] + RELEASE_MAX_NS)
 
 
 def _was_released_by(handle: Handle, time: int) -> bool:
+    """Whether `on_release` has run and ended by then, if the server has that callback."""
     if not handle.opened["value"]["has_on_release"]:
         return True
     ends = [release["value"]["until"] for release in handle.releases]

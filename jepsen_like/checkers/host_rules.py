@@ -9,7 +9,8 @@ restored cluster has forgotten what the lost one did last.
     transition   an audit event, as soon as it is committed. It has the session's `value` too, unless the same log entry
                  has changed the session again. The `detail` of a binding transition is the binding.
 
-A life is named by the version at which it began, so nothing here relies on how the product distinguishes lives.
+A life is named by the version at which it began, so nothing here relies on how the product distinguishes lives. Each
+exemption quotes the manual.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ EVICTED = "a replayed or stale request evicted a live handle"
 
 BIRTHS = ("SessionCreated", "Revived")
 EVICTIONS = ("MOVED", "REPLACED", "NEW_LOGIN")  # reasons for a handle to end because of another call
-AFTERMATH_NS = 5_000_000_000  # For this long, an unsuccessful call may still make an owner release the session.
+AFTERMATH_NS = (
+    5_000_000_000  # For this long, a call with an unknown outcome may still make an owner release the session.
+)
 
 Finding = tuple[str, str]
 
@@ -50,10 +53,10 @@ class SessionHistory:
         births = (one["value"]["state_version"] for one in self.transitions if one["value"]["event"] in BIRTHS)
         return max((birth for birth in births if birth <= version), default=0)
 
-    def verified_life(self, call: Event) -> int | None:
-        """Return the life that a reconnect names, or None if it was read from another cluster."""
+    def verified_life(self, call: Event) -> int:
+        """Return the life that a reconnect names. One that was read from another cluster can only be inherited."""
         verified = call["value"]["verified"]
-        return self.life_at(verified["state_version"]) if verified["cluster"] == call["value"]["cluster"] else None
+        return self.life_at(verified["state_version"]) if verified["cluster"] == call["value"]["cluster"] else 0
 
     @cached_property
     def reconnects(self) -> list[tuple[Event, int, list[Event]]]:
@@ -68,7 +71,11 @@ class SessionHistory:
 
 
 def stories_of(history: Sequence[Event]) -> list[SessionHistory]:
-    """Split the history by cluster and session."""
+    """Split the history by cluster and session, so that a proof may count once more after a restore.
+
+    Allowed by docs/reference/never-two.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`, it is
+    unknown what the old cluster last acknowledged."
+    """
     stories: dict[tuple[str, str], SessionHistory] = defaultdict(SessionHistory)
     for event in history:
         if event["f"] in ("host_call", "host_made", "transition"):
@@ -111,7 +118,7 @@ def _proofs(story: SessionHistory) -> Iterator[Finding]:
         for earlier_life, earlier in counted:
             if earlier_life == life and _spends(earlier, calls[0]):
                 yield PROOF_TWICE, f"{what}, although {_words(earlier)} had spent its proof"
-        if all(story.verified_life(call) not in (None, life) for call in calls):
+        if all(story.verified_life(call) != life for call in calls):
             yield OTHER_LIFE, f"{what} in the life that began at version {life}"
         counted.append((life, calls[0]))
     unclaimed = Counter(call["value"]["binding"] for _, call in counted)
@@ -124,7 +131,10 @@ def _proofs(story: SessionHistory) -> Iterator[Finding]:
 
 
 def _logins(story: SessionHistory) -> Iterator[Finding]:
-    """A login begins one life if it succeeds, none if it is refused, and at most one otherwise."""
+    """A login begins one life if it succeeds, none if it is refused, and at most one otherwise.
+
+    Allowed by docs/embed/embed.md, "Results and errors": "`OutcomeUnknown` | Maybe, or in part."
+    """
     births = Counter(one["value"]["detail"] for one in story.transitions if one["value"]["event"] in BIRTHS)
     for call in story.calls:
         fields = call["value"]
@@ -142,20 +152,33 @@ def _evictions(story: SessionHistory) -> Iterator[Finding]:
     fresh = [call for call in story.calls if call not in stale]
     for handle in story.handles:
         end = handle.turned_false
-        if end is None or not handle.was_live or handle.reason not in EVICTIONS or end["value"]["is_drained"]:
+        if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
             continue
-        if handle.has_lapsed_by(end):  # It turned false at its worker's deadline, and learned of the call later.
-            continue
-        suspects = [call for call in stale if _may_act(call, end)]
-        if suspects and not any(_may_act(call, end) for call in fresh):
+        suspects = [call for call in stale if _was_in_flight(call, end, AFTERMATH_NS)]
+        if suspects and not any(_may_evict(call, end) for call in fresh):
             yield EVICTED, f"{handle} ended with {handle.reason} for {_words(suspects[-1])}, which came too late"
+
+
+def _has_other_cause(handle: Handle, end: Event) -> bool:
+    """Whether a stale call need not be what has cost this handle's client its connection."""
+    # It was false when its server got it, so it had no client to evict.
+    # Allowed by `SessionHost`: "Never serve a client without a live handle."
+    if not handle.was_live:
+        return True
+    # Allowed by docs/embed/workers.md, "When a worker or its node fails": "The node is drained. | Its handles end with
+    # `MOVED`, and the clients reconnect at another node."
+    if end["value"]["is_drained"] and handle.reason == "MOVED":
+        return True
+    # It turned false at its worker's deadline, and learned of the call later.
+    # Allowed by docs/embed/workers.md, "When a worker or its node fails": "After too long a pause its handles end."
+    return handle.has_lapsed_by(end)
 
 
 def _is_stale(story: SessionHistory, call: Event) -> bool:
     """Whether the call is a reconnect whose life had ended, or whose proof was spent, before it began."""
-    life = story.verified_life(call) if call["value"]["call"] == "reconnect" else None
-    if life is None:
+    if call["value"]["call"] != "reconnect":
         return False
+    life = story.verified_life(call)
     before = [one["value"] for one in story.transitions if one["index"] < call["index"]]
     version = call["value"]["verified"]["state_version"]
     if any(fields["to_state"] == "TERMINATED" and fields["state_version"] > version for fields in before):
@@ -166,10 +189,15 @@ def _is_stale(story: SessionHistory, call: Event) -> bool:
     )
 
 
-def _may_act(call: Event, event: Event) -> bool:
-    """Whether the call was in flight at that event, or may still have had effects."""
-    fields = call["value"]
-    aftermath_ns = 0 if fields["outcome"] == "ok" else AFTERMATH_NS
-    return call["index"] < event["index"] and (
-        fields["until"] is None or event["time"] <= fields["until"] + aftermath_ns
-    )
+def _may_evict(call: Event, event: Event) -> bool:
+    """Whether a fresh call explains this event. Only one with an unknown outcome does so after it has returned.
+
+    Allowed by docs/embed/embed.md, "Results and errors": "`OutcomeUnknown` | Maybe, or in part."
+    """
+    return _was_in_flight(call, event, AFTERMATH_NS if call["value"]["outcome"] == "info" else 0)
+
+
+def _was_in_flight(call: Event, event: Event, within_ns: int) -> bool:
+    """Whether the call was in flight at that event, or at most `within_ns` before it."""
+    until = call["value"]["until"]
+    return bool(call["index"] < event["index"] and (until is None or event["time"] <= until + within_ns))

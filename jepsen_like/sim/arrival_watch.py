@@ -1,13 +1,16 @@
-"""Checks during the run that `on_arrival` gets each session that waits for it.
+"""Checks during the run that `on_arrival` gets each session that is at its node without a handle.
 
-A session may have begun to wait while no server with that callback was there. The check applies only while one is, the
-node is healthy, and it has no other arrival in progress.
+A session may have begun to wait while no server with that callback was there. Each exemption quotes the manual.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
+from jepsen_like.checkers.handles import handles_of
+from jepsen_like.history import Event
 from jepsen_like.sim.host_program import Server
 from jepsen_like.sim.host_watch import POLL_NS, HostWatch
 from jepsen_like.sim.process import Process
@@ -15,15 +18,43 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore import SessionState
 from raftstore.protocol.ops import HANDLES_LEVEL
+from raftstore.store.node.host import backlog
 from raftstore.store.ownership import SessionRecord
+from raftstore.store.ownership.transitions import standing
 
 OFFER_MAX_NS = 1_000 * MS
-# For these reasons a session loses its binding although its client may still be connected. FAILOVER is left out: a
-# login or reconnect that times out halfway leaves it behind, and that client retries from its new address.
-CLIENT_MAY_STAY = (
-    *("WORKER_LOST", "LEASE_LAPSED", "AUTOMATIC_FAILOVER"),
-    *("FREEZE_TIMEOUT", "RESUME_TIMEOUT", "OWNER_RESTARTED", "MOVE_REFUSED"),
-)
+HALFWAY = ("FAILOVER", None)  # the reasons of a session that a call has fetched, but has not bound yet
+
+
+class NodeArrivals:
+    """What one process has done to get its sessions a handle."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._arrivals = process.node._runtime.bindings.arrivals
+        self._tried_until: dict[str, float] = {}  # when each session's last arrival ended, or infinity while it runs
+        self._arrivals._offered._work = partial(self._take_up, self._arrivals._offered._work)
+
+    async def _take_up(self, take_up: Callable[[str], Awaitable[object]], session_id: str) -> None:
+        self._tried_until[session_id] = math.inf
+        try:
+            await take_up(session_id)
+        finally:
+            self._tried_until[session_id] = self._process.world.scheduler.now
+
+    def is_under_way(self, session_id: str, since: int) -> bool:
+        """Whether the node has been working on this session's arrival since then, or has a reason to put it off."""
+        # Allowed by docs/embed/embed.md, "Results and errors": "A call rides out an election and waits for a dead
+        # owner's lease, within `timeout_ms`, about seven seconds by default."
+        if self._tried_until.get(session_id, -math.inf) >= since:
+            return True
+        # Allowed by `BACKLOG_WORKERS_MAX`: "The others are queued, at most once each."
+        offered = self._arrivals._offered
+        if session_id in offered._waiting and len(offered._workers) >= backlog.BACKLOG_WORKERS_MAX:
+            return True
+        # Allowed by docs/reference/reasons.md, "Reason codes": "The node refused before proposing anything, so the
+        # operation has no effect and never will."
+        return session_id in self._arrivals._refused and self._process.core.why_refused() is not None
 
 
 class ArrivalWatch:
@@ -36,8 +67,13 @@ class ArrivalWatch:
         self._nodes = nodes
         self._servers = servers
         self._session_ids = session_ids
+        self._arrivals: dict[Process, NodeArrivals] = {}
         self._waiting_since: dict[tuple[str, str, int], int] = {}  # by process, session and version
+        nodes.on_started.append(self._started)
         world.later(POLL_NS, self._poll)
+
+    def _started(self, process: Process) -> None:
+        self._arrivals[process] = NodeArrivals(process)
 
     def _poll(self) -> None:
         now = self._world.scheduler.now
@@ -47,7 +83,8 @@ class ArrivalWatch:
                 key = (process.name, record.session_id, record.state_version)
                 self._waiting_since[key] = previous.get(key, now)
                 if now - self._waiting_since[key] >= OFFER_MAX_NS:
-                    what = f"{record.session_id} ({record.reason or 'bound'}) waits at {process.name}"
+                    state = record.reason or SessionState(record.state).name
+                    what = f"{record.session_id} ({state}) waits at {process.name}"
                     self._world.violation("arrivals", f"{what}, and is not offered to on_arrival")
         self._world.later(POLL_NS, self._poll)
 
@@ -56,24 +93,105 @@ class ArrivalWatch:
 
     def _could_offer(self, process: Process) -> bool:
         since, cluster_map = self._world.scheduler.now - POLL_NS, process.core.replica.machine.cluster_map
-        if cluster_map is None or cluster_map.level < HANDLES_LEVEL or not self._nodes.is_good_since(process, since):
+        # Allowed by `SessionHost`: "The cluster must be at protocol level 4."
+        if cluster_map is None or cluster_map.level < HANDLES_LEVEL:
             return False
-        has_taker = any(server.takes_arrivals_since(since) for server in self._servers_at(process))
-        arrivals = process.runtime.bindings.arrivals
-        return has_taker and arrivals._offered.is_idle and not arrivals._refused
+        if not self._nodes.is_good_since(process, since):
+            return False
+        # Allowed by `SessionHost`: "Omit it if only the client can open a connection; such sessions then wait for
+        # `reconnect`."
+        # Allowed by docs/embed/workers.md, "When a worker or its node fails": "If there are none, their clients may
+        # reconnect anywhere."
+        return any(server.takes_arrivals_since(since) for server in self._servers_at(process))
 
     def _waiting_at(self, process: Process) -> list[SessionRecord]:
         records = filter(None, map(process.core.replica.machine.sessions.get, self._session_ids))
         return [record for record in records if record.owner == process.node_id and self._waits(process, record)]
 
     def _waits(self, process: Process, record: SessionRecord) -> bool:
-        """Whether the session lacks a handle, and no release is in the way."""
-        session_id, bindings = record.session_id, process.runtime.bindings
-        is_unreleased = bindings.unreleased.must_release(session_id)
-        if bindings.writes.is_leaving(session_id) and not process.core.raft.has_quorum:
-            return False  # The program has closed its handle, and the detach waits for a majority.
+        """Whether the session lacks a handle, and nothing excuses that."""
+        session_id = record.session_id
+        if record.state == SessionState.TERMINATED or process.runtime.bindings.current(session_id) is not None:
+            return False
+        if self._arrivals[process].is_under_way(session_id, self._world.scheduler.now - POLL_NS):
+            return False
+        return not (
+            self._awaits_release(process, record)
+            or _may_not_be_bound(process, record)
+            or self._is_left_to_its_client(process, record)
+        )
+
+    def _is_left_to_its_client(self, process: Process, record: SessionRecord) -> bool:
+        # Allowed by `SessionHandle.close`: "The client can reconnect within `reattach_window_ms`."
+        if record.reason == "DETACHED":
+            return True
+        # Allowed by `SessionHandle.close`: "If the cluster cannot record the change now, the node retries in the
+        # background."
+        if process.runtime.bindings.writes.is_leaving(record.session_id) and not process.core.raft.has_quorum:
+            return True
+        # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "The caller had given up, so the
+        # node does not act for the session, unless `on_late_commit` accepts it."
+        if record.reason == "LATE_COMMIT" or process.runtime.comeback.is_late(record):
+            return True
+        # Allowed by docs/reference/never-two.md, "Restored clusters": "No binding and no move survives. Each client may
+        # reattach for one window."
+        if record.reason == "RESTORED":
+            return True
+        events = [event for event in self._world.history if event.get("key") == record.session_id]
+        # Allowed by docs/reference/worker-protocol.md, "Requests": "If it fails, the session is only detached, and
+        # causes no `arrival`."
+        if _is_logging_out(events, record.owner):
+            return True
+        # Allowed by docs/embed/embed.md, "Results and errors": "Do not serve the client. It retries with a new proof or
+        # login."
+        is_halfway = record.state == SessionState.RECOVERING and record.reason in HALFWAY
+        return is_halfway and _has_open_call(events, record.owner)
+
+    def _awaits_release(self, process: Process, record: SessionRecord) -> bool:
+        if not process.runtime.bindings.unreleased.must_release(record.session_id):
+            return False
+        # Allowed by `SessionHost`: "The node waits for the callback before the session moves, ends, or is bound again
+        # here."
         if record.state == SessionState.ATTACHED:
-            return process.node.owns(session_id) and bindings.current(session_id) is None and not is_unreleased
-        is_vetoed = is_unreleased and any(session_id in one.failed_releases for one in self._servers_at(process))
-        is_left = record.state == SessionState.RECOVERING and record.reason in CLIENT_MAY_STAY
-        return is_left and record.binding is not None and not is_vetoed
+            return True
+        # Allowed by docs/embed/embed.md, "Sessions that leave and arrive": "Otherwise a callback that fails or times
+        # out keeps the session here, and its client is refused everywhere until a later call succeeds."
+        return any(record.session_id in server.failed_releases for server in self._servers_at(process))
+
+
+def _is_logging_out(events: Sequence[Event], node_id: str) -> bool:
+    """Whether a session's last handle belongs to this node, and its server has called `logout`."""
+    handles = list(handles_of(events).values())
+    return bool(handles) and handles[-1].opened["node"] == node_id and bool(handles[-1].logouts)
+
+
+def _has_open_call(events: Sequence[Event], node_id: str) -> bool:
+    """Whether a login or reconnect at this node has had an unknown outcome since a session was last bound."""
+    bound = (one["time"] for one in events if one["f"] == "transition" and one["value"]["to_state"] == "ATTACHED")
+    bound_at = max(bound, default=0)
+    calls = (one["value"] for one in events if one["f"] == "host_call" and one["node"] == node_id)
+    unknown = (call for call in calls if call["call"] != "migrate" and call["outcome"] == "info")
+    return any(call["until"] is None or call["until"] >= bound_at for call in unknown)
+
+
+def _may_not_be_bound(process: Process, record: SessionRecord) -> bool:
+    """Whether a rule of ownership keeps the node from acting for the session."""
+    runtime = process.runtime
+    # It has ended, and waits for the sweep.
+    # Allowed by docs/embed/embed.md, "Check the handle for each packet": "Without that option, it ends after `ttl_ms`."
+    # Allowed by `SessionHandle.close`: "The client can reconnect within `reattach_window_ms`."
+    # Allowed by docs/embed/strategies.md, "Partition policies": "With `terminate`, the cluster ends it when the owner's
+    # lease has expired (`OWNER_LOST`)."
+    if standing(runtime.machine, record, process.core.cluster_clock.now_ms()) is not None:
+        return True
+    # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "So no process may bind its sessions
+    # until its lease has expired, not even the new process (`OWNER_STILL_LIVE`)."
+    if record.state != SessionState.RECOVERING and record.owner_inc != runtime.incarnation and not record.transferred:
+        return True
+    # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "The old owner stops acting before it
+    # asks the cluster to hand the session over."
+    if record.state == SessionState.FROZEN and not record.transferred:
+        return True
+    # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "It acts again only for sessions that
+    # this state still binds to this process, and that it is not giving up."
+    return bool(runtime.owned.is_giving_up(record.session_id))

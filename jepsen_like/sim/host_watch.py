@@ -47,13 +47,24 @@ class HostWatch:
         self._world = world
         self._servers = servers
         self._health: dict[Process, NodeHealth] = {}
+        self.on_started: list[Callable[[Process], None]] = []  # called with each process, before it has a server
         world.later(POLL_NS, self._poll)
 
     def started(self, process: Process) -> None:
         self._health[process] = NodeHealth(process)
+        for callback in self.on_started:
+            callback(process)
 
     def is_good_since(self, process: Process, since: int) -> bool:
-        """Whether the process has held its lease with some reserve, and has run, at all times since then."""
+        """Whether the process has held its lease with some reserve, and has run, at all times since then.
+
+        The checks that need a node to act exempt one that has not.
+
+        Allowed by docs/embed/embed.md, "Why a handle ends": "The node was cut off, paused or blocked for too long."
+        Allowed by docs/embed/embed.md, "Why a handle ends": "The node is shutting down."
+        Allowed by docs/reference/never-two.md, "The lease": "A node may act for its sessions only while its lease is
+        valid, and one lease covers all of them."
+        """
         return self._health[process].is_good_since(since)
 
     @property
@@ -68,6 +79,10 @@ class HostWatch:
     def _poll(self) -> None:
         since = self._world.scheduler.now - self.timeout_ns
         for server in self._servers():
+            # A worker's fault may keep its last value from the node.
+            # Allowed by `SessionHost`: "The process crashes, or a worker loses its connection to the node."
+            # Allowed by `SessionHost`: "A worker misses its deadline, and the session gets its next handle before that
+            # worker has answered."
             if server.last_values and server.troubled_until < since and self.is_good_since(server.process, since):
                 server.note_due(since)
         self._world.later(POLL_NS, self._poll)

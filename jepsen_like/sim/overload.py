@@ -29,7 +29,10 @@ BYSTANDERS = 6  # how many clients go to other workers
 POLL_NS = 250 * MS
 PAUSE_NS = 1_500 * MS  # longer than a deadline
 SETTLE_MAX_NS = 40_000 * MS  # more than twice the time that the dearest callbacks of all clients take
-ARRIVALS_MAX = 3  # for each session and wave; a failed release or a refused call causes another one
+# For each session and wave. A failed release or a refused call causes another one.
+# Allowed by `SessionHost`: "It receives a new handle, with the client's last binding, for each session that is moved
+# here, is taken over, or is still here after an outage, a restart or a failed move."
+ARRIVALS_MAX = 3
 
 
 def _costing(loop: SimLoop, cost_ms: int, step: Callable[P, T]) -> Callable[P, T]:
@@ -60,7 +63,18 @@ class OverloadLoad(WorkerLoad):
         return {}
 
     def _lapsed(self, worker: WorkerProgram) -> None:
-        if worker not in self._struck and not self.world.is_ending:
+        """Allow a lapse only to the workers that the wave has struck.
+
+        Allowed by docs/embed/workers.md, "When a worker or its node fails": "A worker stops, dies or hangs."
+        Allowed by docs/embed/workers.md, "When a worker or its node fails": "After too long a pause its handles end."
+        Allowed by docs/embed/workers.md, "When a worker or its node fails": "The node stops or dies. | All handles end,
+        and calls raise `Unavailable` until it is back."
+        """
+        if worker in self._struck:
+            return
+        if self.world.is_ending:  # The end of a run has faults of its own.
+            super()._lapsed(worker)
+        else:
             self.world.violation("overload", f"{worker.name} lost its deadline to load alone")
 
     def _advance(self) -> None:

@@ -1,10 +1,12 @@
 """Checks the node's side of its workers during the run.
 
-After each step, the node's copy of each live handle is on its list, or its lease or TTL has ended. A worker learns of a
+After each step, the node's copy of each live handle is on its list, or its lease has ended. A worker learns of a
 removal only through that copy. The other rules apply only if the node is healthy:
 
 - A worker without a fault keeps its deadline, whatever happens to the others.
 - The sessions of a dead or stuck worker are detached or reassigned soon after its deadline.
+
+Each exemption quotes the manual.
 """
 
 from __future__ import annotations
@@ -39,10 +41,12 @@ class WorkerWatch:
         for session_id in owned.lacking(bindings._live.keys()):
             handle = bindings._live[session_id]
             # After a gap in the lease the handles end in slices. Until then their worker must get no new deadline.
+            # Allowed by docs/reference/never-two.md, "Workers": "Until each of those handles has ended and its event is
+            # queued, the node answers requests for a deadline with 0."
             has_had_gap = bindings.is_fencing and not self._has_deadline(process, handle.worker.requests.asked_by)
+            # Allowed by docs/reference/never-two.md, "Workers": "The deadline ends before the node's right does."
             has_lease = owned.own_until_ns > process.loop.clock() and not has_had_gap
-            has_ttl = handle.session.expires_at_ms > process.core.cluster_clock.now_ms()
-            if handle.reason is None and has_lease and has_ttl:
+            if handle.reason is None and has_lease:
                 self._world.violation(
                     "workers", f"{session_id} has left the list of {process.name}, but its handle lives"
                 )
@@ -53,7 +57,16 @@ class WorkerWatch:
         return any(one.name == name and one.deadline_at > now for one in self._workers_of(process))
 
     def lapsed(self, worker: WorkerProgram) -> None:
-        """Check that the worker had a reason to lose its deadline."""
+        """Check that the worker had a reason to lose its deadline.
+
+        Allowed by docs/embed/workers.md, "When a worker or its node fails": "A worker stops, dies or hangs."
+        Allowed by docs/reference/never-two.md, "Workers": "The worker is paused, or reads slowly | A late answer only
+        shortens its deadline, by rule 1."
+        Allowed by docs/reference/worker-protocol.md, "The rules": "When the connection ends, drop all handles and the
+        deadline."
+        Allowed by docs/reference/worker-protocol.md, "Errors": "It is also closed when 32 MiB of output are waiting for
+        you to read."
+        """
         since = self._world.scheduler.now - 2 * self._nodes.deadline_max_ns
         has_cause = worker.life.is_dead or worker.is_stopping or worker.is_overrun or worker.troubled_until > since
         if not has_cause and self._nodes.is_good_since(worker.process, since):
@@ -70,16 +83,30 @@ class WorkerWatch:
                 self._world.later(self._nodes.timeout_ns, self._check_taken, worker, handle, now)
 
     def _check_taken(self, worker: WorkerProgram, handle: BaseHandle, since: int) -> None:
-        """Check that the session was taken away. `handle` is the node's copy; skip it if something else ended it."""
+        """Check that the session was taken away. `handle` is the node's copy."""
         process, session_id = worker.process, handle.session_id
+        # Allowed by docs/reference/worker-protocol.md, "The rules": "You may serve the others again under the next
+        # deadline."
         has_stood_still = worker.stopped_at <= since and not worker.is_running
         if not has_stood_still or not self._nodes.is_good_since(process, since):
             return
         record = process.core.replica.machine.sessions.get(session_id)
-        if record is None or not is_same_binding(record, handle._record) or handle.reason not in (None, WORKER_LOST):
+        if record is None or not is_same_binding(record, handle._record):
             return
+        # A move or a call has ended the handle first, and has then failed. With `on_arrival`, see `arrival_watch.py`.
+        # Allowed by `SessionHost`: "Omit it if only the client can open a connection; such sessions then wait for
+        # `reconnect`."
+        if handle.reason not in (None, WORKER_LOST):
+            return
+        # The binding may stay as it is. A worker with a fault may not have read the arrival yet.
+        # Allowed by docs/embed/workers.md, "When a worker or its node fails": "Its sessions go to the workers that have
+        # `on_arrival`."
         others = [other for other in self._workers_of(process) if other is not worker]
-        may_have_got_it = (other.has_had(session_id, since) or other.troubled_until > since for other in others)
+        may_have_got_it = (_may_have_got(other, session_id, since) for other in others)
         if handle.reason is None or not any(may_have_got_it):
             detail = f"{session_id} is neither detached nor reassigned, although {worker.name} stopped at {since}"
             self._world.violation("workers", detail)
+
+
+def _may_have_got(worker: WorkerProgram, session_id: str, since: int) -> bool:
+    return worker.has_had(session_id, since) or (worker.options.has_on_arrival and worker.troubled_until > since)

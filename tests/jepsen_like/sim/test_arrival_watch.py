@@ -1,0 +1,115 @@
+"""The check of arrivals excuses one session for one reason, and never a whole node or a whole kind of session."""
+
+import asyncio
+from contextlib import nullcontext
+from dataclasses import replace
+
+import pytest
+
+from jepsen_like.sim.arrival_watch import OFFER_MAX_NS
+from jepsen_like.sim.defects import attribute, patched
+from jepsen_like.sim.plan import HostSettings
+from jepsen_like.sim.run import Options, run_plan
+from jepsen_like.sim.schedules_workers import LEASE_MS, WORKERS, Stage
+from jepsen_like.sim.script import Schedule, Usual
+from jepsen_like.sim.virtual_time import MS
+from raftstore import Reason, Unavailable
+from raftstore.store.node.host import arrivals
+
+pytestmark = pytest.mark.plain
+
+PLAN = replace(WORKERS, host=HostSettings(has_on_arrival=True), releases=False)
+WAIT_MS = 2 * OFFER_MAX_NS / MS
+
+
+def found_by(direct, defect=nullcontext, plan=PLAN):
+    with defect():
+        return run_plan(plan, Options(), Schedule(plan, direct).script).found
+
+
+async def refuse(request):
+    raise Unavailable(Reason.OVERLOADED, "for a moment")
+
+
+def logged_in(run):
+    """Log both clients in at a follower. Return it, and the other follower."""
+    run.until_ready()
+    owner, other = run.others(run.leader)
+    [server] = run.load.servers_at(owner)
+    for client in run.load.clients:
+        run.load.arrive(server, client, "login", Usual())
+    run.until("the clients are served", lambda: len(server.live_handles()) == len(run.load.clients))
+    return owner, other
+
+
+def test_a_session_that_an_operator_has_taken_over_must_be_offered():
+    def takeover(run):
+        stage, key = Stage(run), run.load.clients[0].key
+        taker = stage.distant.process
+        run.world.kill(stage.node.machine)
+        run.wait(2 * LEASE_MS)
+        version = taker.core.replica.machine.sessions.get(key).state_version
+        run.world.steer(taker, lambda: taker.node.failover(key, expected_version=version))
+        run.until("it is taken over", lambda: taker.core.replica.machine.sessions.get(key).reason == "FAILOVER")
+        worker = stage.load.start_worker(taker, stage.distant.options._replace(has_on_arrival=True))
+        run.until("it has arrived", lambda: worker.arrivals[key] > 0)
+
+    forgets_failovers = attribute(arrivals, "_CLIENT_MAY_STAY", lambda reasons: reasons - {"FAILOVER"})
+    assert found_by(takeover, plan=WORKERS) == ()
+    [(check, error)] = found_by(takeover, forgets_failovers, plan=WORKERS)
+    assert check == "arrivals" and "(FAILOVER)" in error
+
+
+def test_the_failover_of_a_reconnect_that_fails_halfway_is_left_to_its_client():
+    def half_a_reconnect(run):
+        owner, taker = logged_in(run)
+        client, writes = run.load.clients[0], taker.runtime.bindings.writes
+        run.world.kill(owner.machine)
+        run.wait(2 * LEASE_MS)
+        with patched(writes, "commit", refuse):
+            run.load.arrive(run.load.servers_at(taker)[0], client, "reconnect", Usual())
+            run.until("the call has failed", lambda: run.world.reached["reconnect OVERLOADED"] > 0)
+        run.wait(WAIT_MS)
+
+    assert found_by(half_a_reconnect) == ()
+
+
+def move(run, owner, taker, client):
+    session = owner.core.replica.machine.sessions.get(client.key)
+    node = owner.node.asked_by("operator")
+    run.world.steer(owner, lambda: node.migrate(client.key, expected_version=session.state_version, to=taker.node_id))
+
+
+def test_a_refused_arrival_must_be_offered_again():
+    def refused_arrival(run):
+        owner, taker = logged_in(run)
+        with patched(taker.runtime.bindings.writes, "commit", refuse):
+            move(run, owner, taker, run.load.clients[0])
+            run.until("the arrival is refused", lambda: bool(taker.runtime.bindings.arrivals._refused))
+        run.wait(WAIT_MS)
+
+    stays_refused = attribute(arrivals.Arrivals, "_offer_refused", lambda _: lambda self: None)
+    assert found_by(refused_arrival) == ()
+    assert [check for check, _ in found_by(refused_arrival, stays_refused)] == ["arrivals"]
+
+
+def test_an_arrival_in_progress_excuses_no_other_session():
+    def one_slow_arrival(run):
+        owner, taker = logged_in(run)
+        slow, forgotten = run.load.clients
+        bindings = taker.runtime.bindings
+        commit, offer = bindings.writes.commit, bindings.offer
+
+        async def commit_late(request):
+            await asyncio.sleep(2 * WAIT_MS / 1_000)
+            return await commit(request)
+
+        bindings.writes.commit = commit_late
+        bindings.offer = lambda session_id: session_id == slow.key and offer(session_id)
+        for client in (slow, forgotten):
+            move(run, owner, taker, client)
+        run.wait(WAIT_MS)
+        raise AssertionError("the session that was never offered went unnoticed")
+
+    [(check, error)] = found_by(one_slow_arrival)
+    assert check == "arrivals" and error.startswith("s1-")
