@@ -23,6 +23,7 @@ from jepsen_like.checkers import (
     cluster_time,
     dual_owner,
     eras,
+    handle_values,
     handle_writes,
     handles,
     host_rules,
@@ -56,6 +57,7 @@ CHECKERS: dict[str, Checker] = {
     lost_owners.NAME: lost_owners.check,
     handles.NAME: handles.check,
     host_rules.NAME: host_rules.check,
+    handle_values.NAME: handle_values.check,
     handle_writes.NAME: handle_writes.check,
 }
 ONE_BY_ONE = (linearizable.NAME, versions.NAME, leaders.NAME, shared_table.NAME)

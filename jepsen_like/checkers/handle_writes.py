@@ -1,9 +1,12 @@
-"""Did the writes of each handle mean what they said: its saves, the last value from its `on_release`, and its logout?
+"""Did the writes of each handle get through: its saves, renewals and logout, and the last value from its `on_release`?
+
+`handle_values.py` checks what the values were. It would accept a node that drops every last value, or starves a handle.
 
 Besides the events that `handles.py` and `host_rules.py` explain, the simulator records these. All values are unique.
 
     host_save    a call of `save` on a `handle`: its `value`, its `outcome` (ok, fail or info) and `until` when it ran
     host_logout  the same for `logout`, with the `reason` of a failure
+    host_renew   the node renews the handle that it made at this `state_version` in this `cluster`, `until` this time
     host_due     the node of this `handle` has had ample time to save its last value: since `on_release` returned, it
                  has long been healthy and has never lost its connection to the server
     host_made    a node made a handle at this `state_version` in this `cluster`. A paused worker may never see it.
@@ -11,56 +14,42 @@ Besides the events that `handles.py` and `host_rules.py` explain, the simulator 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from math import inf
+from typing import Any
 
 from jepsen_like.checkers.handles import Handle
-from jepsen_like.checkers.host_rules import BIRTHS, Finding, SessionHistory, stories_of
+from jepsen_like.checkers.host_rules import Finding, SessionHistory, stories_of
 from jepsen_like.checkers.lost_owners import ends_its_session
 from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.history import Event, Finals
 
 NAME = "handle_writes"
-OUT_OF_ORDER = "an older value replaced a newer one"
-WRONG_OUTCOME = "a save reported the wrong outcome"
 VALUE_LOST = "the last value that on_release returned was lost"
 STILL_ALIVE = "a logout reported the end of a life that went on"
+STARVED = "a call starved behind the saves of its own handle"
 
+COMMITS_AHEAD_MAX = 2  # the save in flight, and the one that carries the newest waiting value
 BETWEEN_BINDINGS = ("Renewed", "ValueChanged", "Detached")
 HANDS_ON = ("freeze", "reconnect")
 BY_CHOICE = ("MOVED", "REPLACED", "DETACHED")  # end reasons after which the node must save the last value
 
 
-class Write(NamedTuple):
-    """A value that a server has saved, or has returned from `on_release`."""
-
-    handle: Handle
-    call: Event
-
-    @property
-    def rank(self) -> tuple[int, int]:
-        """Its place in the order in which writes must take effect."""
-        return self.handle.opened["index"], self.call["index"]
-
-    def __str__(self) -> str:
-        return f"{self.call['value']['value']} (event {self.call['index']}) of {self.handle}"
-
-
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check the writes of all handles. "not checked" if there are no handles."""
-    errors = Errors(OUT_OF_ORDER, WRONG_OUTCOME, VALUE_LOST, STILL_ALIVE)
+    errors = Errors(VALUE_LOST, STILL_ALIVE, STARVED)
     faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
     rots = [fault for fault in faults if fault["value"].get("kind") == "rot"]
     losses = list(filter(ends_its_session, history))
+    renewals = [event for event in history if event["f"] == "host_renew"]
+    set_directly = {event["value"]["value"] for event in history if event["f"] == "host_set"}
     stories = [story for story in stories_of(history) if story.handles]
     for story in stories:
-        saved = _saved(story)
         findings = (
-            *_order(story, saved),
-            *_outcomes(story, saved),
-            *_overtaken_last_values(story, saved, rots),
-            *_overdue_last_values(story, saved, rots, losses),
+            *_overtaken_last_values(story, rots, set_directly),
+            *_overdue_last_values(story, rots, losses),
             *_logouts(story),
+            *_starved_calls(story, renewals),
         )
         for kind, what in findings:
             errors.add(kind, what)
@@ -76,67 +65,47 @@ def _last_value(handle: Handle) -> str | None:
     return handle.releases[-1]["value"]["value"] if handle.releases else None
 
 
-def _saved(story: SessionHistory) -> list[tuple[Event, Write]]:
-    """Return each transition that stored a handle's value, with the write that it came from."""
-    calls = (Write(handle, call) for handle in story.handles for call in (*handle.saves, *handle.releases))
-    writes = {write.call["value"]["value"]: write for write in calls if write.call["value"]["value"] is not None}
+def _stored_saves(story: SessionHistory, handle: Handle) -> list[tuple[Event, Event]]:
+    """Return each transition that stored a value of the handle's `save`, with that call."""
+    saves = {save["value"]["value"]: save for save in handle.saves}
     changes = (one for one in story.transitions if one["value"]["event"] == "ValueChanged")
-    return [(change, writes[value]) for change in changes if (value := change["value"].get("value")) in writes]
+    return [(change, saves[value]) for change in changes if (value := change["value"].get("value")) in saves]
 
 
-def _hides_a_value(story: SessionHistory, call: Event) -> bool:
-    """Whether a value was stored after this call that the history does not show."""
-    later = (one["value"] for one in story.transitions if one["index"] > call["index"])
-    return any(fields["event"] == "ValueChanged" and "value" not in fields for fields in later)
+# -- starvation --------------------------------------------------------------------------------------------------------
 
 
-# -- saves -------------------------------------------------------------------------------------------------------------
-
-
-def _order(story: SessionHistory, saved: Sequence[tuple[Event, Write]]) -> Iterator[Finding]:
-    """Writes take effect in the order of their calls, and none after the session was bound for another handle."""
-    newest: Write | None = None
-    for change, write in saved:
-        what = f"version {_version(change)} stores {write}"
-        if newest is not None and write.rank < newest.rank:
-            yield OUT_OF_ORDER, f"{what}, which is older than {newest}"
-        elif (rebound := _rebinding(story, write.handle, change)) is not None:
-            yield OUT_OF_ORDER, f"{what}, although version {_version(rebound)} had bound the session again"
-        else:
-            newest = write
-
-
-def _rebinding(story: SessionHistory, handle: Handle, change: Event) -> Event | None:
-    """Return a transition between the handle and the change that began a life, or that led to another handle."""
-    for transition in story.transitions:
-        event, version = transition["value"]["event"], _version(transition)
-        if event in BETWEEN_BINDINGS or not _version(handle.opened) < version < _version(change):
-            continue
-        if event in BIRTHS or any(version <= _version(other.opened) < _version(change) for other in story.handles):
-            return transition
-    return None
-
-
-def _outcomes(story: SessionHistory, saved: Sequence[tuple[Event, Write]]) -> Iterator[Finding]:
-    """A refused save never takes effect. When one succeeds, its value or a later one of its handle is stored."""
-    for change, write in saved:
-        if write.call["f"] == "host_save" and write.call["value"]["outcome"] == "fail":
-            yield WRONG_OUTCOME, f"version {_version(change)} stores {write}, which was refused"
+def _starved_calls(story: SessionHistory, renewals: Sequence[Event]) -> Iterator[Finding]:
+    """Waiting saves are merged, so few of them commit ahead of a call. Counting commits holds under any fault."""
     for handle in story.handles:
-        own = [(change["time"], write.call["index"]) for change, write in saved if write.handle is handle]
-        for save in handle.saves:
-            if save["value"]["outcome"] != "ok":
-                continue
-            is_stored = any(time <= save["value"]["until"] and index >= save["index"] for time, index in own)
-            if not is_stored and not _hides_a_value(story, save):
-                yield WRONG_OUTCOME, f"{Write(handle, save)} was acknowledged, but not stored"
+        stored = _stored_saves(story, handle)
+        if len(stored) <= COMMITS_AHEAD_MAX:
+            continue
+        own_renewals = (one for one in renewals if _is_renewal_of(one, handle))
+        for call in (*handle.saves, *handle.logouts, *own_renewals):
+            until = inf if call["value"]["until"] is None else call["value"]["until"]
+            ahead = [save for change, save in stored if call["index"] < change["index"] and change["time"] < until]
+            if call["f"] == "host_save":  # Its worker may read the response after later saves have committed.
+                ahead = [save for save in ahead if save["index"] < call["index"]]
+            if len(ahead) > COMMITS_AHEAD_MAX:
+                what = f"{call['f'].removeprefix('host_')} (event {call['index']}) of {handle}"
+                yield STARVED, f"the {what} waited for {len(ahead)} commits of the handle's own saves"
+
+
+def _is_renewal_of(renewal: Event, handle: Handle) -> bool:
+    opened = handle.opened
+    is_same_session = (renewal["key"], renewal["value"]["cluster"]) == (opened["key"], opened["value"]["cluster"])
+    return is_same_session and _version(renewal) == _version(opened)
 
 
 # -- last values -------------------------------------------------------------------------------------------------------
 
 
 def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
-    """Whether the node's copy of the session was corrupted meanwhile. Then the node cannot recognize its binding."""
+    """Whether the node's copy of the session was corrupted meanwhile. Then the node cannot recognize its binding.
+
+    Allowed by docs/reference/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects it."
+    """
     opened = handle.opened
     place = f"{opened['key']} at {opened['node']}"
     return any(rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"] for rot in rots)
@@ -151,14 +120,8 @@ def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_val
     return (was_late and not was_saved) or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
 
 
-def _is_overtaken(handle: Handle, before: Event, saved: Sequence[tuple[Event, Write]]) -> bool:
-    """Whether this change is a save of a lost predecessor, which committed after the handle's `on_release` began."""
-    is_foreign = any(change is before and write.handle is not handle for change, write in saved)
-    return is_foreign and before["index"] > handle.releases[-1]["index"]
-
-
 def _overtaken_last_values(
-    story: SessionHistory, saved: Sequence[tuple[Event, Write]], rots: Sequence[Event]
+    story: SessionHistory, rots: Sequence[Event], set_directly: Collection[str]
 ) -> Iterator[Finding]:
     """A process that ends a handle voluntarily saves its last value before it moves or reconnects the session."""
     by_version = {_version(one): one for one in story.transitions}
@@ -172,28 +135,41 @@ def _overtaken_last_values(
         leaving, before = by_version.get(version), by_version.get(version - 1)
         if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:
             continue
-        if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"] or handle.has_lapsed_by(leaving):
-            continue
-        if _is_overtaken(handle, before, saved):
-            continue
-        has_successor = any(handle.opened["index"] < one.opened["index"] < leaving["index"] for one in story.handles)
         found = before["value"].get("value", last_value)
-        if found != last_value and not has_successor and not _has_rotted(handle, leaving, rots):
+        # Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a
+        # takeover after a lost lease."
+        if found == last_value or found in set_directly:
+            continue
+        if not _may_leave_unsaved(story, handle, leaving) and not _has_rotted(handle, leaving, rots):
             what = f"{leaving['value']['op']} (event {leaving['index']}) found {found}"
             yield VALUE_LOST, f"on_release returned {last_value} for {handle}, but the {what}"
 
 
-def _overdue_last_values(
-    story: SessionHistory, saved: Sequence[tuple[Event, Write]], rots: Sequence[Event], losses: Sequence[Event]
-) -> Iterator[Finding]:
-    """However a handle has ended, its node saves the last value as soon as it can, unless the session has changed."""
+def _may_leave_unsaved(story: SessionHistory, handle: Handle, leaving: Event) -> bool:
+    # Allowed by `SessionHost`: "The process crashes, or a worker loses its connection to the node."
+    if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"]:
+        return True
+    # Allowed by `SessionHost`: "A worker misses its deadline, and the session gets its next handle before that worker
+    # has answered."
+    if handle.has_lapsed_by(leaving):
+        return True
+    # Allowed by `SessionHost`: "The cluster cannot save it before the session arrives again on the same node."
+    return any(handle.opened["index"] < one.opened["index"] < leaving["index"] for one in story.handles)
+
+
+def _overdue_last_values(story: SessionHistory, rots: Sequence[Event], losses: Sequence[Event]) -> Iterator[Finding]:
+    """However a handle has ended, its node saves the last value as soon as it can, unless the session has changed.
+
+    Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a takeover
+    after a lost lease."
+    """
     for handle in story.handles:
         due, last_value = handle.due, _last_value(handle)
         if due is None or _has_rotted(handle, due, rots) or _has_successor(story, handle, due):
             continue
         if _has_ended_with_owner(handle, due, losses):
             continue
-        own = {_version(change) for change, write in saved if write.handle is handle}
+        own = {_version(change) for change, _ in _stored_saves(story, handle)}
         since = [one for one in story.transitions if _version(one) > _version(handle.opened)]
         since = [one for one in since if one["index"] < due["index"]]
         is_unchanged = all(one["value"]["event"] in ("Renewed", "Detached") or _version(one) in own for one in since)
@@ -202,13 +178,22 @@ def _overdue_last_values(
 
 
 def _has_ended_with_owner(handle: Handle, until: Event, losses: Sequence[Event]) -> bool:
-    """Whether the policy "terminate" has ended the handle's life by then. Its transition may come much later."""
+    """Whether the policy "terminate" has ended the handle's life by then. Its transition may come much later.
+
+    Allowed by docs/embed/strategies.md, "Partition policies": "With `terminate`, the cluster ends it when the owner's
+    lease has expired (`OWNER_LOST`)."
+    """
     opened = handle.opened
     return any(loss["key"] == opened["key"] and opened["index"] < loss["index"] < until["index"] for loss in losses)
 
 
 def _has_successor(story: SessionHistory, handle: Handle, until: Event) -> bool:
-    """Whether a node has made a later handle by then. Several handles in a row may have the same version."""
+    """Whether a node has made a later handle by then. Several handles in a row may have the same version.
+
+    Allowed by `SessionHost`: "A worker misses its deadline, and the session gets its next handle before that worker has
+    answered."
+    Allowed by `SessionHost`: "The cluster cannot save it before the session arrives again on the same node."
+    """
     version = _version(handle.opened)
     made = [_version(one) for one in story.made if one["index"] < until["index"]]
     seen = [_version(one.opened) for one in story.handles if one.opened["index"] <= handle.opened["index"]]
@@ -219,7 +204,10 @@ def _has_successor(story: SessionHistory, handle: Handle, until: Event) -> bool:
 
 
 def _logouts(story: SessionHistory) -> Iterator[Finding]:
-    """A logout that succeeds, or finds the session ended, leaves no life behind. An expired one awaits the sweep."""
+    """A logout that succeeds, or finds the session ended, leaves no life behind. An expired one awaits the sweep.
+
+    Allowed by docs/embed/embed.md, "Check the handle for each packet": "Without that option, it ends after `ttl_ms`."
+    """
     for handle in story.handles:
         later = [one for one in story.transitions if _version(one) > _version(handle.opened)]
         for logout in handle.logouts:

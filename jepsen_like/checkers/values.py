@@ -36,7 +36,7 @@ class Operation:
     | a program's call         | its operations                                                         |
     |--------------------------|------------------------------------------------------------------------|
     | `login`                  | LOGIN, and BEGIN if it returned a handle                               |
-    | `reconnect`              | WRITE if it has a value, and BEGIN if it returned a handle             |
+    | `reconnect`              | WRITE with `returns` if it has a value, and BEGIN if it succeeded      |
     | with `if_unchanged`      | The WRITE has `expected`. Without a value, a success READs that value. |
     | `on_arrival`             | BEGIN, without `called`                                                |
     | `save`                   | WRITE with `handle`                                                    |
@@ -54,6 +54,7 @@ class Operation:
     outcome: str = "ok"  # "fail" if refused. "info" if unknown, which includes a canceled call and a killed caller.
     handle: str | None = None  # a unique name of the handle that begins or writes
     expected: str | None = None  # the only value that this write may replace
+    returns: str | None = None  # the handle that this write's `reconnect` has returned
     version: int = 0  # BEGIN: `handle.session.state_version`
     is_live: bool = False  # BEGIN: whether the handle was true at `returned`, or later
 
@@ -182,6 +183,7 @@ def _promised_order(operations: Sequence[Operation]) -> Iterator[Edge]:
     for one in sorted(operations, key=lambda one: (one.kind != BEGIN, one.called)):
         if one.handle is not None:
             by_handle[one.handle].append(one)
+    yield from ((one, by_handle[one.returns][0]) for one in operations if one.returns in by_handle)
     for of_handle in by_handle.values():
         yield from pairwise(of_handle)
     for earlier, later in permutations((one for one in operations if one.kind == BEGIN), 2):

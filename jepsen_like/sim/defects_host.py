@@ -53,6 +53,14 @@ def _any_life(original: Any) -> Any:
     return check
 
 
+def _any_value(original: Any) -> Any:
+    def check(self: Any, record: Any) -> None:
+        self._expected_value = None
+        original(self, record)
+
+    return check
+
+
 def _continues_after_create(original: Any) -> Any:
     async def step_here(self: Any, record: Any) -> Any:
         bound = await original(self, record)
@@ -113,6 +121,11 @@ HOST_MUTANTS: dict[str, Defect] = {
         "A reconnect continues the session's current life instead of the one that the program verified.",
         "host_rules",
         attribute(Reconnect, "_check", _any_life),
+    ),
+    "if-unchanged-ignored": Defect(
+        "A reconnect with `if_unchanged` binds the session although its value has changed.",
+        "handle_values",
+        attribute(Reconnect, "_check", _any_value),
     ),
     "login-begins-two-lives": Defect(
         "A login mistakes the session that it has just created for a previous life, and replaces it.",

@@ -6,7 +6,6 @@ The defects without a number concern handles too. They are here because a schedu
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from typing import Any
 
 from jepsen_like.sim.defects import Defect, attribute, edit, several
@@ -14,12 +13,14 @@ from jepsen_like.sim.virtual_time import MS
 from raftstore.client.worker.link import NodeLink
 from raftstore.store.core.lease import GIVEN_UP, LEASE_LAPSED
 from raftstore.store.core.replica import LATE_COMMIT, Replica
-from raftstore.store.node.host import arrivals, writes
+from raftstore.store.node.host import arrivals
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import HostCallbacks
+from raftstore.store.node.host.undecided import UndecidedWrites
 from raftstore.store.node.host.unreleased import Unreleased
+from raftstore.store.node.host.write_queue import WriteQueue
 from raftstore.store.node.serving.releases import Releases
 from raftstore.store.node.workers import deadline, worker
 from raftstore.store.node.workers.deadline import Deadline
@@ -172,8 +173,18 @@ WORKER_MUTANTS: dict[str, Defect] = {
     ),
     "saves-race-each-other": Defect(
         "A handle's saves do not take turns, so one that is retried overwrites a later one.",
+        "handle_values",
+        attribute(WriteQueue, "save", lambda _: lambda self, save, write: write(save)),
+    ),
+    "arrival-misses-a-save": Defect(
+        "`on_arrival` gets a handle while a save of the previous one can still commit.",
+        "handle_values",
+        attribute(UndecidedWrites, "track", lambda _: lambda self, record, commit: commit),
+    ),
+    "saves-starve-their-handle": Defect(
+        "Waiting saves are not merged, so a renewal or a logout waits for a commit of each.",
         "handle_writes",
-        attribute(writes, "_holding", lambda _: lambda lock, time: nullcontext()),
+        edit(WriteQueue.save, "if self.turns.is_free:", "if True:"),
     ),
     "no-arrival-after-a-pause": Defect(
         "Sessions that came back with the lease while no worker was there are never offered to `on_arrival`.",

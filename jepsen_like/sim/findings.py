@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from jepsen_like.sim.scenes import Scene, ailing, busy_servers, callers, calm, races, under, usual
+from jepsen_like.sim.scenes import Scene, ailing, busy_servers, busy_writers, callers, calm, races, under, usual
 from jepsen_like.sim.script import SESSIONS
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.protocol.ops import BULK_ENTRY_BYTES_MIN
@@ -91,6 +91,7 @@ FINDINGS: dict[str, Finding] = {
     "counter-not-spent": Finding(busy_servers, 1),
     "replay-evicts": Finding(busy_servers, 0),
     "reconnect-into-any-life": Finding(busy_servers, 0),
+    "if-unchanged-ignored": Finding(busy_writers, 0),
     "login-begins-two-lives": Finding(busy_servers, 0),
     "last-value-dropped": Finding(busy_servers, 0),
     "arrival-not-offered": Finding(busy_servers, 0),
@@ -226,6 +227,7 @@ WORDS: dict[str, str] = {
     "counter-not-spent": "had spent its proof",
     "replay-evicts": "which came too late",
     "reconnect-into-any-life": "in the life that began",
+    "if-unchanged-ignored": "both replaced",
     "login-begins-two-lives": "began 2 lives",
     "last-value-dropped": "on_release returned",
     "arrival-not-offered": "is not offered",
@@ -241,7 +243,9 @@ WORDS: dict[str, str] = {
     "lost-worker-costs-the-others": "whose deadline had not passed",
     "dead-worker-keeps-its-sessions": "neither detached nor reassigned",
     "detach-spares-the-handle": "but its handle lives",
-    "saves-race-each-other": "which is older than",
+    "saves-race-each-other": "no order fits",
+    "arrival-misses-a-save": "precedes begin",
+    "saves-starve-their-handle": "commits of the handle's own saves",
     "no-arrival-after-a-pause": "is not offered",
     "late-last-value-ignored": "still unsaved",
     "last-value-waits-for-a-move": "still unsaved",

@@ -16,12 +16,13 @@ from random import Random
 from typing import Any, NamedTuple
 
 from jepsen_like.sim.arrival_watch import ArrivalWatch
-from jepsen_like.sim.host_program import HostProgram, Server
+from jepsen_like.sim.host_program import HostProgram, Server, text_of
 from jepsen_like.sim.host_steps import Transitions, record_operations
 from jepsen_like.sim.host_watch import HostWatch
 from jepsen_like.sim.host_writes import HandleWriter, outcome_of, reason_of
-from jepsen_like.sim.load import Known, SimLoad
+from jepsen_like.sim.load import Done, Known, SimLoad, Taken, observe
 from jepsen_like.sim.process import Process
+from jepsen_like.sim.value_traffic import ValueTraffic
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore import Binding, RaftstoreError, Reason, Session, SessionHandle, SessionState, Table
@@ -55,6 +56,7 @@ VERIFY_S = (0, 0, 0, 0.005, 0.1)  # how long a server takes to verify a client
 TIMEOUTS_MS = (None, None, None, None, 30, 400)
 TTLS_MS = (None, None, None, 2_000, 15_000)
 LONG_TTL_MS = 600_000
+IF_UNCHANGED = 0.4  # the share of a write-heavy run's reconnects that have this option
 REMEMBERED = 4  # how many of a client's recent requests an attacker has recorded
 RETRY_MS = 500  # the retry interval of an unserved client after the faults are healed
 MUST_LOG_IN = (Reason.SESSION_NOT_FOUND, Reason.SESSION_TERMINATED, Reason.TOKENS_EXHAUSTED)
@@ -104,6 +106,11 @@ class HostLoad(SimLoad):
         self.nodes = HostWatch(world, self._living_servers)
         ArrivalWatch(world, self.nodes, self._living_servers, [client.key for client in self.clients])
         Transitions(world)
+        self.traffic = ValueTraffic(world, self._begin_anywhere, self._served_slots)
+        assert self.plan.host is not None
+        self._is_write_heavy = self.plan.host.is_write_heavy
+        if self._is_write_heavy:
+            self.traffic.start()
 
     def started(self, process: Process) -> None:
         super().started(process)
@@ -153,6 +160,38 @@ class HostLoad(SimLoad):
         else:
             self.begin(way, process, self.clients[known.slot], rng)
 
+    def _begin_anywhere(self, way: str, slot: int, rng: Random) -> None:
+        if (process := self.any_node(rng)) is None:
+            return
+        if way == "get":
+            super().do(process, self.known[slot], way, rng)
+        else:
+            self.begin(way, process, self.clients[slot], rng)
+
+    def note_call(
+        self, process: Process, known: Known, kind: str, value: dict[str, Any], rng: Random
+    ) -> tuple[Taken, Done]:
+        """A low-level `get` is also a read for the model of values."""
+        taken, noted = super().note_call(process, known, kind, value, rng)
+        since = self.world.scheduler.now
+
+        def done(outcome: str, reason: str | None, session: Session | None) -> None:
+            noted(outcome, reason, session)
+            if kind == "get" and outcome == "ok" and session is not None:
+                self._record_read(process, session, since)
+
+        return taken, done
+
+    def _record_read(self, process: Process, session: Session, since: int) -> None:
+        if session.state is not SessionState.TERMINATED:
+            read = {"value": text_of(session.value), "state_version": session.state_version, "since": since}
+            self._record("host_get", process, session.session_id, **read)
+
+    def _record(self, f: str, process: Process, key: str, **fields: Any) -> dict[str, Any]:
+        entry = {"cluster": process.core.raft.cluster_id, **fields}
+        self.world.record("observer", "info", f, key=key, value=entry, node=process.node_id)
+        return entry
+
     def do(
         self, process: Process, known: Known, kind: str, rng: Random, *, then: Then = _nothing, to: str | None = None
     ) -> None:
@@ -177,8 +216,10 @@ class HostLoad(SimLoad):
             elif rng.random() < 0.5:
                 request = request._replace(binding=self.new_binding(rng))
             self._send(process, client, lambda at: self._reconnect(at, client, request, verified, rng), rng, then)
-        elif way in ("save", "close", "logout"):
+        elif way in ("save", "save_once", "close", "logout"):
             self._use_handle(way, client, rng, then)
+        elif way == "set_value":
+            self._set_value(client, rng, then)
         elif way in ("migrate", "terminate"):
             self._operate(way, process, client, to or rng.choice(self.world.node_ids), then)
         else:
@@ -251,9 +292,10 @@ class HostLoad(SimLoad):
 
     async def _come_back(self, server: Server, client: HostClient, request: ReconnectRequest, rng: Random) -> None:
         """Verify the client and reconnect it. If its session has ended, log in instead."""
-        process = server.process
+        process, since = server.process, self.world.scheduler.now
         try:
             session = await server.host.get(client.key)
+            self._record_read(process, session, since)
             await asyncio.sleep(rng.choice(VERIFY_S))
             await self._reconnect(server, client, request, Verified(session, process.core.raft.cluster_id), rng)
         except RaftstoreError as problem:
@@ -264,17 +306,23 @@ class HostLoad(SimLoad):
     async def _reconnect(
         self, server: Server, client: HostClient, request: ReconnectRequest, verified: Verified, rng: Random
     ) -> None:
-        call = server.host.reconnect(
+        host = server.host
+        value = self.new_value() if rng.random() < 0.3 else None
+        if_unchanged = self._is_write_heavy and rng.random() < IF_UNCHANGED
+        call = host.reconnect(
             verified.session,
             binding=request.binding,
             counter=request.counter,
             token=None if request.token is None else request.token.encode(),
-            value=self.new_value() if rng.random() < 0.3 else None,
+            value=value,
+            if_unchanged=if_unchanged,
             **self._call_options(rng),
         )
         asked = {
             **request._asdict(),
             "binding": request.binding.transport_id,
+            "value": text_of(value),
+            "expected": text_of(verified.session.value) if if_unchanged else None,
             "verified": {"cluster": verified.cluster, "state_version": verified.session.state_version},
         }
         await self._bind("reconnect", server, client, call, asked)
@@ -294,8 +342,8 @@ class HostLoad(SimLoad):
     async def _recorded(
         self, kind: str, process: Process, client: HostClient, call: Awaitable[Any], asked: dict[str, Any]
     ) -> Any:
-        entry = {"call": kind, "cluster": process.core.raft.cluster_id, **asked, "outcome": "info", "until": None}
-        self.world.record("observer", "info", "host_call", key=client.key, value=entry, node=process.node_id)
+        f = "host_set" if kind == "set_value" else "host_call"
+        entry = self._record(f, process, client.key, call=kind, **asked, outcome="info", until=None)
         try:
             result = await call
         except RaftstoreError as problem:
@@ -304,7 +352,7 @@ class HostLoad(SimLoad):
         else:
             entry["outcome"] = "ok"
             if isinstance(result, SessionHandle):
-                entry["got_value"] = None if result.value is None else result.value.decode()
+                entry["got_value"] = text_of(result.value)
             return result
         finally:
             entry["until"] = self.world.scheduler.now + (self._lingers_ms() * MS if entry["outcome"] == "info" else 0)
@@ -340,6 +388,25 @@ class HostLoad(SimLoad):
 
         self._run(asked, work, then)
 
+    def _set_value(self, client: HostClient, rng: Random, then: Then) -> None:
+        """Have another program on the owner's machine replace the value, with the low-level API."""
+        known = self.known_as(client.key)
+        session = known.session
+        owner = None if session is None else self.world.running(session.owner)
+        if session is None or owner is None:
+            then("fail", None)
+            return
+        value, version = f"set-{rng.getrandbits(48):x}", session.state_version
+
+        async def work() -> None:
+            asked = {"expected_version": version, "value": value, "timeout_ms": None}
+            taken, done = self.note_call(owner, known, "set_value", asked, rng)
+            set_value = partial(owner.node.set_value, client.key, expected_version=version, value=value.encode())
+            call = observe(owner, "set_value", set_value, taken, done)
+            await self._recorded("set_value", owner, client, call, {"value": value, "state_version": version})
+
+        self._run(owner, work, then)
+
     # --- after the faults ------------------------------------------------------------------------------------
     def keep_one_client(self, process: Process) -> None:
         """From now on, every unserved client retries, unless it is up to its server to reach it."""
@@ -370,6 +437,9 @@ class HostLoad(SimLoad):
 
     def _is_served(self, client: HostClient) -> bool:
         return any(server.live_handle(client.key) for server in self._running_servers())
+
+    def _served_slots(self) -> list[int]:
+        return [slot for slot, client in enumerate(self.clients) if self._is_served(client)]
 
     def unserved(self, table: Table) -> list[str]:
         waiting = [f"a call for {client.key} has not returned" for client in self.clients if client.calls]

@@ -57,6 +57,11 @@ def draw_options(plan: Plan, name: str) -> ServerOptions:
     )
 
 
+def text_of(value: bytes | None) -> str | None:
+    """Return a session's value as a history shows it."""
+    return None if value is None else value.decode()
+
+
 @dataclass
 class Watched:
     """A handle, and its state as last observed by its server."""
@@ -168,6 +173,7 @@ class Server(ABC):
                 cluster=self.process.core.raft.cluster_id,
                 state_version=handle.session.state_version,
                 binding=handle.binding.transport_id,
+                value=text_of(handle.value),
                 has_on_release=self.options.has_on_release,
                 release_veto=self.options.release_veto,
                 **self._opened(watched),
@@ -224,12 +230,17 @@ class Server(ABC):
         self.last_values.pop(handle, None)
         if last_value is None:
             return None
+        # Allowed by `SessionHost`: "If the callback raises or takes longer than three seconds, the session stays here,
+        # and `raftstore status` names it."
         if self._world.scheduler.now - began < RELEASE_MAX_S * 1_000 * MS * IN_TIME:
             self.last_values[handle] = self._world.scheduler.now
         return last_value.encode()
 
     def note_due(self, since: int) -> None:
-        """Record that the node must have saved the last values from before `since`, if it could receive them."""
+        """Record that the node must have saved the last values from before `since`, if it could receive them.
+
+        Allowed by `SessionHost`: "The process crashes, or a worker loses its connection to the node."
+        """
         for handle in [handle for handle, returned_at in self.last_values.items() if returned_at < since]:
             del self.last_values[handle]
             if self.connection is not None and self._all[handle].connection is self.connection:

@@ -17,6 +17,7 @@ from jepsen_like.sim.process import Process
 from jepsen_like.sim.world import World
 from raftstore import Node
 from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.types import Session
@@ -33,6 +34,7 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime.execute = partial(_recorded, load, process, runtime.execute)
     runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
     runtime.bindings.writes.detach_later = partial(_detached_later, load, process, runtime.bindings.writes.detach_later)
+    runtime.bindings.writes.renew = partial(_renewed, load.world, process, runtime.bindings.writes.renew)
     runtime.bindings.open = partial(_made, load.world, process, runtime.bindings.open)
 
 
@@ -40,6 +42,17 @@ def _made(world: World, process: Process, make: Callable[..., object], record: S
     value = {"cluster": process.core.raft.cluster_id, "state_version": record.state_version}
     world.record("observer", "info", "host_made", key=record.session_id, value=value, node=process.node_id)
     return make(record, *more)
+
+
+async def _renewed(
+    world: World, process: Process, renew: Callable[..., Awaitable[None]], handle: BaseHandle, ttl_ms: int
+) -> None:
+    value = {"cluster": process.core.raft.cluster_id, "state_version": handle._record.state_version, "until": None}
+    world.record("observer", "info", "host_renew", key=handle.session_id, value=value, node=process.node_id)
+    try:
+        await renew(handle, ttl_ms)
+    finally:
+        value["until"] = world.scheduler.now
 
 
 def _detached_later(

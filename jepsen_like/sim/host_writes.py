@@ -1,4 +1,4 @@
-"""The saves and logouts of a server's handles. `checkers/handle_writes.py` checks what they record.
+"""The saves and logouts of a server's handles. `checkers/handle_values.py` and `handle_writes.py` judge them.
 
 A plain server makes one call and waits for it. A varied one behaves like a packet loop, which cannot wait for a commit:
 it starts several saves as tasks, cancels some, and gives others little time. It also repeats a logout that failed.
@@ -21,6 +21,7 @@ APART_S = (0, 0, 0.002, 0.02, 0.06)  # between two saves of a burst
 TIMEOUTS_MS = (None, None, None, 1, 5, 60)
 CANCELLED = 0.2  # the share of saves that their caller abandons
 CANCEL_MEAN_S = 0.01
+HURRIED = 0.1  # the share of a stream's saves that draw a timeout. With more, too few of them would queue up.
 LOGOUT_TRIES = 3
 LOGOUT_AGAIN_S = (0, 0.05, 1.0)
 
@@ -41,16 +42,26 @@ class HandleWriter:
         if not self._is_varied:
             await self._save(None)
             return
-        loop, rng = asyncio.get_running_loop(), self._rng
         saves = []
-        for _ in range(rng.choice(SAVES)):
-            saves.append(loop.create_task(self._try_save(rng.choice(TIMEOUTS_MS))))
-            if rng.random() < CANCELLED:
-                loop.call_later(rng.expovariate(1 / CANCEL_MEAN_S), saves[-1].cancel)
-            await asyncio.sleep(rng.choice(APART_S))
+        for _ in range(self._rng.choice(SAVES)):
+            saves.append(self._start_save(self._rng.choice(TIMEOUTS_MS)))
+            await asyncio.sleep(self._rng.choice(APART_S))
         for save in saves:
             with suppress(asyncio.CancelledError):
                 await save
+
+    async def save_once(self) -> None:
+        """Make one save of a steady stream."""
+        timeout_ms = self._rng.choice(TIMEOUTS_MS) if self._rng.random() < HURRIED else None
+        with suppress(asyncio.CancelledError):
+            await self._start_save(timeout_ms)
+
+    def _start_save(self, timeout_ms: int | None) -> asyncio.Task[None]:
+        loop, rng = asyncio.get_running_loop(), self._rng
+        save = loop.create_task(self._try_save(timeout_ms))
+        if rng.random() < CANCELLED:
+            loop.call_later(rng.expovariate(1 / CANCEL_MEAN_S), save.cancel)
+        return save
 
     async def _try_save(self, timeout_ms: int | None) -> None:
         if self._handle:  # Otherwise the value could follow the one that `on_release` returns.

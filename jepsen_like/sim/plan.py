@@ -123,6 +123,7 @@ class HostSettings(NamedTuple):
     workers: int = 0  # worker processes per node; with 0, the server runs in the node's process
     is_varied: bool = False  # whether each server draws its own options, and overlaps and repeats its calls
     costs: Costs | None = None  # set in a run of `overload.py`; otherwise work takes no time
+    is_write_heavy: bool = False  # whether the run has `value_traffic.py`, and reconnects with `if_unchanged`
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,9 @@ CROWD_TTL_MS = 10_000  # With a shorter one, renewals would dominate the run.
 SHORT_BACKLOG = 0.7  # the share of crowded seeds in which a node works on few sessions at a time
 SMALL_BOUNDS = 0.4
 UPGRADED = 0.15  # the share that starts at the last protocol level without handles
+WRITE_HEAVY = 0.4  # the share in which servers save faster than the cluster commits
+SLOW_SYNC_MS = 40
+SHORT_TTL_MS = 3_000
 
 
 def with_varied_hosts(plan: Plan) -> Plan:
@@ -31,6 +34,16 @@ def with_varied_hosts(plan: Plan) -> Plan:
     for add in (_with_small_bounds, _with_crowd, _with_upgrade):
         plan = add(plan, Random(f"hosts:{add.__name__}:{plan.seed}"))
     return plan
+
+
+def with_heavy_writes(plan: Plan) -> Plan:
+    """Let some varied servers save steadily, with a short TTL. On slow disks, few saves outpace the commits."""
+    rng = Random(f"hosts:_with_heavy_writes:{plan.seed}")
+    if plan.host is None or not plan.host.is_varied or rng.random() >= WRITE_HEAVY:
+        return plan
+    ttl_ms = CROWD_TTL_MS if plan.keys in CROWDS else SHORT_TTL_MS
+    host = plan.host._replace(is_write_heavy=True, keep_alive=True, ttl_ms=ttl_ms)
+    return replace(plan, host=host, sync_max_ms=max(plan.sync_max_ms, SLOW_SYNC_MS))
 
 
 def _with_small_bounds(plan: Plan, rng: Random) -> Plan:

@@ -56,6 +56,11 @@ def busy_servers(seed: int) -> Plan:
     return replace(_busy(seed, seconds=12, every_ms=150), faults=faults, host=host, has_values=True, takeover="auto")
 
 
+def busy_writers(seed: int) -> Plan:
+    """As `busy_servers`, but the servers save steadily, and some reconnects have `if_unchanged`."""
+    return replace(busy_servers(seed), host=HostSettings(keep_alive=True, is_write_heavy=True))
+
+
 def calm(
     names: str, mode: str = SHARED, *, seconds: int = 12, clients: int = 12, change_ms: int = 20, hooks: bool = False
 ) -> Scene:

@@ -11,6 +11,7 @@ from jepsen_like.sim.bounds import BACKLOG_WORKERS
 from jepsen_like.sim.host_clients import HostLoad
 from jepsen_like.sim.host_program import POLL_MS
 from jepsen_like.sim.plan import HostSettings
+from jepsen_like.sim.plan_hosts import SLOW_SYNC_MS
 from jepsen_like.sim.script import Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.worker_clients import WorkerLoad
@@ -19,6 +20,7 @@ from jepsen_like.sim.worker_program import WorkerProgram
 LEASE_MS = 1_500
 LONG_NS = 3 * LEASE_MS * MS
 DRIFT_PPM = 50_000
+TTL_MS = 5_000  # With a shorter one, other callers come just as the session would expire.
 STALL_MS = 1_200  # more than `loop_stall_max_ms`
 
 
@@ -156,6 +158,26 @@ def overlapping_saves(run: ScriptedRun) -> None:
     for number, after_ms in enumerate((0, 20, 200)):
         stage.load.begin("save", stage.node, stage.load.clients[0], Random(number))
         run.wait(after_ms)
+    run.do(stage.node, "get")
+
+
+def reload_during_a_save(run: ScriptedRun) -> None:
+    """A worker without `on_release` stops while its save waits for the disks. Its sibling takes arrivals."""
+    stage = Stage(run)
+    for machine in run.world.machine_list:
+        machine.disk.stalls_until = run.world.scheduler.now + 300 * MS
+    stage.load.begin("save", stage.node, stage.load.clients[0], Random(0))
+    run.wait(10)
+    stage.worker.stop()
+    run.wait(1_000)
+    run.do(stage.node, "get")
+
+
+def steady_saves(run: ScriptedRun) -> None:
+    """A server saves faster than the cluster commits, for longer than the TTL. Then it logs the client out."""
+    stage = Stage(run)
+    stage.load.traffic.stream(0, 2 * TTL_MS, "logout")
+    run.wait(2 * TTL_MS + 1_000)
 
 
 def paused_machine(run: ScriptedRun) -> None:
@@ -193,6 +215,8 @@ WORKERS = replace(quiet_plan(lease_ttl_ms=LEASE_MS), host=HostSettings(workers=2
 DRIFTING = replace(WORKERS, timing=WORKERS.timing | {"max_clock_drift_ppm": DRIFT_PPM})
 ONE_AT_A_TIME = replace(WORKERS, keys=3, bounds={BACKLOG_WORKERS: 1})
 WITH_ARRIVALS = replace(WORKERS, host=HostSettings(has_on_arrival=True, workers=2))
+NO_RELEASES = replace(WITH_ARRIVALS, releases=False)
+KEPT_ALIVE = replace(WORKERS, host=HostSettings(TTL_MS, keep_alive=True, workers=2), sync_max_ms=SLOW_SYNC_MS)
 EMBEDDED = replace(WORKERS, host=HostSettings(), keys=3)
 WORKER_SCHEDULES: dict[str, Schedule] = {
     "deadline-counts-from-the-answer": Schedule(WORKERS, late_answer_and_a_pause),
@@ -208,6 +232,8 @@ WORKER_SCHEDULES: dict[str, Schedule] = {
     "dead-worker-keeps-its-sessions": Schedule(WORKERS, killed_worker),
     "detach-spares-the-handle": Schedule(ONE_AT_A_TIME, brief_taker_beside_reconnects),
     "saves-race-each-other": Schedule(WORKERS, overlapping_saves),
+    "arrival-misses-a-save": Schedule(NO_RELEASES, reload_during_a_save),
+    "saves-starve-their-handle": Schedule(KEPT_ALIVE, steady_saves),
     "no-arrival-after-a-pause": Schedule(WITH_ARRIVALS, paused_machine),
     "late-last-value-ignored": Schedule(WORKERS, stalled_worker),
     "last-value-waits-for-a-move": Schedule(EMBEDDED, stalled_host),

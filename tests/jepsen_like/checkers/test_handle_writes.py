@@ -1,11 +1,11 @@
-"""Tests of the checker for the saves, last values and logouts of handles."""
+"""Tests of the checker for last values, logouts and starved calls."""
 
 from __future__ import annotations
 
 import pytest
 
 from jepsen_like.checkers import handle_writes
-from jepsen_like.checkers.handle_writes import OUT_OF_ORDER, STILL_ALIVE, VALUE_LOST, WRONG_OUTCOME
+from jepsen_like.checkers.handle_writes import STARVED, STILL_ALIVE, VALUE_LOST
 from tests.jepsen_like.checkers.short_histories import at, numbered
 from tests.jepsen_like.reference import MS
 
@@ -31,12 +31,20 @@ def save(ms, until_ms, value, outcome="ok"):
     return event(ms, "host_save", handle="first", value=value, outcome=outcome, until=until_ms * MS)
 
 
-def logout(ms, outcome, reason=None):
-    return event(ms, "host_logout", handle="first", outcome=outcome, reason=reason, until=(ms + 5) * MS)
+def logout(ms, outcome, reason=None, lasts_ms=5):
+    return event(ms, "host_logout", handle="first", outcome=outcome, reason=reason, until=(ms + lasts_ms) * MS)
+
+
+def renewal(ms, until_ms):
+    return event(ms, "host_renew", state_version=1, until=until_ms * MS)
+
+
+def freeze(ms, version):
+    return transition(ms, version, "Frozen", "freeze", "FROZEN")
 
 
 def errors_of(*events):
-    login = transition(0, 1, "SessionCreated", "create", value=None)
+    login = transition(0, 1, "SessionCreated", "create", value="key")
     return [kind.what for kind in handle_writes.check(numbered(login, *opened(1, 1), *events), {}).kinds]
 
 
@@ -44,20 +52,23 @@ RECONNECT = (transition(20, 2, "Reattached", "reconnect"), *opened(21, 2, "secon
 DETACH = transition(20, 2, "Detached", "detach", "RECOVERING", value=None)
 RELEASE = event(30, "handle_release", handle="first", outcome="ok", until=30 * MS, value="last")
 DUE = event(90, "host_due", handle="first")
+MOVED = event(31, "handle_ended", handle="first", reason="MOVED")
+SAVES = [save(10 + number, 50, value) for number, value in enumerate("abcd")]
+COMMITS = [stored(20, 2, "a"), stored(30, 3, "b"), stored(40, 4, "c")]
 CASES = {
-    "saves in order": ([save(10, 20, "a"), save(11, 30, "b"), stored(15, 2, "a"), stored(25, 3, "b")], []),
-    "an older save wins": (
-        [save(10, 30, "a"), save(11, 20, "b"), stored(15, 2, "b"), stored(25, 3, "a")],
-        [OUT_OF_ORDER],
+    "a save waits for two commits": ([*SAVES, stored(20, 2, "a"), stored(30, 3, "c"), stored(40, 4, "d")], []),
+    "a save waits for three commits": ([*SAVES, *COMMITS], [STARVED]),
+    "a save is answered after later ones": ([save(9, 50, "z"), *SAVES[:3], *COMMITS], []),
+    "a renewal waits for two commits": ([*SAVES[:3], renewal(15, 35), *COMMITS], []),
+    "a renewal waits for three commits": ([*SAVES[:3], renewal(15, 45), *COMMITS], [STARVED]),
+    "a logout waits for three commits": ([*SAVES[:3], logout(15, "info", lasts_ms=30), *COMMITS], [STARVED]),
+    "a last value precedes a move": ([RELEASE, MOVED, stored(40, 2, "last"), freeze(50, 3)], []),
+    "a move overtakes a last value": ([RELEASE, MOVED, freeze(50, 2)], [VALUE_LOST]),
+    "an earlier save displaces a last value": ([RELEASE, MOVED, stored(40, 2, "a"), freeze(50, 3)], [VALUE_LOST]),
+    "set_value displaces a last value": (
+        [RELEASE, MOVED, event(35, "host_set", value="a"), stored(40, 2, "a"), freeze(50, 3)],
+        [],
     ),
-    "a cancelled save commits late": (
-        [save(10, 11, "a", "info"), save(12, 20, "b"), stored(15, 2, "b"), stored(25, 3, "a")],
-        [OUT_OF_ORDER],
-    ),
-    "a cancelled save is lost": ([save(10, 11, "a", "info")], []),
-    "a save follows another handle": ([save(10, 40, "a"), *RECONNECT, stored(30, 3, "a")], [OUT_OF_ORDER]),
-    "a refused save commits": ([save(10, 11, "a", "fail"), stored(15, 2, "a")], [WRONG_OUTCOME]),
-    "a save succeeds too early": ([save(10, 11, "a"), stored(15, 2, "a")], [WRONG_OUTCOME]),
     "a last value is saved": ([DETACH, RELEASE, stored(40, 3, "last"), DUE], []),
     "a last value is overdue": ([DETACH, RELEASE, DUE], [VALUE_LOST]),
     "a last value is not due yet": ([DETACH, RELEASE], []),

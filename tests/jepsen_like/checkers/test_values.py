@@ -62,6 +62,7 @@ INVALID = {
     "overlapping saves swap": [save("x", 2, 9), save("y", 2, 9), get("x", 10)],
     "an unknown save commits after a later one": [save("x", 2, 3, outcome="info"), save("y", 4, 5), get("x", 6)],
     "an unknown write commits twice": [write("x", 2, outcome="info"), get("x", 3), save("y", 5, 6), get("x", 7)],
+    "a handle misses the value of its reconnect": [write("x", 2, 5, returns="b"), arrival("key", 5)],
     "a refused save is seen": [save("x", 2, 3, outcome="fail"), get("x", 4)],
     "a value is seen before its write": [get("x", 2), save("x", 4, 5)],
     "a value comes from nowhere": [get("x", 2)],

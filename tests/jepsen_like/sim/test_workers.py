@@ -4,7 +4,7 @@ import pytest
 
 from jepsen_like.sim.replay import replay
 from jepsen_like.sim.run import Options, plan_of, run_plan, run_seed
-from jepsen_like.sim.schedules_workers import LONG_NS, WORKERS, Stage
+from jepsen_like.sim.schedules_workers import KEPT_ALIVE, LONG_NS, WORKERS, Stage, steady_saves
 from jepsen_like.sim.script import Schedule
 
 
@@ -44,6 +44,14 @@ def test_a_drain_waits_for_a_paused_worker(mutant):
 
     result = run_plan(WORKERS, Options(mutant=mutant), Schedule(WORKERS, drain).script)
     assert result.valid is (mutant is None), result.line()
+
+
+def test_steady_saves_cost_a_handle_neither_its_renewals_nor_its_logout():
+    result = run_plan(KEPT_ALIVE, script=Schedule(KEPT_ALIVE, steady_saves).script)
+    reached = result.stats["reached"]
+    assert (reached.get("handle TTL_EXPIRED"), reached.get("logout ok")) == (None, 1)
+    assert reached["save ok"] > 200
+    assert result.valid is True, result.line()
 
 
 def test_a_fair_share_of_seeds_has_workers():
