@@ -25,6 +25,10 @@ def _timed_out() -> Unavailable:
     return Unavailable(Reason.OVERLOADED, "the call timed out behind earlier writes of its handle")
 
 
+class _SupersededError(Exception):
+    """A save that has had no effect ends its turn, and waits again with the newer ones."""
+
+
 class Turns:
     """A lock that is granted in the order of `join`. Unlike with `asyncio.Lock`, joining takes no task."""
 
@@ -110,12 +114,19 @@ class WriteQueue:
         self.saves += 1
         try:
             if self.turns.is_free:  # It is proposed in this step, so a release that follows cannot overtake it.
-                async with self.turns.take(save.time):
-                    await write(save)
-            else:
-                await self._wait(save, write)
+                try:
+                    async with self.turns.take(save.time):
+                        return await write(save)
+                except _SupersededError:
+                    self._waiting = {save: None} | self._waiting
+            await self._wait(save, write)
         finally:
             self.saves -= 1
+
+    def give_way(self) -> None:
+        """End the `write` of a save if newer ones are waiting. Call this before it retries after a refusal."""
+        if self._waiting:
+            raise _SupersededError
 
     async def _wait(self, save: Save, write: Write) -> None:
         loop = asyncio.get_running_loop()
@@ -151,6 +162,12 @@ class WriteQueue:
         newest.is_writing = True
         try:
             await write(newest)
+        except _SupersededError:
+            newest.is_writing = False
+            saves[newest] = None
+            if newest.time.is_over:
+                newest.time_out()
+            return
         except (Rejected, Unavailable) as refusal:
             newest.fail(refusal)
             await asyncio.sleep(0)  # An ended handle refuses thousands of saves without waiting for anything.

@@ -150,7 +150,11 @@ class HandleWrites:
         await queue.save(Save(value, time), partial(self._write_save, handle))
 
     async def _write_save(self, handle: BaseHandle, save: Save) -> None:
+        attempts = count()
+
         def find(handle: BaseHandle) -> SessionRecord | None:
+            if next(attempts):
+                _queue_of(handle).give_way()
             return None if save.answer.cancelled() else self._record_for_save(handle)
 
         await self._write(handle, ops.set_value, (save.value,), save.time, find)

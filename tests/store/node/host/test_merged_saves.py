@@ -134,3 +134,22 @@ async def test_a_renewal_and_a_logout_wait_for_two_commits_of_saves_at_most(is_w
             assert commits.sent == [b"1", b"5"]
         await asyncio.gather(*saves, renewal, logout)
         assert await refusal_of(server.host.get("alice")) is Reason.SESSION_TERMINATED
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+async def test_a_save_that_has_lost_a_race_is_not_retried_ahead_of_a_newer_one(has_waited):
+    async with servers(1) as (server,):
+        handle = await server.login()
+        with held(server, ops.set_value) as commits:
+            late, *losers = await start_saves(server, handle, b"1", *[b"2"] * has_waited)
+            await commits.time_out()
+            with pytest.raises(OutcomeUnknown):
+                await late
+            losers = losers or await start_saves(server, handle, b"2")
+            await until(lambda: len(commits.tickets) == 2)
+            newer = await start_saves(server, handle, b"3")
+            for _ in range(3):
+                await commits.let_through()
+            assert commits.sent == [b"1", b"2", b"3"]
+        await asyncio.gather(*losers, *newer)
+        assert handle.value == b"3"
