@@ -23,7 +23,6 @@ from raftstore.store.ownership import SessionRecord
 from raftstore.store.ownership.transitions import standing
 
 OFFER_MAX_NS = 1_000 * MS
-HALFWAY = ("FAILOVER", None)  # the reasons of a session that a call has fetched, but has not bound yet
 
 
 class NodeArrivals:
@@ -144,8 +143,7 @@ class ArrivalWatch:
             return True
         # Allowed by docs/embed/embed.md, "Results and errors": "Do not serve the client. It retries with a new proof or
         # login."
-        is_halfway = record.state == SessionState.RECOVERING and record.reason in HALFWAY
-        return is_halfway and _has_open_call(events, record.owner)
+        return _is_halfway(record) and _has_open_call(events, record.owner)
 
     def _awaits_release(self, process: Process, record: SessionRecord) -> bool:
         if not process.runtime.bindings.unreleased.must_release(record.session_id):
@@ -163,6 +161,13 @@ def _is_logging_out(events: Sequence[Event], node_id: str) -> bool:
     """Whether a session's last handle belongs to this node, and its server has called `logout`."""
     handles = list(handles_of(events).values())
     return bool(handles) and handles[-1].opened["node"] == node_id and bool(handles[-1].logouts)
+
+
+def _is_halfway(record: SessionRecord) -> bool:
+    """Whether the session is as a call leaves it that has fetched it, but has not bound it yet."""
+    if record.state == SessionState.FROZEN:
+        return record.transferred
+    return record.state == SessionState.RECOVERING and record.reason in ("FAILOVER", None)
 
 
 def _has_open_call(events: Sequence[Event], node_id: str) -> bool:
