@@ -27,6 +27,12 @@ class Bare:
     async def read(self):
         return json.loads(await self.reader.readline())
 
+    async def response(self):
+        """Return the next response, and skip the events before it."""
+        while "event" in (line := await self.read()):
+            pass
+        return line
+
     def release_all(self, handles=1):
         """Spare the node the wait for this worker's deadline when it stops."""
         for number in range(1, handles + 1):

@@ -14,6 +14,7 @@ PATIENCE_MS = 30_000
 CALM = {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 5_000}
 SHORT_LEASE = {"lease_ttl_ms": 1_500}
 SHORT_DEADLINE = {"timing": {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 1_500}}
+LONG_DEADLINE = {"timing": {"lease_ttl_ms": 30_000, "loop_stall_max_ms": 20_000}}
 both_hosts = pytest.mark.parametrize("is_worker", [False, True], ids=["embedded", "worker"])
 _ports = itertools.count(1_000)
 
@@ -104,10 +105,18 @@ def lose_all(server):
 
 
 @contextmanager
-def paused(node):
-    """The node's event loop is blocked for the duration of the block."""
+def paused(node, *, right_after=lambda: None):
+    """The node's event loop is blocked for the duration of the block. `right_after` is the last thing that it does."""
     is_blocked, may_run = threading.Event(), threading.Event()
-    node._runtime.post(lambda: is_blocked.set() or may_run.wait(PATIENCE_MS / 1_000))
+
+    def block():
+        try:
+            right_after()
+        finally:
+            is_blocked.set()
+        may_run.wait(PATIENCE_MS / 1_000)
+
+    node._runtime.post(block)
     is_blocked.wait()
     try:
         yield
