@@ -51,10 +51,11 @@ def _of_call(end: Event, called: int) -> Iterator[Operation]:
     fields = end["value"]
     if fields.get("writes") is not None:
         yield _write(end, called)
-    if end["type"] == "ok" and end["f"] == "get":
-        yield _read(end, called)
-    elif end["type"] == "ok" and end["f"] != "save":
-        yield _begin(end, called)
+    if end["type"] != "ok" or end["f"] == "save":
+        return
+    yield _read(end, called) if end["f"] == "get" else _begin(end, called)
+    if fields.get("expects") is not None and fields["writes"] is None:
+        yield replace(_read(end, called), value=fields["expects"])
 
 
 def _write(end: Event, called: float) -> Operation:
@@ -68,6 +69,7 @@ def _write(end: Event, called: float) -> Operation:
         returned=inf if end["type"] == "info" else end["time"],
         outcome=end["type"],
         handle=fields["handle"] if end["f"] in ("save", "release") else None,
+        expected=fields.get("expects"),
     )
 
 

@@ -7,6 +7,7 @@ The journal is a history (`history.py`) of what the public API showed, on the mo
 machine share. Each call is written before it is made, so a killed worker leaves calls of unknown outcome.
 
     login, reconnect, save, get   A call with its number in `call`. It `writes` a value, unless that is None.
+                                  A reconnect with `if_unchanged` `expects` the value that it has verified.
     arrival                       `on_arrival` has got a handle.
     release                       `on_release` has returned the last value in `writes`.
     stop                          The worker begins to stop gracefully.
@@ -40,6 +41,7 @@ SAVE_PAUSE_MAX_S = 0.25
 OVERLAPPING_MAX = 3  # saves of one handle
 LOGIN_SHARE = 0.1  # of the visits to a live session
 VALUE_SHARE = 0.3  # of the reconnects
+IF_UNCHANGED_SHARE = 0.3  # of the reconnects
 CLOSE_SHARE = 0.03  # of the bursts of saves
 SLOW_CLOSE_MAX_S = 1.5  # well within the time that `on_release` has
 BINDING = Binding("tunnel", "udp", "192.0.2.1:4000")
@@ -130,9 +132,16 @@ class Server:
 
     async def _reconnect(self, session: Session) -> None:
         value = self._unique() if self._rng.random() < VALUE_SHARE else None
-        with self._journal.call("reconnect", session.session_id, life=session.created_at_ms, writes=value) as results:
+        if_unchanged = self._rng.random() < IF_UNCHANGED_SHARE
+        verified = _shown(session)
+        arguments = {"life": verified["life"], "writes": value, "expects": verified["reads"] if if_unchanged else None}
+        with self._journal.call("reconnect", session.session_id, **arguments) as results:
             handle = await self._host.reconnect(
-                session, binding=BINDING, counter=time.monotonic_ns() // 1_000, value=value.encode() if value else None
+                session,
+                binding=BINDING,
+                counter=time.monotonic_ns() // 1_000,
+                value=None if value is None else value.encode(),
+                if_unchanged=if_unchanged,
             )
             results.update(self._begin(handle))
 

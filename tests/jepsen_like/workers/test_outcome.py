@@ -49,8 +49,9 @@ class Story:
     def get(self, reads: str) -> None:
         self.end(self.call("new", "get"), "ok", life=LIFE, reads=reads)
 
-    def reconnect(self, reads: str, writes: str | None = None) -> None:
-        self.end(self.call("new", "reconnect", life=LIFE, writes=writes), "ok", **self.handle("new-2", 3, reads))
+    def reconnect(self, reads: str, writes: str | None = None, expects: str | None = None) -> None:
+        call = self.call("new", "reconnect", life=LIFE, writes=writes, expects=expects)
+        self.end(call, "ok", **self.handle("new-2", 3, reads))
 
     @property
     def is_convicted(self) -> bool:
@@ -137,6 +138,15 @@ def test_a_reconnect_with_a_value_is_a_write(seen: str) -> None:
     story.reconnect("replaced", writes="replaced")
     story.get(seen)
     assert story.is_convicted == (seen == "first")
+
+
+@pytest.mark.parametrize("writes", [None, "replaced"])
+@pytest.mark.parametrize("expects", ["first", "second"])
+def test_a_reconnect_if_unchanged_succeeds_only_on_the_verified_value(writes: str | None, expects: str) -> None:
+    story = Story()
+    story.end(story.save("second"), "ok")
+    story.reconnect(writes or "second", writes, expects)
+    assert story.is_convicted == (expects == "first")
 
 
 @pytest.mark.parametrize(
