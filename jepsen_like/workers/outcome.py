@@ -70,6 +70,7 @@ def _write(end: Event, called: float) -> Operation:
         outcome=end["type"],
         handle=fields["handle"] if end["f"] in ("save", "release") else None,
         expected=fields.get("expects"),
+        returns=fields.get("handle") if end["f"] == "reconnect" else None,
     )
 
 

@@ -140,6 +140,12 @@ def test_a_reconnect_with_a_value_is_a_write(seen: str) -> None:
     assert story.is_convicted == (seen == "first")
 
 
+def test_a_reconnect_with_a_value_must_not_begin_with_the_old_one() -> None:
+    story = Story()
+    story.reconnect("first", writes="replaced")
+    assert story.is_convicted
+
+
 @pytest.mark.parametrize("writes", [None, "replaced"])
 @pytest.mark.parametrize("expects", ["first", "second"])
 def test_a_reconnect_if_unchanged_succeeds_only_on_the_verified_value(writes: str | None, expects: str) -> None:
