@@ -98,6 +98,8 @@ class HeldHandles:
             return
         if failed := self._failed.get(held.handle.session_id):  # Another attempt could tear down the new binding.
             self._forget(failed)
+            if held.deliver == self._announce:
+                held.handle._vetoed = failed.handle
         deliver, held.deliver = held.deliver, None
         del self._undelivered[held]
         self._served[held] = None

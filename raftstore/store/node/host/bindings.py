@@ -93,11 +93,11 @@ class Bindings:
         owned.before_grant, owned.on_removal = self._granted, self._removed
         owned.on_earlier_expiry = self._expiries.watch
         self.end(session_id, REPLACED)
-        self._remembered.pop(session_id, None)
-        self.unreleased.supersede(session_id)
+        vetoed = self.unreleased.supersede(session_id)
         handle = holder.make_handle(to_session(record))
         handle._record = record
         handle._holder = holder
+        handle._vetoed = vetoed
         handle._ttl_ms = ttl_ms
         self._live[session_id] = handle
         if session_id not in owned:  # The watchdog's thread removed it a moment before it could find this handle.

@@ -88,6 +88,8 @@ class HostCallbacks:
 
     def announce(self, handle: BaseHandle) -> None:
         """Call `on_arrival` soon. If the handle ends first, neither callback is called for it."""
+        if handle._vetoed is not None and handle._vetoed in self._unseen:
+            handle._vetoed = handle._vetoed._vetoed
         self._unseen.add(handle)
         self._arrivals.add(handle)
 
@@ -100,6 +102,7 @@ class HostCallbacks:
             await self._pacer.wait()
         if handle.reason is None:
             self._unseen.discard(handle)
+            handle._vetoed = None
             self._dispatcher.notify(self._call_on_arrival, handle)
 
     async def _call_on_arrival(self, handle: BaseHandle) -> None:
@@ -117,12 +120,14 @@ class HostCallbacks:
     async def release(self, handle: BaseHandle) -> object:
         """Run `on_release` for a handle that is false in this process, and return its result.
 
-        With the veto, this raises what the callback raises, or TimeoutError.
+        With the veto, this raises what the callback raises, or TimeoutError. An arrival lifts its predecessor's veto
+        only once the program has it. Until then it stands for that handle, whose traffic may still be flowing.
         """
-        if self._options.on_release is None or handle in self._unseen:
+        served = handle._vetoed if handle in self._unseen else handle
+        if self._options.on_release is None or served is None:
             return None
         try:
-            return await self._dispatcher.run_release([self._options.on_release], handle)
+            return await self._dispatcher.run_release([self._options.on_release], served)
         except Exception:
             if self._options.release_veto:
                 raise

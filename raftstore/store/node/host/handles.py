@@ -62,6 +62,7 @@ class BaseHandle:
     reason: str | None
 
     _is_logout_called = False  # whether `logout` was called while the handle was true
+    _vetoed: BaseHandle | None = None  # of an arrival: its holder's previous handle, if `on_release` failed for that
     _remote: Any  # Only a worker's handles have this (raftstore/client/worker/held.py).
     # Only the handles in a node's process use these.
     _record: SessionRecord  # the session as it was bound

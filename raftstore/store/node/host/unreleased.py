@@ -96,11 +96,16 @@ class Unreleased:
         handle._last_value = value
         self._save_soon(entry)
 
-    def supersede(self, session_id: str) -> None:
-        """Drop a failed release, or a last value that came too late, because the next handle is now being opened."""
+    def supersede(self, session_id: str) -> BaseHandle | None:
+        """Make way for the handle that is now being opened. Returns the previous one if its release has failed."""
         entry = self._entries.get(session_id)
-        if entry is not None and (entry.has_value or entry.cover is not None):
+        if entry is not None and entry.has_value:
             self._drop(entry, "the session has got another handle")
+        elif entry is not None and entry.cover is not None:
+            del self._entries[session_id]
+            self._runtime.releases.forget_problem(session_id)
+            return entry.handle
+        return None
 
     def is_in_the_way(self, session_id: str, taker: HandleHolder) -> bool:
         """Return whether a release must come before this holder gets the session's next handle."""

@@ -105,6 +105,9 @@ class RemoteWorker(HandleHolder):
         arrival = cast("RemoteHandle", handle)
         arrival.is_unwanted = not self._wants_arrivals
         self._send({"event": "arrival", **self.hand_out(arrival)})
+        vetoed, arrival._vetoed = arrival._vetoed, None
+        if vetoed is not None:  # Only now, so that the worker can see whose veto the arrival inherits.
+            self.forget(vetoed)
 
     def find(self, number: int) -> RemoteHandle | None:
         """Return a handle of this worker, or None if it is released."""

@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
-from raftstore import OutcomeUnknown, SessionState
+from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
 from raftstore.local import LocalNode
 from raftstore.protocol import ops
+from raftstore.store.node.host.callbacks import HostCallbacks
+from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import (
     PATIENCE_MS,
@@ -63,3 +65,26 @@ async def test_a_veto_lasts_until_the_next_handle_really_exists(is_worker):
             assert server.node._runtime.server.must_release("alice")
         await server.arrival()
         assert not server.node._runtime.server.is_unreleased("alice")
+
+
+@both_hosts
+async def test_an_arrival_that_the_program_never_gets_does_not_lift_a_veto(is_worker, monkeypatch):
+    announced, released = [], []
+
+    async def announce_in_turn(self, handle):
+        announced.append(handle)
+
+    def on_release(handle):
+        released.append(handle)
+        raise RuntimeError("not now")
+
+    monkeypatch.setattr(HostCallbacks, "_announce_in_turn", announce_in_turn)  # as behind many other arrivals
+    async with servers(1, is_worker=is_worker, reaches_clients=True, on_release=on_release) as (server,):
+        handle = await server.login()
+        server.node._call(lambda _: lose_all(server))
+        for counter in (1, 2):
+            await until(lambda: any(announced))
+            with pytest.raises((Unavailable, OutcomeUnknown)) as failure:
+                await server.reconnect(counter=counter)
+            assert failure.value.reason is Reason.NOT_RELEASED
+        assert set(released) == {handle}
