@@ -212,7 +212,10 @@ class Status(GatewayStatus):
     certificate_end_ms: int | None  #: When this node's certificate expires, as Unix time. None without TLS.
     certificate_renew_ms: NotRequired[int | None]  #: When it or a CA above it is due for renewal, as Unix time.
     authority_renew_ms: NotRequired[int | None]  #: The same for the trusted CA alone.
-    link_problems: NotRequired[list[str]]  #: The links to other nodes that keep stalling, one message each.
+    link_problems: NotRequired[list[str]]  #: Links that keep stalling, and sockets that cannot be reached.
+    duplicates: NotRequired[
+        list[str]
+    ]  #: The members whose ids a second process has recently claimed, one message each.
     authority: str | None  #: The CA that signed this node's certificate. None without TLS.
     authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
     revoked: NotRequired[list[str]]  #: The names whose certificates it refuses. A long list is cut off with a count.

@@ -73,6 +73,10 @@ class SimLinks:
         """Return no problems: the simulated network has no MTU."""
         return []
 
+    def duplicates(self) -> list[str]:
+        """Return no reports: only `raftstore status` reads them."""
+        return []
+
     async def start(self) -> None:
         self.network.listening[self.node_id] = self
         self._is_started = True

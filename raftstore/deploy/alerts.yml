@@ -46,7 +46,7 @@ groups:
             ) and on (job, instance) last_over_time(raftstore:counting_node[1d] offset 1m),
             "severity", "ticket", "kind", "[A-Z_]+"),
             "severity", "page", "kind",
-            "AUDIT_MISMATCH|CLUSTER_REPLACED|INVARIANT_VIOLATION|NODE_FENCED|STATES_DIFFER|STATE_DIVERGENCE"),
+            "AUDIT_MISMATCH|CLUSTER_REPLACED|INVARIANT_VIOLATION|NODE_DUPLICATE|NODE_FENCED|STATES_DIFFER|STATE_DIVERGENCE"),
             "severity", "info", "kind",
             "AUDIT_BACKLOG_RECOVERED|AUDIT_DISK_RECOVERED|AUDIT_GAP|AUDIT_TORN_LINE|DISK_SHORT_OVER|DISK_STALLED_OVER|NODE_REMOVED|SNAPSHOT_INSTALLED")
 
@@ -393,6 +393,12 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} is not serving {{ $value }} sessions still bound to it'
           description: 'Its program or the clients have to attach again, as after an outage.'
+      - alert: RaftstoreDuplicateNode
+        expr: 'raftstore_duplicate_nodes > 0'
+        labels: { severity: ticket, cause: duplicate_node }
+        annotations:
+          summary: '{{ $labels.instance }} has refused a second process with the id of a member'
+          description: 'A machine may have been copied. `raftstore status` names both addresses.'
       - alert: RaftstoreWorkerGroupRefused
         expr: 'raftstore_worker_group_refused > 0'
         for: 1m

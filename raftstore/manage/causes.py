@@ -60,6 +60,8 @@ class Cause(StrEnum):
     """A member answers and is not drained, but does not serve for some other reason."""
     LINK_MISSING = auto()
     """Running nodes cannot reach each other, so the loss of one more node would cost the majority."""
+    DUPLICATE_NODE = auto()
+    """A second process with the id of a member has recently been refused."""
     CLIENTS_REFUSED = auto()
     """A gateway cannot serve clients whose sessions it owns."""
     DOCTOR_OBJECTS = auto()

@@ -17,6 +17,7 @@ from raftstore.manage.verdict import (
     about_unserved,
     at_removed_nodes,
     due_certificates,
+    duplicate_nodes,
     may_drop_packets,
     not_rejoined,
     verdict,
@@ -67,7 +68,7 @@ def remarks(views: Views) -> list[str]:
         notes.append(_first(statuses.values(), _about_awaited_gateways))
     else:  # All nodes would say the same, so use the first.
         notes.append(_first(statuses.values(), lambda status: _about_missing_majority(status, statuses)))
-    lesser = (*at_removed_nodes(views), *due_certificates(views))
+    lesser = (*duplicate_nodes(views), *at_removed_nodes(views), *due_certificates(views))
     notes += [str(problem) for problem in lesser if problem.sentence != worst.sentence]
     notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]
     notes += [f"{difference}." for difference in about_differences(statuses)]

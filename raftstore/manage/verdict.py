@@ -106,6 +106,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     yield from _outages(views)
     yield from at_removed_nodes(views)
     yield from (Problem(Cause.GATEWAYS_DIFFER, sentence) for sentence in about_differences(answered))
+    yield from duplicate_nodes(views)
     yield from _node_problems(views)
     if missing_links := about_missing_links(views):
         yield Problem(Cause.LINK_MISSING, missing_links)
@@ -124,6 +125,13 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
         if not has_gateway and (unserved := about_unserved(name, status)):
             yield Problem(Cause.SESSIONS_UNSERVED, unserved)
     yield from due_certificates(views)
+
+
+def duplicate_nodes(views: Views) -> list[Problem]:
+    """A problem for each claim of a member's id that a node has recently refused."""
+    claims = dict.fromkeys(claim for status in answers(views).values() for claim in status.get("duplicates", []))
+    remedy = "If that machine is a copy, disable its service and delete its data directory"
+    return [Problem(Cause.DUPLICATE_NODE, f"{claim[0].upper()}{claim[1:]}. {remedy}") for claim in claims]
 
 
 def _expired_certificates(views: Views) -> Iterator[Problem]:

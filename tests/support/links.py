@@ -67,6 +67,12 @@ class Recorder:
     def replaced_by(self, peer_id: str) -> None:
         self.events.append(("replaced", peer_id, None))
 
+    def refused_as_duplicate(self, peer_id: str, detail: str) -> None:
+        self.events.append(("duplicate", peer_id, detail))
+
+    def awaits_address(self, is_waiting: bool) -> None:
+        self.events.append(("address", "", is_waiting))
+
     def end_of_inputs(self) -> None:
         self.batches += 1
 

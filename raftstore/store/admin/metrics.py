@@ -116,6 +116,12 @@ def _worker_group(status: Status) -> Iterator[Metric]:
         yield GaugeMetricFamily("raftstore_worker_group_refused", text, value=float(is_refused))
 
 
+def _duplicates(status: Status) -> Iterator[Metric]:
+    if "duplicates" in status:
+        text = "Members whose ids a second process has recently claimed at this node"
+        yield GaugeMetricFamily("raftstore_duplicate_nodes", text, value=len(status["duplicates"]))
+
+
 def _leases(status: Status) -> Iterator[Metric]:
     """Without a majority, the node's view of other nodes' leases may be stale."""
     leases = status.get("nodes", [])
@@ -199,6 +205,7 @@ class ApiMetrics(Collector):
         yield one_of("raftstore_role", "1 for the node's current role", "role", ROLES, status.get("role"))
         yield from _leases(status)
         yield from _worker_group(status)
+        yield from _duplicates(status)
         yield from _peers(status["peers"])
         yield from gateway_metrics(status)
         yield from _counters(status["counters"])
@@ -220,6 +227,7 @@ def describe_metrics() -> list[Metric]:
         "cluster_id": "0",
         "peers": [],
         "worker_group_problem": None,
+        "duplicates": [],
         "fitness": "healthy",
         "doctor": [],
         "probed": {},

@@ -233,6 +233,10 @@ class AdminServer:
     async def __aexit__(self, *exc: object) -> None:
         await self.stop()
 
+    def problems(self) -> list[str]:
+        """Return a sentence for each socket that callers cannot reach. Any thread may call this."""
+        return list(filter(None, (listener.problem for listener in (self._listener, *self._worker_sockets))))
+
     def _serve(self) -> web.RequestHandler:
         assert self._runner.server is not None
         return self._runner.server()

@@ -4,8 +4,8 @@
     run-workers/ID.sock   if `worker_group` is set   for that group too      0660, in a directory with 0711
 
 Both give every caller the role `gateway`. The node's own key gives as much, so the first socket adds no access. A node
-runs without them if it must, and tries them only once, because a later attempt could take the path of a process that
-is merely restarting.
+runs without them if it must. It does not retry one that it could not open at its start, because a later attempt could
+take the path of a process that is merely restarting. One that it has had is created again if its file is deleted.
 
 The group's socket is created with mode 0600, and only then given to the group, so it is never open to anyone else. No
 other user can write to its directory, so no one can swap it in between.
@@ -67,7 +67,6 @@ class WorkerSocket(Listener):
         )
         self._node_id = node_id
         self._path = path
-        self._file: os.stat_result | None = None  # what this process has created at the path
         self._is_closed = False
 
     async def start(self) -> None:
@@ -80,7 +79,6 @@ class WorkerSocket(Listener):
     async def close(self) -> None:
         """Stop listening, and remove the socket, unless something else has taken its place."""
         self._is_closed = True
-        self._remove()
         await super().close()
 
     def _report(self, problem: str) -> None:
@@ -102,14 +100,6 @@ class WorkerSocket(Listener):
             if not stat.S_ISSOCK(found.st_mode) or found.st_uid != os.geteuid():
                 raise TransportError(f"{self._path} exists, and is not a socket of this user (move it away)")
         await super()._open()
-        self._file = self._path.lstat()
-
-    def _remove(self) -> None:
-        created, self._file = self._file, None
-        with contextlib.suppress(OSError):
-            if created is not None and os.path.samestat(created, self._path.lstat()):
-                self._path.unlink()
-        self._stop_listening()
 
 
 class GroupSocket(WorkerSocket):
@@ -134,6 +124,10 @@ class GroupSocket(WorkerSocket):
     def _report(self, problem: str) -> None:
         log.warning("%s cannot admit the group %s: %s", self._node_id, self._group, problem)
         self._on_problem(problem)
+
+    def _cannot_listen(self, problem: TransportError) -> None:
+        super()._cannot_listen(problem)
+        self._on_problem(str(problem))
 
     def _identify(self, info: ExtraInfo) -> ApiUser:
         uid = peer_user_id(info("socket"))

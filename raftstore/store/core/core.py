@@ -518,6 +518,16 @@ class Core:
         self._guard(self.mark_replaced, detail)
         self.fail(replaced_mark.CLUSTER_REPLACED, detail)
 
+    def refused_as_duplicate(self, peer_id: str, detail: str) -> None:
+        """Stop permanently, because this process would otherwise take the original's place at its next restart."""
+        remedy = "if this machine is a copy, disable the service here and delete its data directory"
+        self.fail("NODE_DUPLICATE", f"{peer_id} refuses this process, because {detail}; {remedy}")
+
+    def awaits_address(self, is_waiting: bool) -> None:
+        """Record whether this process has yet to get its address. Until then even a sole member elects nobody."""
+        self.raft.lacks_address = is_waiting
+        self.known_refusal = None
+
     def upgrade_needed(self, detail: str) -> None:
         """Stop permanently if this node belongs to no cluster, because the cluster that it found cannot accept it.
 

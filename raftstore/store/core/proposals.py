@@ -564,7 +564,9 @@ def _out_of_service(core: Core) -> Unavailable:
     if core.stopped is not None:
         return Unavailable(Reason.NODE_STOPPING, f"{node_id} has stopped: {core.stopped}")
     missing = [peer for peer in raft.peer_ids if not raft.is_connected(peer)]
-    if not raft.cluster_id:
+    if raft.lacks_address:
+        detail = f"{node_id} waits until its machine has the address to which it binds (behind NAT, set bind)"
+    elif not raft.cluster_id:
         detail = core.membership.why_not_bootstrapped()
     elif missing and raft.is_bootstrapping:
         detail = f"bootstrap needs all nodes to be running, and {node_id} is waiting for {', '.join(missing)}"

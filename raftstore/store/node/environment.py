@@ -98,6 +98,7 @@ def make_links(
         limits=LinkLimits(send_queue_bytes_max=config.limits.send_queue_bytes_max),
         wait_for_address=wait_for_address,
         revoked_in_cluster=partial(_revoked_in_log, core),
+        has_stopped=lambda: core.stopped is not None,
     )
 
 

@@ -456,6 +456,8 @@ class Node(Caller):
         why_not_serving = self._runtime.gateway.why_not_serving()
         of_node = self._call(lambda runtime: status.node_status(runtime, why_not_serving))
         of_node["worker_group_problem"] = self._group_problem
+        if self._server is not None:
+            of_node["link_problems"] += self._server.problems()
         return {**of_node, **self._runtime.gateway.status()}
 
     def explain(self, session_id: str) -> Explanation:

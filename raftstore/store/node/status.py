@@ -127,6 +127,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "certificate_renew_ms": None if certificates is None else _unix_ms(certificates.checked.renew_at),
         "authority_renew_ms": None if certificates is None else _unix_ms(certificates.checked.authority_renew_at),
         "link_problems": runtime.links.problems(),
+        "duplicates": runtime.links.duplicates(),
         "authority": None if certificates is None else certificates.checked.authority,
         "authorities": None if certificates is None else list(certificates.checked.trusted),
         "revoked": in_file.shown_names(also=in_cluster),

@@ -16,7 +16,7 @@ Three more rules keep a healthy leader in place (dissertation, sections 4.2.3 an
   Reads rely on this too (see reads.py). A node that restarts may have forgotten when it last heard from a leader, so it
   waits just as long. Only the leader itself can exempt the others from this rule, when it transfers leadership.
 - **Fitness.** A node does not campaign while it has no seat, while its disk is stalled, while its log is being replaced
-  by a snapshot, or while it is not connected to a majority.
+  by a snapshot, before it has had its address, or while it is not connected to a majority.
 
 **Yielding.** If two nodes request pre-votes at the same time, each would get the other's, and then both would vote for
 themselves. That costs a second election timeout, which a short lease does not outlast. The node with the smaller id
@@ -64,6 +64,7 @@ class Elections(Seams, ABC):
         self.is_installing = False  # whether the state is being restored from a received snapshot
         self._election_deadline_ns = 0  # when this node campaigns, unless it hears from a leader first
         self._refuses_votes_until_ns = LONG_AGO_NS  # until when it has promised its leader to grant no votes
+        self.lacks_address = False  # whether this process has never had the address to which it binds
         self._is_campaigning = False  # whether it has requested votes, and has had no leader since
         self._failures = 0  # how many of its recent campaigns and terms as leader have timed out
         self._failed_ns = LONG_AGO_NS  # when the last one did
@@ -127,7 +128,7 @@ class Elections(Seams, ABC):
         is_fit = self.has_seat and not self.is_installing and self.journal.disk < DiskState.STALLED
         if self.is_bootstrapping:
             is_fit = is_fit and self.is_founder and self._all_have_first_map()
-        return is_fit and self.sees_majority()
+        return is_fit and not self.lacks_address and self.sees_majority()
 
     # --- bootstrap --------------------------------------------------------------------------------------
     @property

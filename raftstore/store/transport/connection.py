@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING, cast
 from raftstore.members import Hello
 from raftstore.store.codec import FrameDecoder, FrameFault, FrameType, encode_frame, frame_header
 from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.hello import Refusal, decode_hello, decode_refusal, encode_hello, encode_refusal
+from raftstore.store.transport.hello import (
+    PROBE_GENERATION,
+    Refusal,
+    decode_hello,
+    decode_refusal,
+    encode_hello,
+    encode_refusal,
+)
 from raftstore.store.transport.interfaces import Accepted
 from raftstore.store.transport.tls import PeerName, peer_node_id
 
@@ -63,6 +70,8 @@ class Connection(Accepted):
         self._paused = False  # whether asyncio has paused writing
         self.doomed: LinkEvent | None = None  # why the connection has closed or is about to (see `doom`)
         self.has_asked_back = False  # see `ask_back`
+        self.probed: Hello | None = None  # the answer, if this connection is a probe (duplicates.py)
+        self._held: bytes | None = None  # what has arrived since `hold`
         self._is_closed = False
 
     # --- what asyncio calls
@@ -85,6 +94,11 @@ class Connection(Accepted):
     def data_received(self, data: bytes) -> None:
         """Deliver the messages that are complete. The first one must be a hello or a refusal."""
         if self.doomed is not None:
+            return
+        if self._held is not None:
+            self._held += data
+            if len(self._held) > self._limits.hello_bytes_max:  # A node sends nothing before its hello is answered.
+                self.close(LinkEvent.BAD_FRAME)
             return
         self.heard_ns = self._owner.clock.now_ns()
         frames = self._decoder.feed(data)
@@ -112,6 +126,11 @@ class Connection(Accepted):
         """Write the queued messages."""
         self._paused = False
         self.flush()
+
+    @property
+    def host(self) -> str:
+        """The IP address of the other side."""
+        return self.address.rpartition(":")[0]
 
     # --- sending
 
@@ -178,6 +197,30 @@ class Connection(Accepted):
         if self.dialed is None:
             self.generation = hello.generation
             self._write_control(FrameType.HELLO, encode_hello(self._owner.local.hello(self.generation)))
+
+    def hold(self) -> None:
+        """Leave the other side's hello unanswered until `greet_now`. The handshake's timeout still applies."""
+        self._held = b""
+
+    def greet_now(self, hello: Hello) -> None:
+        """Let the owner decide about a hello that was held, and then handle what has followed it."""
+        held, self._held = self._held or b"", None
+        self.heard_ns = self._owner.clock.now_ns()
+        self._owner.hello_received(self, hello)
+        if self.peer is not None:
+            self._deliver(self._decoder.open())
+            self.data_received(held)
+
+    def answer_probe(self) -> None:
+        """Tell the other side which process this is, and close the connection."""
+        self._write_control(FrameType.HELLO, encode_hello(self._owner.local.hello(PROBE_GENERATION)))
+        self.leave(LinkEvent.PROBE_ENDED)
+
+    def end_probe(self, hello: Hello) -> None:
+        """Keep the answer to this node's probe, and close the connection."""
+        self.probed = hello
+        self.end_greeting()
+        self.leave(LinkEvent.PROBE_ENDED)
 
     def ask_back(self, hello: Hello) -> None:
         """Answer a hello without accepting its sender, only to learn why the sender refuses this node in turn.

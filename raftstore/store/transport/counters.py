@@ -47,6 +47,8 @@ class LinkEvent(StrEnum):
     CONNECTED = "CONNECTED"
     # Another connection with the same node has taken its place.
     SUPERSEDED = "SUPERSEDED"
+    # A connection has ended that only asked which process answers at a member's address. Each new process causes some.
+    PROBE_ENDED = "PROBE_ENDED"
     # The other node is not reading, so too many bytes were queued for it. Check that node and the network.
     SLOW_PEER = "SLOW_PEER"
     # The other node was silent for too long. If that happens three times in a minute, the log and `raftstore status`

@@ -30,6 +30,28 @@ QUIET_BACKOFFS = 3  # Failures are not logged until there has been no connection
 INSECURE = "without certificates, nodes can use only loopback addresses (do not set insecure, and use certificates)"
 
 
+async def resolve(links: PeerLinks, endpoint: Endpoint) -> list[Resolved]:
+    """Return the addresses at which a peer may be dialed. Raises OSError."""
+    if links.tls is None and not endpoint.is_loopback():
+        raise OSError(INSECURE)
+    return await links.resolver.resolve(endpoint)
+
+
+async def open_connection(links: PeerLinks, connection: Connection, resolved: Resolved) -> None:
+    """Connect, and complete the TLS handshake. Raises OSError."""
+    timeout_s = links.limits.handshake_timeout_ms / 1000
+    sock = await connect(resolved, timeout_s)
+    tls: dict[str, Any] = {}
+    if links.tls is not None:
+        # `PeerLinks.transport_ready` checks the node's id instead of a host name.
+        tls = {"ssl": links.tls.client(), "server_hostname": "", "ssl_handshake_timeout": timeout_s}
+    try:
+        await asyncio.get_running_loop().create_connection(lambda: connection, sock=sock, **tls)
+    except BaseException:
+        hang_up(sock)
+        raise
+
+
 class Dialer:
     """Keeps one other node connected, until `stop`. `addresses` are tried in this order.
 
@@ -110,9 +132,7 @@ class Dialer:
         has_reached = False  # If so, `PeerLinks` has logged what went wrong.
         for endpoint in self._addresses:
             try:
-                if self._links.tls is None and not endpoint.is_loopback():
-                    raise OSError(INSECURE)
-                resolved = await self._links.resolver.resolve(endpoint)
+                resolved = await resolve(self._links, endpoint)
             except OSError as problem:  # includes TimeoutError
                 failed = (endpoint, problem)
                 continue
@@ -121,7 +141,7 @@ class Dialer:
                 if connection is None:
                     return None
                 try:
-                    await self._connect(connection, address)
+                    await open_connection(self._links, connection, address)
                 except OSError as problem:
                     failed = (endpoint, problem)
                     continue
@@ -132,19 +152,6 @@ class Dialer:
         if failed is not None and not has_reached:
             self._failed(*failed)
         return None
-
-    async def _connect(self, connection: Connection, resolved: Resolved) -> None:
-        timeout_s = self._limits.handshake_timeout_ms / 1000
-        sock = await connect(resolved, timeout_s)
-        tls: dict[str, Any] = {}
-        if self._links.tls is not None:
-            # `PeerLinks.transport_ready` checks the node's id instead of a host name.
-            tls = {"ssl": self._links.tls.client(), "server_hostname": "", "ssl_handshake_timeout": timeout_s}
-        try:
-            await asyncio.get_running_loop().create_connection(lambda: connection, sock=sock, **tls)
-        except BaseException:
-            hang_up(sock)
-            raise
 
     def _failed(self, address: Endpoint, problem: OSError) -> None:
         links = self._links

@@ -20,7 +20,7 @@ Both nodes may open a connection to each other at the same moment. The function 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
@@ -37,6 +37,7 @@ from raftstore.system.shell import shell_command
 
 PROTOCOL_VERSION = 1  # of the hello itself
 REFUSAL_DETAIL_MAX = 400  # how many characters a reason may have
+PROBE_GENERATION = 0  # marks a hello that only asks which process answers (duplicates.py). Real ones count from 1.
 _MAGIC = "raftstore"
 # The fields of a hello that are strings. All others are numbers.
 _TEXTS = {"cluster": CLUSTER_NAME, "node_id": NODE_ID, "cluster_id": re.compile(r"([0-9a-f]{32})?\Z")}
@@ -61,6 +62,9 @@ class RefusalReason(StrEnum):
     # The node has connected to itself, or to a process with its id. Correct the address or the file that the message
     # names.
     SELF_CONNECTION = "SELF_CONNECTION"
+    # A process has the id of a member, but another one answers at that member's address. It is probably a copy of the
+    # machine, so disable its service and delete its data.
+    DUPLICATE = "DUPLICATE"
     # Two clusters were bootstrapped under the same name, and their nodes have met. Find out which node is in the wrong
     # cluster, and start it with an empty data directory.
     OTHER_FOUNDING = "OTHER_FOUNDING"
@@ -137,10 +141,10 @@ class Origin(NamedTuple):
 def replaces(new: Origin, current: Origin) -> bool:
     """Return whether a new connection to a node replaces the current one. If not, the new one must be closed.
 
-    A new process always wins, because the previous one is gone. Between the same two processes, both nodes must prefer
-    the same connection, in whatever order they see the two. Otherwise each node could keep closing the one that the
-    other node keeps. The connection opened by the node with the smaller id therefore wins. Of two opened by the same
-    node, the later one wins.
+    A new process wins, because `why_duplicate` has found no sign that the previous one is still the member. Between the
+    same two processes, both nodes must prefer the same connection, in whatever order they see the two. Otherwise each
+    node could keep closing the one that the other node keeps. The connection opened by the node with the smaller id
+    therefore wins. Of two opened by the same node, the later one wins.
     """
     if new.incarnation != current.incarnation:
         return True
@@ -233,8 +237,28 @@ def says_replaced(refusal: Refusal, local: LocalIdentity, certified: PeerName | 
     """
     cluster_id = local.known().cluster_id
     names_this_cluster = bool(cluster_id) and cluster_id in refusal.detail
-    is_authenticated = certified is not None and certified.cluster == local.cluster
-    return refusal.reason is RefusalReason.REPLACED and names_this_cluster and is_authenticated
+    return refusal.reason is RefusalReason.REPLACED and names_this_cluster and _is_authenticated(local, certified)
+
+
+def why_duplicate(hello: Hello, source: str, answers: Mapping[int, object]) -> Refusal | None:
+    """Refuse the process that has sent `hello` from the host `source`, if only others answer at the member's addresses.
+
+    `answers` has the address at which each incarnation has answered a probe.
+    """
+    if not answers or hello.incarnation in answers:
+        return None
+    address = next(iter(answers.values()))
+    claim = f"a second process has connected as {hello.node_id} from {source}"
+    return Refusal(RefusalReason.DUPLICATE, f"{claim}, while {hello.node_id} answers at its address {address}")
+
+
+def says_duplicate(refusal: Refusal, local: LocalIdentity, certified: PeerName | None) -> bool:
+    """Return whether an authenticated node refuses `local` because another process answers at its address."""
+    return refusal.reason is RefusalReason.DUPLICATE and _is_authenticated(local, certified)
+
+
+def _is_authenticated(local: LocalIdentity, certified: PeerName | None) -> bool:
+    return certified is not None and certified.cluster == local.cluster
 
 
 def _wrong_cluster(hello: Hello, local: LocalIdentity, certified: PeerName | None) -> Refusal | None:

@@ -42,7 +42,9 @@ class LinkLimits(AcceptLimits):
     send_queue_bytes_max: int = 32 << 20
     write_chunk_bytes: int = 256 << 10  # As soon as this much is queued, it is written without waiting for `flush`.
     ping_interval_ms: int = 500  # The node sends a PING when nothing else was sent for this long.
-    idle_timeout_ms: int = 2_000  # A peer that is silent for this long is disconnected (IDLE_PEER).
+    # The ping timeout. A peer that is silent for this long is disconnected (IDLE_PEER). A member's new process waits at
+    # most this long while the node asks whether another one answers at the member's address.
+    idle_timeout_ms: int = 2_000
     # How long to wait before dialing again. The time doubles with each attempt, from the first value to the second. It
     # starts over after a connection that has lasted for at least the second value.
     backoff_min_ms: int = 50
@@ -104,6 +106,12 @@ class LinkHandler(Protocol):
 
         This may happen at any time, and more than once.
         """
+
+    def refused_as_duplicate(self, peer_id: str, detail: str) -> None:
+        """Called when an authenticated peer refuses this process, because another answers at this node's address."""
+
+    def awaits_address(self, is_waiting: bool) -> None:
+        """Called with True if the node starts without the address to which it binds, and with False once it has it."""
 
     def end_of_inputs(self) -> None:
         """Called after all messages that arrived together. This is the best moment to send the responses."""

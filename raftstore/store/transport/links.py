@@ -2,7 +2,8 @@
 
 A connection becomes the current one of its peer in three steps. TLS proves that the other side has a certificate of
 this cluster. The certificate must name a node. Then the hello of that node must agree with the certificate and with
-what this node knows about the cluster (see hello.py).
+what this node knows about the cluster (see hello.py). A new process that has dialed this node must also not be a second
+one with its id (see duplicates.py).
 
 Each peer has one current connection. When another one takes its place, the previous one delivers nothing from then on.
 Raft relies on that, because a late message from a previous process must not be credited to the new one.
@@ -10,8 +11,9 @@ Raft relies on that, because a late message from a previous process must not be 
 Messages that `send` has accepted arrive complete and in order. They can be lost only together with their connection,
 and then the node is notified. `send` never waits for a peer, so one slow node cannot delay the others.
 
-Both nodes open connections to each other, and retry until one succeeds (see dialer.py). Everything runs on the event
-loop that called `start`.
+Both nodes open connections to each other, and retry until one succeeds (see dialer.py). A process dials only once it
+has had the address to which it binds, because a copy of a machine lacks that. Everything runs on the event loop that
+called `start`.
 """
 
 from __future__ import annotations
@@ -31,14 +33,17 @@ from raftstore.members.revoked_names import NOBODY
 from raftstore.store.transport.connection import LINGER_S, Connection
 from raftstore.store.transport.counters import LinkEvent, Notices
 from raftstore.store.transport.dialer import INSECURE, Dialer
+from raftstore.store.transport.duplicates import Duplicates
 from raftstore.store.transport.hello import (
     NEEDS_UPGRADE,
+    PROBE_GENERATION,
     LocalIdentity,
     Origin,
     Refusal,
     RefusalReason,
     judge,
     replaces,
+    says_duplicate,
     says_replaced,
 )
 from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkInfo, LinkLimits
@@ -54,7 +59,7 @@ log = logging.getLogger("raftstore.transport")
 BEATS_PER_PING_INTERVAL = 4  # how often the node checks whether it must send a PING
 _ORDINARY_ENDS = (
     *(LinkEvent.PEER_CLOSED, LinkEvent.CLOSED_HERE, LinkEvent.SUPERSEDED, LinkEvent.ISOLATED),
-    *(LinkEvent.PEER_REMOVED, LinkEvent.GREETS_AGAIN),
+    *(LinkEvent.PEER_REMOVED, LinkEvent.GREETS_AGAIN, LinkEvent.PROBE_ENDED),
 )
 
 
@@ -64,7 +69,8 @@ class PeerLinks:
     `peers` maps the id of each node in `cluster.conf` to its address. These are the peers until `follow` names others.
     `bind` is where this node listens. Without `tls` only addresses of this machine are allowed. `handler` gets the
     messages and is notified of connects and disconnects. With `wait_for_address` it is not an error if this machine
-    does not have the address of `bind` yet. See `TlsContexts` for `revoked_in_cluster`.
+    does not have the address of `bind` yet. See `TlsContexts` for `revoked_in_cluster`. `has_stopped` returns whether
+    the node has stopped serving for good, and so must not keep a successor out.
     """
 
     def __init__(
@@ -79,7 +85,9 @@ class PeerLinks:
         limits: LinkLimits,
         wait_for_address: bool = False,
         revoked_in_cluster: Callable[[], Mapping[str, int]] = lambda: NOBODY,
+        has_stopped: Callable[[], bool] = lambda: False,
     ) -> None:
+        self.has_stopped = has_stopped
         self.revoked_in_cluster = revoked_in_cluster
         self.clock = clock
         self.limits = limits
@@ -100,6 +108,7 @@ class PeerLinks:
         self.rng = random.Random(local.incarnation)
         self.notices = Notices()
         self.stalls = Stalls()
+        self._duplicates = Duplicates(self)
         self._stranger_notices = Notices()  # separate, so that unauthenticated connections cannot suppress peer lines
         self.resolver = Resolver(limits.handshake_timeout_ms / 1000)
         self._listener: Listener | None = None
@@ -142,8 +151,11 @@ class PeerLinks:
             wait_for_address=self._wait_for_address,
         )
         await self._listener.start()
-        self._is_dialing = True
-        self._dial_peers()
+        if self._listener.has_had_address:
+            self._start_dialing()
+        else:
+            self.handler.awaits_address(True)
+            self._listener.on_first_address = self._address_appeared
         self._beat_ns = self.clock.now_ns()
         self._beat()
 
@@ -156,12 +168,15 @@ class PeerLinks:
         if self._beat_timer is not None:
             self._beat_timer.cancel()
         self._is_dialing = False
+        if self._listener is not None:
+            self._listener.on_first_address = None
         for dialer in self._dialers.values():
             dialer.stop()
         await asyncio.gather(*self._dialer_tasks, return_exceptions=True)
         self.resolver.close()
         if self._listener is not None:
             await self._listener.close()
+        await self._duplicates.close()
         for connection in list(self._connections):
             connection.leave(LinkEvent.CLOSED_HERE)
         if self._connections:
@@ -212,8 +227,13 @@ class PeerLinks:
         return LinkInfo(link.peer.incarnation, link.address, link.rtt_us, link.queued_bytes, link.rtt_min_us)
 
     def problems(self) -> list[str]:
-        """Return a sentence for each link that keeps stalling."""
-        return self.stalls.problems(self.clock.now_ns())
+        """Return a sentence for each link that keeps stalling, and one if other nodes cannot reach this one."""
+        unreachable = [self._listener.problem] if self._listener is not None and self._listener.problem else []
+        return unreachable + self.stalls.problems(self.clock.now_ns())
+
+    def duplicates(self) -> list[str]:
+        """Return a sentence for each member whose id a second process has recently claimed here."""
+        return self._duplicates.recent()
 
     def certificate_start(self, node_id: str) -> float:
         """Return the `notBefore` of this node's certificate, or of the one with which a peer is connected.
@@ -239,6 +259,7 @@ class PeerLinks:
         previous = self._peers
         self._peers = {peer_id: addresses[peer_id] for peer_id in sorted(addresses) if peer_id != self.node_id}
         self.stalls.keep_only(self._peers)
+        self._duplicates.keep_only(self._peers)
         for connection in self._connections:
             peer_id = connection.peer.node_id if connection.peer else connection.dialed
             if peer_id in previous and peer_id not in self._peers:
@@ -292,7 +313,7 @@ class PeerLinks:
             return True
         certified = connection.certified
         if certified is None:
-            subject = f"connection with {_host(connection)}, UNAUTHENTICATED_PEER"
+            subject = f"connection with {connection.host}, UNAUTHENTICATED_PEER"
             self._stranger_notices.say(
                 subject, "its certificate is not a node certificate, so the connection was closed"
             )
@@ -300,14 +321,14 @@ class PeerLinks:
             return False
         if connection.dialed is not None and certified.name != connection.dialed:
             detail = f"the address of {connection.dialed} leads to {certified.name} (check the peer addresses)"
-            self._refuse(connection, Refusal(RefusalReason.IDENTITY_MISMATCH, detail))
+            self.refuse(connection, Refusal(RefusalReason.IDENTITY_MISMATCH, detail))
             return False
         return not self._refuse_revoked(connection)
 
     def hello_received(self, connection: Connection, hello: Hello | Refusal) -> None:
         """Open, refuse or close a connection whose hello has arrived. `hello` is a Refusal if it could not be read."""
         if isinstance(hello, Refusal):
-            self._refuse(connection, hello)
+            self.refuse(connection, hello)
             if hello == NEEDS_UPGRADE:
                 self.handler.upgrade_needed(hello.detail)
             return
@@ -315,9 +336,15 @@ class PeerLinks:
         if refusal is not None and self._is_dialed_by_successor(connection, hello, refusal):
             connection.ask_back(hello)
         elif refusal is not None:
-            self._refuse(connection, refusal)
+            self.refuse(connection, refusal)
         elif hello.node_id in self._isolated:
             connection.close(LinkEvent.ISOLATED)
+        elif connection.dialed is not None and connection.generation == PROBE_GENERATION:
+            connection.end_probe(hello)
+        elif connection.dialed is None and hello.generation == PROBE_GENERATION:
+            self._answer_probe(connection)
+        elif connection.dialed is None and hello.node_id in self._peers and not self._duplicates.is_admitted(hello):
+            self._duplicates.check(connection, hello, self._peers[hello.node_id])
         elif self._is_better(connection, hello):
             self._admit(connection, hello)
         else:
@@ -332,8 +359,19 @@ class PeerLinks:
             self.handler.removed_by(peer_id, refusal.map_version)
         elif says_replaced(refusal, self.local, connection.certified):
             self.handler.replaced_by(peer_id)
+        elif says_duplicate(refusal, self.local, connection.certified):
+            self.handler.refused_as_duplicate(peer_id, refusal.detail)
         elif refusal == NEEDS_UPGRADE:
             self.handler.upgrade_needed(refusal.detail)
+
+    def refuse(self, connection: Connection, refusal: Refusal) -> None:
+        """Count and log a refusal, send it, and close the connection."""
+        self.count(f"{LinkEvent.HELLO_REFUSED}.{refusal.reason}")
+        if refusal.reason is RefusalReason.IDENTITY_MISMATCH and self.tls is not None:
+            self.count(LinkEvent.UNAUTHENTICATED_PEER)  # A node has used another node's name.
+        text = f"this node refuses the connection, {refusal.reason}: {refusal.detail}"
+        self.notices.say(_subject(_name(connection)), text, level=logging.ERROR)
+        connection.refuse(refusal)
 
     def closed(self, connection: Connection, reason: LinkEvent) -> None:
         """Count a closed connection. If it was its peer's current one, notify the handler."""
@@ -356,6 +394,20 @@ class PeerLinks:
             self.handler.peer_disconnected(peer.node_id, reason)
 
     # --- inside
+
+    def _address_appeared(self) -> None:
+        self.handler.awaits_address(False)
+        self._start_dialing()
+
+    def _start_dialing(self) -> None:
+        self._is_dialing = True
+        self._dial_peers()
+
+    def _answer_probe(self, connection: Connection) -> None:
+        if self.has_stopped():
+            connection.leave(LinkEvent.PROBE_ENDED)
+        else:
+            connection.answer_probe()
 
     def _is_dialed_by_successor(self, connection: Connection, hello: Hello, refusal: Refusal) -> bool:
         """Whether a node of a successor cluster has dialed. Only its refusal reveals whether it has had a leader.
@@ -389,7 +441,9 @@ class PeerLinks:
                 text = "link to %s: a new process has connected (unless the node was restarted, two are using its id)"
                 log.warning(text, peer_id)
             previous.close(previous.doomed or LinkEvent.SUPERSEDED)
-        if peer_id not in self._peers:
+        if peer_id in self._peers:
+            self._duplicates.note_admitted(hello)
+        else:
             self._limit_unknown()
         connection.open(hello)
         self.current[peer_id] = connection
@@ -405,14 +459,6 @@ class PeerLinks:
         if len(unknown) >= self.limits.unknown_peers_max:
             unknown[0].close(LinkEvent.ACCEPT_LIMIT)
 
-    def _refuse(self, connection: Connection, refusal: Refusal) -> None:
-        self.count(f"{LinkEvent.HELLO_REFUSED}.{refusal.reason}")
-        if refusal.reason is RefusalReason.IDENTITY_MISMATCH and self.tls is not None:
-            self.count(LinkEvent.UNAUTHENTICATED_PEER)  # A node has used another node's name.
-        text = f"this node refuses the connection, {refusal.reason}: {refusal.detail}"
-        self.notices.say(_subject(_name(connection)), text, level=logging.ERROR)
-        connection.refuse(refusal)
-
     def _refuse_revoked(self, connection: Connection) -> bool:
         """Refuse the other side if its certificate is revoked, and return whether it is."""
         if self.tls is None or self.tls.user(connection.tls) is not None:
@@ -420,7 +466,7 @@ class PeerLinks:
         name = connection.certified.name if connection.certified else "this node"
         renewal = shell_command("raftstore cert renew", name if connection.certified else "ID")
         detail = f"the certificate of {name} is revoked ('{renewal}' issues a new one)"
-        self._refuse(connection, Refusal(RefusalReason.REVOKED, detail))
+        self.refuse(connection, Refusal(RefusalReason.REVOKED, detail))
         return True
 
     def _greeting_failed(self, connection: Connection, reason: LinkEvent) -> None:
@@ -429,7 +475,7 @@ class PeerLinks:
         if reason in (*quiet, *_ORDINARY_ENDS) or connection.dialed is None or connection.dialed in self.current:
             return  # It has already been logged, nothing is wrong, or an unidentified client connected and left.
         dialer = self._dialers.get(connection.dialed)
-        if dialer is None or not dialer.has_failed_for_long():
+        if dialer is None or connection.generation == PROBE_GENERATION or not dialer.has_failed_for_long():
             return  # A node that is starting closes connections, for example to resend its hello once it has a cluster.
         why = f" ({in_words(connection.lost)})" if connection.lost is not None else ""
         text = f"the connection to {connection.address} ended before the first message, {reason}{why}"
@@ -480,8 +526,4 @@ def _answer(peer_id: str) -> str:
 
 def _name(connection: Connection) -> str:
     """Return a name for the other side of a connection that has not opened."""
-    return connection.dialed or (connection.certified.name if connection.certified else _host(connection))
-
-
-def _host(connection: Connection) -> str:
-    return connection.address.rpartition(":")[0]
+    return connection.dialed or (connection.certified.name if connection.certified else connection.host)

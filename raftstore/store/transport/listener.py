@@ -10,7 +10,8 @@ silence the node. When the process has none left, the listener closes one connec
 then waits a moment before it continues. If the listening socket fails, the listener opens a new one on the same port.
 
 The listener follows its address. It waits for a name server that is not up yet, and rebinds when its host name resolves
-to another address of this machine. Whenever other machines cannot reach it, the log says why.
+to another address of this machine. Whenever other machines cannot reach it, the log says why. If the file of its Unix
+socket is deleted, it creates a new one.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from raftstore.store.transport.sockets import (
     AddressMissingError,
     Resolved,
     Resolver,
+    address_missing,
     handshake_failure,
     hang_up,
     in_words,
@@ -82,6 +84,10 @@ class Listener:
         self._notices = notices
         self._stranger_notices = stranger_notices  # separate, so that unidentified clients cannot suppress other lines
         self._wait_for_address = wait_for_address
+        self.has_had_address = False  # whether this machine has ever had the address while the listener was running
+        self.on_first_address: Callable[[], None] | None = None  # called when that becomes true
+        self.problem: str | None = None  # why the listener cannot be reached
+        self._file: os.stat_result | None = None  # what this process has created at the path of a Unix socket
         self._is_out_of_reach = False  # whether that is the state that was last logged
         self._sockets: list[socket.socket] = []
         self._spare: int | None = None  # a spare file descriptor, released when the process runs out
@@ -105,9 +111,7 @@ class Listener:
 
     async def close(self) -> None:
         """Stop listening, and close the connections that have not identified themselves."""
-        if isinstance(self.bind, Path) and self._sockets:
-            self.bind.unlink(missing_ok=True)  # First, because no one replaces the file while this process listens.
-        self._stop_listening()
+        self._remove()
         if self._following is not None:
             self._following.cancel()
         self._resolver.close()
@@ -126,10 +130,10 @@ class Listener:
     async def _open(self) -> None:
         """Listen on whatever the address resolves to now. If resolution fails, log that and change nothing."""
         if isinstance(self.bind, Path):
-            if not self._sockets:
-                self._sockets = [listen_unix(self.bind, self._limits.backlog)]
-                self._accept_again()
-                self._in_reach()
+            self._replace_sockets([listen_unix(self.bind, self._limits.backlog)])
+            with contextlib.suppress(OSError):  # The next check finds it missing.
+                self._file = self.bind.lstat()
+            self._in_reach()
             return
         try:
             resolved = await self._resolver.resolve(self.bind)
@@ -170,6 +174,28 @@ class Listener:
         self._sockets = sockets
         self._accept_again()
 
+    def _has_file(self) -> bool:
+        """Return whether the path of a Unix socket still leads to this listener."""
+        if not isinstance(self.bind, Path) or self._file is None or not self._sockets:
+            return False
+        try:
+            return os.path.samestat(self._file, self.bind.lstat())
+        except OSError:
+            return False
+
+    async def _restore_file(self, path: Path) -> None:
+        self._is_out_of_reach = True  # This makes the log report the new socket.
+        if not os.path.isdir(path.parent.parent):  # noqa: ASYNC240 - Only the socket's own directory is ours to create.
+            raise TransportError(f"{self._who} cannot be reached, because {path.parent.parent} is gone")
+        await self._open()
+
+    def _remove(self) -> None:
+        """Stop listening, and remove the file of a Unix socket, unless something else has taken its place."""
+        if isinstance(self.bind, Path) and self._has_file():
+            with contextlib.suppress(OSError):
+                self.bind.unlink()  # First, because no node replaces the file while this process listens.
+        self._stop_listening()
+
     def _has_address(self) -> bool:
         return any(own_address.is_local(own_address.bound_to(sock)) for sock in self._sockets)
 
@@ -180,10 +206,13 @@ class Listener:
 
     async def _follow(self, delay_ms: int) -> None:
         """Open the sockets and keep them on the right address. Each round resolves the name, because it may change."""
-        while not self._sockets or (not isinstance(self.bind, Path) and own_address.can_change(self.bind)):
+        while not self._sockets or isinstance(self.bind, Path) or own_address.can_change(self.bind):
             await asyncio.sleep(delay_ms / 1000)
             try:
-                await self._open()
+                if not isinstance(self.bind, Path):
+                    await self._open()
+                elif not self._has_file():
+                    await self._restore_file(self.bind)
             except TransportError as problem:
                 self._cannot_listen(problem)
             delay_ms = self._pause_ms()
@@ -204,7 +233,14 @@ class Listener:
         bound = [own_address.bound_to(sock) for sock in self._sockets]
         hosts = own_address.hosts_in_words(bound)
         named = f"which {self._key} in cluster.conf names"
-        if not self._has_address():
+        has_address = not own_address.can_change(bind) or self._has_address()
+        if has_address and not self.has_had_address:
+            self.has_had_address = True
+            if self.on_first_address is not None:
+                self.on_first_address()
+        if not self.has_had_address:  # With ip_nonlocal_bind the socket could be bound all the same.
+            self._cannot_listen(address_missing(self._who, self._key, bind))
+        elif not has_address:
             self._out_of_reach(
                 f"{self._who} cannot be reached at {bind}, {named}, because this machine has lost the address {hosts} "
                 "(bring the address back, or put the new one in DNS or in cluster.conf)"
@@ -225,9 +261,11 @@ class Listener:
 
     def _out_of_reach(self, why: str) -> None:
         self._is_out_of_reach = True
+        self.problem = why
         self._notices.say(_SUBJECT, why)
 
     def _in_reach(self, more: str = "") -> None:
+        self.problem = None
         if self._is_out_of_reach:
             self._is_out_of_reach = False
             self._notices.say(_SUBJECT, f"{self._who} is now listening on {self.bind}{more}")

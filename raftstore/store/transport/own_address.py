@@ -9,7 +9,8 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Iterable, Sequence
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
+from typing import Any
 
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.store.transport.sockets import NOT_HERE, Resolved
@@ -25,9 +26,18 @@ def is_local(resolved: Resolved) -> bool:
             probe.bind((host, 0, *scope))
             if family == socket.AF_INET:  # With ip_nonlocal_bind any address can be bound, but it cannot be a source.
                 probe.connect(probe.getsockname())
+            elif not IPv6Address(host).is_unspecified and IPv6Address(host).ipv4_mapped is None:
+                return _is_own_source(family, probe.getsockname())
     except OSError as problem:
         return problem.errno not in (*NOT_HERE, errno.ENETUNREACH)  # Other errors say nothing about the address.
     return True
+
+
+def _is_own_source(family: socket.AddressFamily, address: tuple[Any, ...]) -> bool:
+    """With ip_nonlocal_bind, IPv6 accepts any bound source. But only a local address is chosen as its own source."""
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect(address)
+        return bool(probe.getsockname()[0] == address[0])
 
 
 def is_meant_for_loopback(endpoint: Endpoint) -> bool:

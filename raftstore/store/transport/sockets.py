@@ -177,6 +177,11 @@ def _listening(family: socket.AddressFamily, address: Any, backlog: int) -> sock
     return sock
 
 
+def address_missing(who: str, key: str, bind: Endpoint) -> TransportError:
+    """Return the error for an address that this machine does not have."""
+    return _listen_error(who, key, bind, OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL)))
+
+
 def _listen_error(who: str, key: str, bind: Endpoint, problem: OSError) -> TransportError:
     why = _LISTEN_REMEDIES.get(problem.errno or 0) or problem.strerror or str(problem)
     why = why.format(key=key, local="api" if key == "api" else "bind")

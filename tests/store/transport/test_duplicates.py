@@ -1,0 +1,138 @@
+"""A second process with a member's id does not displace the one that answers at the member's address."""
+
+import asyncio
+import dataclasses
+import socket
+from contextlib import contextmanager
+
+import pytest
+
+from raftstore.store.transport.interfaces import Endpoint
+from raftstore.testing.waiting import until
+from tests.support.links import NOWHERE, QUICK, Pki, linked, make, running
+
+MEMBERS = ("a", "b")
+PATIENT = dataclasses.replace(QUICK, idle_timeout_ms=20_000, handshake_timeout_ms=30_000)
+EAGER = dataclasses.replace(PATIENT, dial_delay_ms=0)
+
+
+@pytest.fixture
+def pki(tmp_path):
+    return Pki(tmp_path)
+
+
+def incarnations(peer):
+    return [hello.incarnation for hello in peer.handler.ups()]
+
+
+def is_told_to_stop(peer):
+    return any(kind == "duplicate" for kind, _, _ in peer.handler.events)
+
+
+@contextmanager
+def hung_process():
+    """Yield an address at which the kernel accepts connections that nobody reads."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        yield Endpoint(*listening.getsockname())
+
+
+@pytest.mark.parametrize("store_id", [9, 10], ids=["copied disk", "empty disk"])
+@pytest.mark.parametrize(("copied", "other"), [("a", "b"), ("b", "a")])
+async def test_a_copy_is_refused_and_told_to_stop_and_the_original_notices_nothing(pki, copied, other, store_id):
+    original, judge = make(pki, copied, MEMBERS, limits=PATIENT), make(pki, other, MEMBERS, limits=PATIENT)
+    copy = make(pki, copied, MEMBERS, limits=EAGER, store_id=store_id)
+    async with running(original, judge), running(copy):
+        await linked(original, judge)
+        copy.locate(other, judge.bound)
+        await until(lambda: is_told_to_stop(copy) or copy.handler.ups())
+
+        assert incarnations(judge) == [original.local.incarnation] and not copy.handler.ups()
+        assert not original.handler.downs() and not is_told_to_stop(original)
+        (report,) = judge.links.duplicates()
+        assert f"{copied} " in report and "from 127.0.0.1" in report and str(original.bound) in report
+
+
+async def test_a_copy_is_refused_by_a_node_that_has_no_connection_to_the_original_yet(pki):
+    original, judge = make(pki, "a", MEMBERS, limits=PATIENT), make(pki, "b", MEMBERS, limits=PATIENT)
+    copy = make(pki, "a", MEMBERS, limits=PATIENT)
+    async with running(original), running(judge), running(copy):
+        judge.locate("a", NOWHERE, original.bound)
+        copy.locate("b", judge.bound)
+        await until(lambda: is_told_to_stop(copy) or copy.handler.ups())
+        assert not judge.handler.ups() and not original.handler.ups()
+
+
+async def test_the_original_displaces_a_copy_that_entered_while_it_was_away(pki):
+    original, judge = make(pki, "a", MEMBERS, limits=PATIENT), make(pki, "b", MEMBERS, limits=PATIENT)
+    copy = make(pki, "a", MEMBERS, limits=PATIENT)
+    async with running(judge), running(copy):
+        copy.locate("b", judge.bound)
+        await linked(copy, judge)
+        async with running(original):
+            judge.locate("a", original.bound)
+            original.locate("b", judge.bound)
+            await until(lambda: is_told_to_stop(copy))
+            assert incarnations(judge) == [copy.local.incarnation, original.local.incarnation]
+
+
+async def test_a_process_at_a_new_address_is_admitted_although_the_previous_one_still_answers(pki):
+    previous, judge = make(pki, "a", MEMBERS, limits=PATIENT), make(pki, "b", MEMBERS, limits=PATIENT)
+    moved = make(pki, "a", MEMBERS, limits=PATIENT)
+    async with running(previous), running(judge), running(moved):
+        judge.locate("a", previous.bound, moved.bound)
+        moved.locate("b", judge.bound)
+        await linked(moved, judge)
+        assert not judge.links.duplicates()
+
+
+async def test_the_successor_of_a_hung_process_is_admitted_after_one_ping_timeout(pki):
+    successor = make(pki, "a", MEMBERS, limits=PATIENT)
+    judge = make(pki, "b", MEMBERS, limits=dataclasses.replace(PATIENT, idle_timeout_ms=200, ping_interval_ms=100))
+    with hung_process() as address:
+        async with running(judge), running(successor):
+            judge.locate("a", address)
+            successor.locate("b", judge.bound)
+            await until(lambda: judge.handler.ups())
+            assert not is_told_to_stop(successor)
+
+
+async def test_a_process_that_has_stopped_serving_keeps_nobody_out(pki):
+    failed, judge = make(pki, "a", MEMBERS, limits=PATIENT), make(pki, "b", MEMBERS, limits=PATIENT)
+    successor = make(pki, "a", MEMBERS, limits=PATIENT)
+    failed.links.has_stopped = lambda: True
+    async with running(failed), running(judge), running(successor):
+        judge.locate("a", failed.bound)
+        successor.locate("b", judge.bound)
+        await linked(successor, judge)
+
+
+async def test_another_node_at_the_address_keeps_nobody_out(pki):
+    members = (*MEMBERS, "c")
+    claimant, judge, third = (make(pki, name, members, limits=PATIENT) for name in members)
+    async with running(claimant), running(judge), running(third):
+        judge.locate("a", third.bound)
+        claimant.locate("b", judge.bound)
+        await linked(claimant, judge)
+
+
+async def test_without_certificates_a_refusal_stops_nobody():
+    original, judge, copy = (make(None, name, MEMBERS, limits=PATIENT) for name in "aba")
+    async with running(original, judge), running(copy):
+        await linked(original, judge)
+        copy.locate("b", judge.bound)
+        await until(lambda: copy.links.counters["REFUSED_BY_PEER"] or copy.handler.ups())
+        assert not copy.handler.ups() and not is_told_to_stop(copy)
+
+
+async def test_closing_ends_a_check(pki):
+    claimant, judge = make(pki, "a", MEMBERS, limits=PATIENT), make(pki, "b", MEMBERS, limits=PATIENT)
+    before = asyncio.all_tasks()
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        listening.setblocking(False)
+        async with running(claimant), running(judge):
+            judge.locate("a", Endpoint(*listening.getsockname()))
+            claimant.locate("b", judge.bound)
+            probe, _ = await asyncio.get_running_loop().sock_accept(listening)
+        probe.close()
+    await until(lambda: asyncio.all_tasks() <= before)
+    assert not judge.handler.ups()
