@@ -7,6 +7,7 @@ from typing import NamedTuple
 from raftstore.manage.causes import Cause
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.links import ask_until_settled
+from raftstore.manage.missing_addresses import about_missing_addresses
 from raftstore.manage.remarks import remarks
 from raftstore.manage.verdict import Verdict, problems, verdict
 from raftstore.manage.views import Row, Unanswered, rows
@@ -39,4 +40,5 @@ async def check_health(cluster: Cluster) -> Health:
     this waits up to 3 seconds for it.
     """
     views = await ask_until_settled(cluster)
-    return Health(verdict(views, cluster.config), remarks(views), rows(views), views)
+    notes = remarks(views) + await about_missing_addresses(views, cluster.config)
+    return Health(verdict(views, cluster.config), notes, rows(views), views)

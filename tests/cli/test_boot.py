@@ -293,3 +293,17 @@ def test_a_gateway_with_damaged_data_or_a_wrong_configuration_stays_down(machine
     (node.directory / CONFIG_NAME).write_text("mistake = 1")
     node.run("--hook", "/bin/true")
     assert node.exit_status() == 2 and not is_restarted(2)
+
+
+@pytest.mark.parametrize(
+    ("family", "address", "peer"), [("ipv4", f"{LATE}/32", f"{LATE}:7400"), ("ipv6", "fd00::1/128", "[fd00::1]:7400")]
+)
+def test_a_node_that_can_bind_any_address_still_waits_for_its_own(bare_host, machine, family, address, peer) -> None:
+    bare_host.inside(lambda: Path(f"/proc/sys/net/{family}/ip_nonlocal_bind").write_text("1"))
+    node = machine(bare_host, {"peer": peer})
+    node.run()
+    node.logs("no such address on this machine (behind NAT, set bind")
+    bare_host.run("ip", "address", "add", address, "dev", "lo")
+    node.logs(f"vpn-1 is now listening on {peer}")
+    asyncio.run(node.bootstrap())
+    asyncio.run(node.wait_ready("vpn-1"))

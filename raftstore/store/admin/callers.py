@@ -19,6 +19,7 @@ arrived, and keeps it until it disconnects or stays idle for too long:
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -33,6 +34,8 @@ HEAD_BYTES_MAX = 16_384
 ANSWER_TIMEOUT_S = 3.0  # how long a caller without a slot has to receive its response
 CHECKS_MAX = 64  # concurrent health checks when no slot is free; beyond that, the oldest is closed
 COMMANDS_MAX = 8  # concurrent commands of operators when no slot is free; further ones get 503
+CONFIGURED_LIMIT = "limits.api_connections_max"
+DESCRIPTOR_LIMIT = "the node's limit on open files (ulimit -n, or LimitNOFILE)"
 
 _HEALTH_CHECK = re.compile(rb"(GET|HEAD) /(livez|readyz|metrics|v1/status)[ ?]")
 _COMMAND = re.compile(rb"(GET|POST) /v1/(node/(un)?drain|leader/transfer|failover|snapshot|bootstrap|map|table)[ ?]")
@@ -44,7 +47,6 @@ def _refusal(head: str, body: str) -> bytes:
 
 
 REVOKED = _refusal("403 Forbidden", '{"outcome":"forbidden","problem":"this certificate is revoked"}\n')
-OVERLOADED = _refusal("503 Service Unavailable\r\nRetry-After: 1", '{"outcome":"unavailable","reason":"OVERLOADED"}\n')
 HEAD_TOO_LONG = _refusal(
     "431 Request Header Fields Too Large",
     f'{{"outcome":"invalid","field":"headers","problem":"longer than {HEAD_BYTES_MAX} bytes"}}\n',
@@ -53,12 +55,17 @@ HEAD_TOO_LONG = _refusal(
 ExtraInfo = Callable[[str], Any]  # the `get_extra_info` of a transport, whose result depends on the name
 
 
+def _overloaded(detail: str) -> bytes:
+    body = json.dumps({"outcome": "unavailable", "reason": "OVERLOADED", "detail": detail}, separators=(",", ":"))
+    return _refusal("503 Service Unavailable\r\nRetry-After: 1", f"{body}\n")
+
+
 class ConnectionSlots:
     """The callers currently being served, and the health checks and commands that have no slot.
 
     At most `slots_max` callers are served, and at most `slots_of_one_max` per user. `identify` returns the user who
     opened a connection, or None if the caller must not be served. `serve` creates an HTTP protocol for a caller.
-    `refused` is called for each caller that gets no slot.
+    `refused` is called for each caller that gets no slot. It is told the `limit` from which both numbers come.
     """
 
     def __init__(
@@ -68,6 +75,7 @@ class ConnectionSlots:
         identify: Callable[[ExtraInfo], ApiUser | None],
         serve: Callable[[], asyncio.Protocol],
         refused: Callable[[], None],
+        limit: str = CONFIGURED_LIMIT,
     ) -> None:
         self.identify = identify
         self.serve = serve
@@ -78,6 +86,7 @@ class ConnectionSlots:
         self.commands: dict[asyncio.BaseProtocol, ApiConnection] = {}  # by HTTP protocol
         self._slots_max = slots_max
         self._slots_of_one_max = slots_of_one_max
+        self._limit = limit
 
     def take(self, caller: ApiConnection) -> bool:
         """Give the caller a slot if one is free, and return whether it has one."""
@@ -87,6 +96,14 @@ class ConnectionSlots:
         self.taken.add(caller)
         self._by_user[user] += 1
         return True
+
+    def why_full(self) -> str:
+        """Return which limit a caller without a slot has met."""
+        if len(self.taken) >= self._slots_max:
+            what = f"this socket serves at most {self._slots_max} connections"
+        else:
+            what = f"one certificate may hold at most {self._slots_of_one_max} connections"
+        return f"{what}; close unused ones, or raise {self._limit} and restart the node"
 
     def leave(self, caller: ApiConnection) -> None:
         """Free the caller's slot, if it has one."""
@@ -196,7 +213,7 @@ class ApiConnection(Accepted):
             self._serve(http)
         else:
             slots.refused()
-            self._refuse(OVERLOADED)
+            self._refuse(_overloaded(slots.why_full()))
 
     def identify(self) -> bool:
         """Identify the caller. Returns False if it must not be served."""

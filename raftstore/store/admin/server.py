@@ -35,7 +35,7 @@ from raftstore.store.admin import openapi
 from raftstore.store.admin.answers import Handler, invalid, outcomes
 from raftstore.store.admin.audit_files import AuditFileHandlers
 from raftstore.store.admin.audit_stream import AuditStream
-from raftstore.store.admin.callers import ApiConnection, ConnectionSlots, ExtraInfo
+from raftstore.store.admin.callers import CONFIGURED_LIMIT, DESCRIPTOR_LIMIT, ApiConnection, ConnectionSlots, ExtraInfo
 from raftstore.store.admin.cluster import ClusterHandlers, TableHandlers
 from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.store.admin.nodes import FaultHandlers, HealthHandlers, NodeHandlers
@@ -89,6 +89,11 @@ class BadRequestLog(logging.Logger):
             super().exception(msg, *args, exc_info=exc_info, **more)
 
 
+def _slots_within(configured: int, descriptors: int) -> tuple[int, str]:
+    """Return how many callers a socket may serve with its share of the descriptors, and which limit decides that."""
+    return (configured, CONFIGURED_LIMIT) if configured <= descriptors else (descriptors, DESCRIPTOR_LIMIT)
+
+
 class AdminServer:
     """The HTTP API of a node, at its address in cluster.conf. Run it with `async with AdminServer(node):`.
 
@@ -107,7 +112,7 @@ class AdminServer:
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if descriptors == resource.RLIM_INFINITY:
             descriptors = DESCRIPTORS_MAX
-        slots_max = min(config.limits.api_connections_max, descriptors // 4)
+        slots_max, limit = _slots_within(config.limits.api_connections_max, descriptors // 4)
         if endpoint.kind == "tcp":
             self._tls: TlsContexts | None = node.certificates
             limits = TLS_LIMITS
@@ -122,7 +127,9 @@ class AdminServer:
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
         user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls, node=node)
-        self._slots = ConnectionSlots(slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc)
+        self._slots = ConnectionSlots(
+            slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc, limit
+        )
         self._worker_sockets = self._sockets_for_workers(descriptors // 16)
         strangers_max = descriptors // 2 - len(self._worker_sockets) * (descriptors // 8)
         self._listener = Listener(
@@ -177,11 +184,11 @@ class AdminServer:
         """Each has its own slots, so that it cannot crowd out `api`. `share` bounds those, and also its strangers."""
         config = self._node.config
         node = config.node(self._node.node_id)
-        slots_max = min(config.limits.api_connections_max, share)
+        slots_max, limit = _slots_within(config.limits.api_connections_max, share)
         limits = replace(LOCAL_LIMITS, strangers_max=min(LOCAL_LIMITS.strangers_max, share))
 
         def make_slots(user_of: Callable[[ExtraInfo], ApiUser]) -> ConnectionSlots:
-            return ConnectionSlots(slots_max, slots_max, user_of, self._serve, self._metrics.refused.inc)
+            return ConnectionSlots(slots_max, slots_max, user_of, self._serve, self._metrics.refused.inc, limit)
 
         sockets: list[WorkerSocket] = []
         if node.local_socket is not None:

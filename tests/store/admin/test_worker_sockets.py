@@ -1,6 +1,7 @@
 """The sockets that a real node opens for workers: who gets in, with which role, and what they cannot crowd out."""
 
 import asyncio
+import dataclasses
 import grp
 import json
 import os
@@ -8,14 +9,14 @@ import pwd
 import socket
 import stat
 import sys
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
 
-from raftstore import Binding, InvalidArgument, WorkerHost, local_cluster
+from raftstore import Binding, InvalidArgument, Unavailable, WorkerHost, local_cluster
 from raftstore.client import Client, Forbidden
-from raftstore.store.admin import callers, openapi, workers
+from raftstore.store.admin import callers, openapi, server, workers
 from raftstore.store.admin.server import AdminServer
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
@@ -298,3 +299,57 @@ async def test_a_connection_without_hello_is_closed(monkeypatch):
         assert b"valid_ms" in await greeted.readline()
         to_node.close()
         unused.close()
+
+
+@pytest.fixture
+def quick_checks(monkeypatch):
+    limits = dataclasses.replace(server.LOCAL_LIMITS, check_address_ms=20, resolve_again_ms=20)
+    monkeypatch.setattr(server, "LOCAL_LIMITS", limits)
+
+
+@pytest.mark.parametrize("with_directory", [False, True])
+@pytest.mark.parametrize(("directory", "is_tcp"), [("run", False), ("run", True), ("run-workers", True)])
+async def test_a_deleted_socket_comes_back(directory, is_tcp, with_directory, quick_checks):
+    async with running(is_tcp=is_tcp, worker_group=OWN_GROUP) as node:
+        path = path_in(node, directory)
+        modes = path.lstat().st_mode, path.parent.lstat().st_mode
+        async with WorkerHost(path) as connected:
+            handle = await connected.login("alice", binding=PHONE)
+            if with_directory:
+                path.parent.rename(path.parent.with_name("gone"))
+            else:
+                path.unlink()
+            async with WorkerHost(path) as later:
+                assert handle and await later.login("bob", binding=PHONE)
+        assert (path.lstat().st_mode, path.parent.lstat().st_mode) == modes
+        assert not node.status()["link_problems"] and node.status()["worker_group_problem"] is None
+
+
+@pytest.mark.parametrize("directory", ["run", "run-workers"])
+async def test_the_status_warns_while_something_else_has_taken_the_place_of_a_socket(directory, quick_checks):
+    async with running(is_tcp=True, worker_group=OWN_GROUP) as node:
+        path = path_in(node, directory)
+        path.with_name("other").write_text("mine")
+        path.with_name("other").replace(path)
+        await until(lambda: node.status()["link_problems"] != [])
+        assert "is not a socket" in " ".join((await command(node, "status")).output.split())
+        assert path.read_text() == "mine"
+
+        path.unlink()
+        await until(lambda: not node.status()["link_problems"] and not node.status()["worker_group_problem"])
+
+
+@pytest.mark.parametrize("is_tcp", [False, True])
+@pytest.mark.parametrize("limit", ["limits.api_connections_max", "ulimit -n"])
+async def test_a_worker_beyond_the_limit_is_told_which_limit(is_tcp, limit, monkeypatch):
+    if limit == "ulimit -n":
+        monkeypatch.setattr(server.resource, "getrlimit", lambda _: (32, 32))
+    slots = {"ulimit -n": 2 if is_tcp else 8}.get(limit, SLOTS)
+    limits = {"api_connections_max": 100 if limit == "ulimit -n" else SLOTS}
+    async with running(is_tcp=is_tcp, limits=limits) as node, AsyncExitStack() as stack:
+        for _ in range(slots):
+            await stack.enter_async_context(WorkerHost(path_in(node, "run")))
+        surplus = WorkerHost(path_in(node, "run"))
+        stack.push_async_callback(surplus.stop)
+        with pytest.raises(Unavailable, match=f"OVERLOADED: .*{slots} connections.*{limit}"):
+            await surplus.get("alice")
