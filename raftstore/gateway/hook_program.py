@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import re
+import shutil
 import tempfile
 from collections.abc import Mapping
 
@@ -57,6 +60,7 @@ class HookProgram:
 
     async def _run(self, what: str, session: Mapping[str, object] | None) -> None:
         async with self._starting:
+            self._check_not_empty()
             process = await self._start(what, b"" if session is None else orjson.dumps(session) + b"\n")
         try:
             async with asyncio.timeout(RELEASE_MAX_S):
@@ -65,6 +69,13 @@ class HookProgram:
             raise HookError(f"`{self._path} {what}` did not finish within {RELEASE_MAX_S:g} s") from None
         if process.returncode:
             raise HookError(f"`{self._path} {what}` failed with exit status {process.returncode}")
+        self._check_not_empty()  # It may have been emptied just before it started.
+
+    def _check_not_empty(self) -> None:
+        """A program is empty while `>` rewrites it, or after that has failed. Under `nice` it would then succeed."""
+        with contextlib.suppress(OSError):  # Starting it reports this.
+            if os.path.getsize(shutil.which(self._path) or self._path) == 0:
+                raise HookMissingError(f"{self._path} cannot be started, because it is empty")
 
     async def _start(self, what: str, text: bytes) -> asyncio.subprocess.Process:
         try:
