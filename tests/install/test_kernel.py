@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
+import shutil
 import socket
+import struct
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,7 +18,7 @@ from raftstore.gate.links import tcx_programs
 from raftstore.install import InstallError
 from raftstore.install.uninstalling import clear_kernel
 from raftstore.system.clock import SystemClock
-from raftstore.system.programs import which
+from raftstore.system.programs import CommandError, which
 from raftstore.testing.network import CLIENTS, PORT, SHARED
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel.removal import current_sysctls
@@ -24,6 +28,7 @@ from tests.wireguard.conftest import made_site
 pytestmark = pytest.mark.slow
 
 PLAIN = ClusterConfig.from_dict({"cluster": "vpn", "node": [{"id": "vpn-1", "peer": "10.20.0.1:7000"}]})
+TUNSETIFF, IFF_TUN = 0x400454CA, 1  # from <linux/if_tun.h>
 HAS_NFT = which("nft") is not None
 EVERYTHING = f"""
     exec 2>&1
@@ -130,6 +135,32 @@ def test_the_gate_of_another_vpn_stays_closed_until_that_vpn_has_stopped(gateway
     assert "remove the gate from tun0" in clear(gateway)
     gateway.sh("ip link del tun0")
     assert everything(gateway) == before
+
+
+def test_a_tunnel_that_is_down_keeps_its_gate_while_its_vpn_runs(gateway):
+    def start_vpn():
+        tun = os.open("/dev/net/tun", os.O_RDWR)
+        fcntl.ioctl(tun, TUNSETIFF, struct.pack("16sH22x", b"tun0", IFF_TUN))
+        return tun
+
+    gateway.sh("ip tuntap add tun0 mode tun")
+    open_gate(gateway, tunnel="tun0")
+    vpn = gateway.host.inside(start_vpn)
+    try:
+        with pytest.raises(InstallError, match="the device tun0 may still have clients"):
+            clear(gateway)
+    finally:
+        os.close(vpn)
+    assert "remove the gate from tun0" in clear(gateway)
+
+
+def test_a_gate_is_not_taken_for_removed_because_tc_is_missing(gateway, monkeypatch):
+    open_gate(gateway, tunnel="wg0")
+    find = shutil.which
+    monkeypatch.setattr(shutil, "which", lambda name, **more: None if name == "tc" else find(name, **more))
+    with pytest.raises(CommandError, match="the command tc is not installed"):
+        clear(gateway)
+    assert Path(bpffs_of(gateway), "raftstore-vpn-1").exists()
 
 
 def test_tcx_links_count_without_their_filters(gateway):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 from collections.abc import Collection
@@ -50,8 +51,10 @@ class DeviceFilters(NamedTuple):
     def why_needed(self, use: str) -> str | None:
         """Return why the filters for this use are still needed to block client packets, or None."""
         protocol, _, port = use.partition("-")
-        if use == TUNNEL and (kernel.has_link(self.device) or kernel.links()[self.device].kind != "tun"):
-            return f"the device {self.device} may still have clients"
+        if use == TUNNEL:
+            tunnel = kernel.links()[self.device]
+            if tunnel.kind != "tun" or tunnel.has_carrier:
+                return f"the device {self.device} may still have clients"
         if port and is_port_in_use("udp" if protocol == "udp" else "tcp", int(port)):
             return f"a program is still listening on {protocol.upper()} port {port}"
         return None
@@ -73,8 +76,8 @@ class DeviceFilters(NamedTuple):
 
 def gated_devices(bpffs: str, node_id: str) -> list[DeviceFilters]:
     """Return the filters of each device that has part of this node's gate."""
-    if which("tc") is None:
-        return []
+    if which("tc") is None and not os.path.exists(f"{bpffs}/raftstore-{node_id}"):
+        return []  # A node that has never had a gate does not need `tc`.
     with_qdisc = re.findall(r"^qdisc clsact \S+ dev (\S+) ", run("tc", "qdisc", "show"), re.MULTILINE)
     with_link = _numbers_with_links(bpffs, node_id)
     names = (name for number, name in socket.if_nameindex() if name in with_qdisc or number in with_link)

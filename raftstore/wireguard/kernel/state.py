@@ -46,6 +46,7 @@ _IFF_RUNNING = 0x40
 _RTM_GETLINK = 18
 _IFLA_LINKINFO = 18
 _IFLA_IFALIAS = 20
+_IFLA_CARRIER = 33
 _INFO_KIND = 1
 _INFO_SLAVE_KIND = 4
 _LINK = struct.Struct("=4xi8x")  # ifinfomsg: the interface index
@@ -65,12 +66,14 @@ class Link(NamedTuple):
     has_arp: bool
     is_port: bool  # of a bridge or a bond, in which case its packets count as the master's
     addresses: tuple[IPv4Interface | IPv6Interface, ...]  # excluding the IPv6 link-local ones, which the kernel assigns
+    has_carrier: bool = True  # A tun device has one while a process is attached to it, even if it is down.
 
 
 class _Details(NamedTuple):
     alias: str
     kind: str
     kind_of_master: str
+    has_carrier: bool
 
 
 class RoutingRule(NamedTuple):
@@ -100,6 +103,7 @@ def links() -> dict[str, Link]:
             is_up="UP" in entry["flags"],
             has_arp={"NOARP", "LOOPBACK"}.isdisjoint(entry["flags"]),
             addresses=tuple(address for address in addresses if address.version == 4 or not address.is_link_local),
+            has_carrier=details.has_carrier,
         )
     return found
 
@@ -116,7 +120,8 @@ def _details() -> dict[int, _Details]:
             info = read_attributes(attributes.get(_IFLA_LINKINFO, b""))
             texts = (attributes.get(_IFLA_IFALIAS, b""), info.get(_INFO_KIND, b""), info.get(_INFO_SLAVE_KIND, b""))
             (number,) = _LINK.unpack_from(message)
-            found[number] = _Details(*(text.rstrip(b"\0").decode(errors="replace") for text in texts))
+            alias, kind, kind_of_master = (text.rstrip(b"\0").decode(errors="replace") for text in texts)
+            found[number] = _Details(alias, kind, kind_of_master, has_carrier=attributes.get(_IFLA_CARRIER) != b"\0")
     except OSError as problem:
         raise NotReadyYet(f"cannot list the network devices: {problem}") from None
     return found
