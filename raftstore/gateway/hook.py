@@ -67,7 +67,10 @@ KEEP_S = 15.0  # how long clients stay behind a closed gate. By then they have g
 OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # `on_fenced` reasons after which a session may still belong to this node
 NOT_ACQUIRED = "NOT_ACQUIRED"  # the detach reason for a session that no gateway could serve
 DEVICES = "the devices"  # the name of `_maintain` in the log
-VPN_ADVICE = "Check that the VPN is running, and that no other program holds its management socket"
+VPN_ADVICE = (
+    "Check that the VPN is running, and that no other program holds its management socket. "
+    "The node's log has the hook's messages"
+)
 PAGE = 1_000  # how many sessions are renewed or rebound concurrently
 
 log = logging.getLogger("raftstore.hook")

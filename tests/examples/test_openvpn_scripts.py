@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
-CLIENT = {"common_name": "alice", "time_unix": "1700000000", "trusted_port": "4000"}
+CLIENT = {"common_name": "alice", "time_unix": "1700000000", "trusted_port": "4000", "daemon_pid": "77"}
 UNREADABLE = "echo 'raftstore: vpn-1.key: this file cannot be read: Permission denied' >&2; exit 1"
 SESSION = """case $2 in get) printf '"state_version": 7,\\n"transport_id": "1700000000",\\n'; exit ;; esac"""
 
@@ -22,7 +22,8 @@ def call(directory: Path, script: str, answer: str = "", **variables: str) -> su
         (directory / name).write_text(f"#!/bin/sh\n{code}\n")
         (directory / name).chmod(0o755)
     environment = {"PATH": f"{directory}:/usr/bin:/bin", "client_connect_deferred_file": "verdict"}
-    environment |= CLIENT | variables
+    environment |= {"OPENVPN_SOCKET": f"{directory}/openvpn.sock"} | CLIENT | variables
+    (directory / f"openvpn.sock@1234.{CLIENT['daemon_pid']}").touch()  # The hook knows this instance.
     # `cat` exits only after the background part has exited too, because that holds descriptor 3.
     command = ["sh", "-c", f"{directory / script} 3>&1 | cat"]
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=60)
@@ -36,6 +37,20 @@ def test_the_binding_has_the_address_of_the_client(tmp_path: Path, variable: str
     call(tmp_path, "client-connect", **{variable: address})
     assert f"--binding 1700000000 udp {remote} " in (tmp_path / "calls").read_text()
     assert (tmp_path / "verdict").read_text() == "1\n"
+
+
+@pytest.mark.parametrize(("option", "protocol"), [("udp6", "udp"), ("tcp-server", "tcp")])
+def test_the_binding_has_the_protocol_of_the_instance(tmp_path: Path, option: str, protocol: str) -> None:
+    call(tmp_path, "client-connect", trusted_ip="192.0.2.7", proto_1=option)
+    assert f"--binding 1700000000 {protocol} " in (tmp_path / "calls").read_text()
+
+
+@pytest.mark.parametrize("pid", ["7", "78", "1234", ""])
+def test_an_instance_that_the_hook_does_not_know_admits_nobody(tmp_path: Path, pid: str) -> None:
+    done = call(tmp_path, "client-connect", trusted_ip="192.0.2.7", daemon_pid=pid)
+    assert (tmp_path / "verdict").read_text() == "0\n"
+    assert f"its own management socket, {tmp_path}/openvpn.sock or" in done.stderr
+    assert not (tmp_path / "calls").exists()
 
 
 @pytest.mark.parametrize("name", ["alice smith", "192.0.2.7:4000", 'a"b'])

@@ -1,0 +1,208 @@
+"""examples/openvpn/hook against fake management sockets. A release succeeds only if no instance can have the client."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import socket
+import subprocess
+import tempfile
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftstore.system.programs import which
+from raftstore.testing.waiting import PATIENCE_S, wait_until
+
+HOOK = Path(__file__).parents[2] / "examples" / "openvpn" / "hook"
+ALICE = '{"session_id":"alice","state":"ATTACHED"}\n'
+
+pytestmark = pytest.mark.skipif(which("nc") is None, reason="netcat-openbsd must be installed")
+
+
+class FakeOpenVpn:
+    """Answers one management client at a time. Like OpenVPN, it replaces any socket that has its path."""
+
+    def __init__(self, path: Path, pid: int, clients: set[str]) -> None:
+        self.path = path
+        self.pid = pid
+        self.clients = clients
+        self.connecting: set[str] = set()  # `kill` finds these, but `status` does not list them.
+        self.is_mute = False
+        self.running = threading.Event()
+        self.running.set()
+        path.unlink(missing_ok=True)
+        self._listener = socket.create_server(str(path), family=socket.AF_UNIX)
+        self._thread = threading.Thread(target=self._serve)
+        self._thread.start()
+
+    def crash(self) -> None:
+        """Exit, and leave the socket's file behind."""
+        self.running.set()
+        with contextlib.suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._thread.join()
+        self._listener.close()
+
+    def _serve(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                connection, _ = self._listener.accept()
+                self.running.wait()
+                with connection, connection.makefile() as lines:
+                    for line in lines:
+                        if not self.is_mute:
+                            connection.sendall(f"{self._answer(line.split())}\r\n".encode())
+
+    def _answer(self, words: list[str]) -> str:
+        match words:
+            case ["pid"]:
+                return f"SUCCESS: pid={self.pid}"
+            case ["status", "3"]:
+                rows = ("\t".join(["CLIENT_LIST", name, *"-" * 8, "0"]) for name in self.clients)
+                return "\r\n".join([*rows, "END"])
+            case ["kill", name] if name in self.clients | self.connecting:
+                self.clients.discard(name)
+                self.connecting.discard(name)
+                return f"SUCCESS: common name '{name}' found, 1 client(s) killed"
+            case ["kill", name]:
+                return f"ERROR: common name '{name}' not found"
+        return ""
+
+
+class Machine:
+    """A directory that stands for /run, with its instances of OpenVPN."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.instances: list[FakeOpenVpn] = []
+        self._pids = itertools.count(100)
+        (directory / "sleep").symlink_to(str(which("true")))  # The fakes never drop a late response.
+
+    def openvpn(self, suffix: str, *clients: str) -> FakeOpenVpn:
+        instance = FakeOpenVpn(self.directory / f"openvpn.sock{suffix}", next(self._pids), set(clients))
+        self.instances.append(instance)
+        return instance
+
+    def start_hook(self, action: str, session: str = ALICE) -> subprocess.Popen[str]:
+        environment = {"PATH": f"{self.directory}:/usr/bin:/bin", "OPENVPN_SOCKET": f"{self.directory}/openvpn.sock"}
+        (self.directory / "session").write_text(session)
+        with (self.directory / "session").open() as stdin:
+            return subprocess.Popen([HOOK, action], env=environment, stdin=stdin, stderr=subprocess.PIPE, text=True)
+
+    def failure(self, action: str, session: str = ALICE) -> str | None:
+        """Run the hook, and return its message if it fails."""
+        hook = self.start_hook(action, session)
+        _, message = hook.communicate(timeout=PATIENCE_S)
+        return message if hook.returncode else None
+
+    def known_pids(self) -> set[int]:
+        """Return the instances at which client-connect admits clients."""
+        return {int(path.suffix[1:]) for path in self.directory.glob("openvpn.sock@*.*")}
+
+
+@pytest.fixture
+def machine() -> Iterator[Machine]:
+    with tempfile.TemporaryDirectory() as directory:  # `tmp_path` may be too long for a socket.
+        machine = Machine(Path(directory))
+        yield machine
+        for instance in machine.instances:
+            instance.crash()
+
+
+@pytest.mark.parametrize(("action", "left"), [("release", {"bob"}), ("reset", set())])
+def test_the_clients_of_every_instance_are_stopped(machine: Machine, action: str, left: set[str]) -> None:
+    instances = [machine.openvpn(suffix, "alice", "bob") for suffix in ("", ".tcp")]
+    assert machine.failure(action) is None
+    assert [instance.clients for instance in instances] == [left, left]
+
+
+def test_a_client_that_is_still_connecting_is_stopped(machine: Machine) -> None:
+    machine.openvpn("")
+    tcp = machine.openvpn(".tcp")
+    tcp.connecting.add("alice")
+    assert machine.failure("release") is None
+    assert not tcp.connecting
+
+
+def test_only_instances_that_have_answered_are_known(machine: Machine) -> None:
+    udp = machine.openvpn("")
+    machine.openvpn(".tcp").is_mute = True
+    unrelated = machine.openvpn("-office", "alice")
+    assert "has not confirmed the reset" in str(machine.failure("reset"))
+    assert machine.known_pids() == {udp.pid}
+    assert unrelated.clients == {"alice"}
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_known_instance_is_reached_without_its_socket(machine: Machine, is_replaced: bool) -> None:
+    first = machine.openvpn("", "alice")
+    assert machine.failure("check") is None
+    first.path.unlink()
+    if is_replaced:
+        machine.openvpn("")
+    assert machine.failure("release") is None
+    assert not first.clients
+
+
+@pytest.mark.parametrize("action", ["release", "reset", "check"])
+def test_an_instance_whose_socket_was_taken_before_it_was_known_fails_the_hook(machine: Machine, action: str) -> None:
+    machine.openvpn("", "alice")
+    second = machine.openvpn("")
+    assert "its own management socket" in str(machine.failure(action))
+    assert machine.known_pids() == {second.pid}
+
+
+def test_a_running_instance_without_any_file_fails_a_release(machine: Machine) -> None:
+    machine.openvpn("", "alice")
+    assert machine.failure("check") is None
+    for path in machine.directory.glob("openvpn.sock*"):
+        path.unlink()
+    assert "cannot be reached" in str(machine.failure("release"))
+    assert not machine.known_pids()
+
+
+def test_a_known_instance_that_does_not_answer_fails_a_release(machine: Machine) -> None:
+    machine.openvpn("")
+    tcp = machine.openvpn(".tcp", "alice")
+    assert machine.failure("check") is None
+    tcp.is_mute = True
+    assert "has not confirmed the release" in str(machine.failure("release"))
+
+
+def test_a_release_waits_for_a_paused_instance(machine: Machine) -> None:
+    paused, other = machine.openvpn("", "alice"), machine.openvpn(".tcp", "alice")
+    paused.running.clear()
+    with machine.start_hook("release") as hook:
+        try:
+            wait_until(lambda: not other.clients or hook.poll() is not None)
+            assert hook.poll() is None
+        finally:
+            paused.running.set()
+    assert hook.returncode == 0
+    assert not paused.clients
+
+
+def test_an_instance_that_has_crashed_has_no_clients_and_its_successor_becomes_known(machine: Machine) -> None:
+    first = machine.openvpn("", "alice")
+    assert machine.failure("check") is None
+    first.crash()
+    assert machine.failure("release") is None
+    assert "no OpenVPN is running" in str(machine.failure("check"))
+    assert not list(machine.directory.glob("openvpn.sock@*"))
+    second = machine.openvpn("")
+    assert machine.failure("check") is None
+    assert machine.known_pids() == {second.pid}
+
+
+def test_a_release_without_a_session_fails(machine: Machine) -> None:
+    machine.openvpn("", "alice")
+    assert "needs a session" in str(machine.failure("release", ""))
+
+
+def test_a_release_fails_if_a_program_is_missing(machine: Machine) -> None:
+    machine.openvpn("", "alice")
+    (machine.directory / "nc").symlink_to(str(which("false")))
+    assert "has not confirmed the release" in str(machine.failure("release"))
