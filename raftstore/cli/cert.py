@@ -217,18 +217,28 @@ def _issuer(target: Target, names: Sequence[str], ca_key: Path | None) -> Issued
 
 
 @cert.command("rotate-ca")
+@click.option(
+    "--lost",
+    multiple=True,
+    metavar="NODE",
+    help="This node is permanently lost, so it cannot answer. Repeat the option for each such node.",
+)
 @common_options()
-def rotate_ca(target: Target) -> None:
+def rotate_ca(target: Target, lost: tuple[str, ...]) -> None:
     """Replace the certificate authority (CA) without downtime.
 
     Run this in the operator's directory, follow its instructions, and repeat until it reports that the old CA is gone.
     It moves to the next step only if all nodes answer and have the files that the step needs. The old ca.key is not
     needed.
 
+    If a node is dead, pass --lost on each run. The other nodes must have a majority. The lost node gets a new
+    certificate too, and can join only with that and the new ca.pem.
+
     The command creates the new CA. To use your own, first put it next to ca.pem as ca-new.pem and ca-new.key.
 
     \b
       raftstore cert rotate-ca
+      raftstore cert rotate-ca --lost vpn-1
     """
-    click.echo(rotate(target))
+    click.echo(rotate(target, lost))
     _refresh_bundles(target)

@@ -63,8 +63,8 @@ class Machines:
         for one, other in permutations(self.contexts.values(), 2):
             shake_hands(one.server(), other.client())
 
-    def type(self) -> tuple[int, str]:
-        done = self.cluster.run("cert", "rotate-ca")
+    def type(self, *options: str) -> tuple[int, str]:
+        done = self.cluster.run("cert", "rotate-ca", *options)
         self.check()
         return done.exit_code, done.stdout[:11] or done.stderr
 
@@ -146,3 +146,49 @@ def test_a_member_that_was_added_from_another_machine_is_not_left_behind(machine
         machines.copy(name, "ca.pem")
     code, said = machines.type()
     assert code == 1 and "vpn-3 belongs to the cluster, but cluster.conf has no [[node]] table for it" in said
+
+
+@pytest.fixture(params=[2, 3], ids=lambda step: f"step {step}")
+def step(machines: Machines, request: pytest.FixtureRequest) -> str:
+    """The name of a step that asks the nodes. It is next, and all nodes have the files that it needs."""
+    machines.cluster.maps.append(first_map())
+    for _ in range(1, request.param):
+        machines.type()
+        for name in machines.cluster.nodes:
+            machines.copy(name, "ca.pem", f"{name}.pem", f"{name}.key")
+    return f"Step {request.param} of 3"
+
+
+def test_a_node_is_left_out_only_if_it_is_named_and_nobody_reaches_it(machines: Machines, step: str) -> None:
+    def refusal(*options: str) -> str:
+        before = {file: file.read_bytes() for file in machines.here.glob("*.pem")}
+        code, said = machines.type(*options)
+        assert code != 0 and before == {file: file.read_bytes() for file in machines.here.glob("*.pem")}
+        return said
+
+    cluster = machines.cluster
+    assert "vpn-3 is still running, so it is not lost" in refusal("--lost", "vpn-3")
+    cluster.stop("vpn-3")
+    for options in ((), ("--lost", "vpn-3")):
+        assert "vpn-3 is connected to other nodes, but does not answer here" in refusal(*options)
+    cluster.gone.add("vpn-3")
+    assert "If it is permanently gone, add --lost vpn-3" in refusal()
+    assert "no node 'vpn-33'" in refusal("--lost", "vpn-33")
+    assert "vpn-2 is still running" in refusal("--lost", "vpn-3", "--lost", "vpn-2")
+    assert machines.type("--lost", "vpn-3") == (0, step)
+
+
+def test_the_other_nodes_still_need_their_files(machines: Machines) -> None:
+    machines.cluster.stop("vpn-3")
+    assert machines.type("--lost", "vpn-33")[0] == 2 and not list(machines.here.glob("ca-new*"))
+    assert machines.type("--lost", "vpn-3") == (0, "Step 1 of 3")
+    machines.copy("vpn-1", "ca.pem")
+    code, said = machines.type("--lost", "vpn-3")
+    assert code == 1 and "vpn-2 does not use the new CA yet" in said
+
+
+def test_not_all_nodes_can_be_lost(machines: Machines, step: str) -> None:
+    """That is how a healthy cluster looks from a machine that cannot reach it."""
+    machines.cluster.stop()
+    code, said = machines.type(*(f"--lost={name}" for name in machines.cluster.nodes))
+    assert code == 1 and "no node that answers has a majority" in said

@@ -3,16 +3,22 @@
 Any step may be interrupted, so the contents of the files determine which one is next:
 
 1. `ca.pem` lacks the CA in `ca-new.pem`, which is created if it is missing. That CA is added.
-2. `ca.pem` has it. It issues new certificates, its key becomes `ca.key`, and the other CAs go into `ca-former.pem`.
+2. `ca.pem` has it. The other CAs go into `ca-former.pem`, its key becomes `ca.key`, and it issues new certificates.
 3. There is no `ca-new.pem`, and `ca.pem` still has previous CAs. They are removed.
 
 No step signs with the old CA, so a rotation also replaces one whose key is lost.
+
+Steps 2 and 3 cut off a node that lacks the files of the step before, so they first ask all nodes. The operator may
+exempt nodes that are lost, provided that a majority works without them. Then no node that serves is cut off, and a lost
+one that returns is merely partitioned until it has its new files. Nothing remembers these names, so that a node which
+has returned in the meantime is not left behind.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Collection
 from datetime import UTC, datetime
 from typing import Literal
 
@@ -21,22 +27,32 @@ from cryptography import x509
 from raftstore.manage.certificates.issuing import after_revocations, certify
 from raftstore.manage.certificates.revocation import revoked_for_issuing
 from raftstore.manage.cluster import OPERATOR, Cluster
-from raftstore.manage.errors import ProcedureError
-from raftstore.manage.views import NOT_IN_FILE, Unanswered
+from raftstore.manage.errors import ProcedureError, RefusedError
+from raftstore.manage.members.removal import connected_to
+from raftstore.manage.views import NOT_IN_FILE, Unanswered, Views, answers
 from raftstore.store.transport.certs import Issued, create_ca, has_name_of_our_ca, issue_node, write_certificates
 from raftstore.store.transport.chains import chain_to
 from raftstore.store.transport.pem import certificates_in, pem_of
 from raftstore.store.transport.tls import short
 
+_AGAIN = "and run this command again."
 
-def rotate(cluster: Cluster) -> str:
-    """Take the next step, and return what the operator must do next. Raises ProcedureError if a node is not ready."""
-    return _Rotation(cluster).next_step()
+
+def rotate(cluster: Cluster, lost: Collection[str] = ()) -> str:
+    """Take the next step, and return what the operator must do next. Raises ProcedureError if a node is not ready.
+
+    The nodes in `lost` need not answer, and get new certificates like the others. Raises ConfigError if one of them is
+    not in cluster.conf. Steps 2 and 3 raise RefusedError if one is running, or if the others have no majority.
+    """
+    for node_id in lost:
+        cluster.config.node(node_id)  # This raises ConfigError if there is no such node.
+    return _Rotation(cluster, lost).next_step()
 
 
 class _Rotation:
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, lost: Collection[str]) -> None:
         self._cluster = cluster
+        self._lost = lost
         self._ca_pem = cluster.config.ca_path
         self._ca_key = self._ca_pem.with_suffix(".key")
         self._new_pem = self._ca_pem.with_name("ca-new.pem")
@@ -88,14 +104,16 @@ class _Rotation:
         config = self._cluster.config
         if self._signer != new.certificates[0]:  # Otherwise an earlier attempt has already passed the check.
             self._check_nodes(new.certificates[0], "authorities", f"Copy {self._ca_pem} there first")
-        names = (*config.node_ids, OPERATOR)
+        names = (OPERATOR, *config.node_ids)
         issuer = after_revocations(new, asyncio.run(revoked_for_issuing(self._cluster, names)))
-        for name in names:
-            certify(issuer, config, name)
         if previous := [ca for ca in (*self._previous, *self._trusted) if ca not in new.certificates]:
             write_certificates(self._previous_pem, previous)
         both = pem_of([*new.certificates, *self._trusted])
         Issued(both, new.key_pem).write(self._ca_pem, self._ca_key, overwrite=True)
+        # These come last, because an interruption may leave our own key without its certificate. The next attempt
+        # then cannot ask the nodes, and must see from ca.key that it need not.
+        for name in names:
+            certify(issuer, config, name)
         self._new_pem.unlink()
         self._new_key.unlink()
         return (
@@ -113,14 +131,39 @@ class _Rotation:
         )
 
     def _check_nodes(self, ca: x509.Certificate, key: Literal["authority", "authorities"], remedy: str) -> None:
-        """Raise ProcedureError unless the status of each node has this CA under `key`."""
+        """Raise ProcedureError unless the status of each node that is not lost has this CA under `key`."""
         if self._signer.not_valid_after_utc < datetime.now(UTC):
             return  # No node can answer until it has the new certificates.
-        again = "and run this command again."
-        for node_id, status in asyncio.run(self._cluster.ask_all()).items():
-            if status == Unanswered(NOT_IN_FILE):
-                raise ProcedureError(f"{node_id} belongs to the cluster, but {NOT_IN_FILE}. Add one, {again}")
-            if isinstance(status, Unanswered):
-                raise ProcedureError(f"{node_id} does not answer. Start it, {again}")
+        views = asyncio.run(self._cluster.ask_all())
+        _check_attendance(views, self._lost)
+        for node_id, status in answers(views).items():
             if short(ca) not in (status.get(key) or ()):
-                raise ProcedureError(f"{node_id} does not use the new CA yet. {remedy}, {again}")
+                raise ProcedureError(f"{node_id} does not use the new CA yet. {remedy}, {_AGAIN}")
+
+
+def _check_attendance(views: Views, lost: Collection[str]) -> None:
+    """Raise ProcedureError unless exactly the lost nodes are missing, and a majority confirms that they are."""
+    statuses = answers(views).values()
+    connected = {node_id for status in statuses for node_id in connected_to(status)}
+    for node_id, view in views.items():
+        if view == Unanswered(NOT_IN_FILE):
+            raise ProcedureError(f"{node_id} belongs to the cluster, but {NOT_IN_FILE}. Add one, {_AGAIN}")
+        if not isinstance(view, Unanswered):
+            if node_id in lost:
+                raise RefusedError(
+                    f"{node_id} is still running, so it is not lost. Run this again without --lost {node_id}."
+                )
+        elif node_id in connected:
+            raise RefusedError(
+                f"{node_id} is connected to other nodes, but does not answer here. Check that its API can be reached "
+                f"from this machine and that it has the newest ca.pem, {_AGAIN}"
+            )
+        elif node_id not in lost:
+            raise ProcedureError(
+                f"{node_id} does not answer. Start it, {_AGAIN} If it is permanently gone, add --lost {node_id}."
+            )
+    if lost and not any(status["quorum"] for status in statuses):
+        raise RefusedError(
+            "no node that answers has a majority, so the lost nodes may be serving out of reach. If a majority is "
+            f'permanently gone, follow "Recover from one survivor" in the manual, {_AGAIN}'
+        )
