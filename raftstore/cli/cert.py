@@ -19,6 +19,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
 from raftstore.manage.bundles.writing import offer_bundle, refresh_bundles
 from raftstore.manage.certificates.issuing import after_revocations, certify, read_ca
+from raftstore.manage.certificates.renewal import names_to_renew
 from raftstore.manage.certificates.revocation import (
     Revoked,
     forget_revocations,
@@ -41,18 +42,29 @@ def cert() -> None:
 
 
 @cert.command("renew")
-@click.argument("names", metavar="NODE...", nargs=-1, required=True)
+@click.argument("names", metavar="[NODE]...", nargs=-1)
+@click.option("--all", "renew_all", is_flag=True, help="Renew all nodes in cluster.conf, and the operator.")
 @ca_key_option
 @common_options()
-def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
+def renew(target: Target, names: Sequence[str], renew_all: bool, ca_key: Path | None) -> None:
     """Replace the certificates and keys of these nodes with new ones.
 
     Then install each node's new bundle, or copy both files to it. The node uses them for new connections, without a
     restart. The name "operator" refers to the certificate that the command line uses.
 
+    --all leaves out a name whose certificate is revoked, because a new one would let it back in. Give that name to
+    renew it. Certificates from `raftstore cert client` are not renewed either, so issue those again.
+
     \b
-      raftstore cert renew vpn-1 vpn-2 vpn-3 operator
+      raftstore cert renew --all
+      raftstore cert renew vpn-2 operator
     """
+    if renew_all == bool(names):
+        raise click.UsageError("Give either the names to renew or --all.")
+    if renew_all:
+        names = asyncio.run(names_to_renew(target, progress=print_progress))
+        if not names:
+            raise Failure("all certificates are revoked, so none was renewed. Give the names to renew.")
     for name in names:
         _check_renewable(target.config, name)
     ca = _issuer(target, names, ca_key)

@@ -62,6 +62,41 @@ def test_the_operator_certificate_is_renewed_like_a_node_certificate(cluster: Pa
     assert uri == "raftstore-client://vpn/operator/operator"
 
 
+def changed_by(cluster: Path, *arguments: str) -> tuple[set[str], Result]:
+    """Run a command, and return the names of the files that it has changed next to cluster.conf."""
+    before = {file: file.read_bytes() for file in cluster.parent.iterdir() if file.is_file()}
+    result = cli(*arguments, "-c", str(cluster))
+    return {file.name for file, content in before.items() if file.read_bytes() != content}, result
+
+
+def test_all_means_the_nodes_with_their_bundles_and_the_operator(cluster: Path, tmp_path: Path) -> None:
+    assert cli("cert", "client", "-c", str(cluster), "alice", str(tmp_path)).exit_code == 0
+    assert cli("bundle", "-c", str(cluster)).exit_code == 0
+    changed, result = changed_by(cluster, "cert", "renew", "--all")
+    of_nodes = {f"vpn-{number}.{ending}" for number in (1, 2, 3) for ending in ("pem", "key", "bundle")}
+    assert (result.exit_code, changed) == (0, {*of_nodes, "operator.pem", "operator.key"})
+
+
+@pytest.mark.parametrize("arguments", [(), ("--all", "vpn-1")])
+def test_renewing_needs_either_names_or_all(cluster: Path, arguments: tuple[str, ...]) -> None:
+    changed, result = changed_by(cluster, "cert", "renew", *arguments)
+    assert (result.exit_code, changed, "--all" in result.stderr) == (2, set(), True)
+
+
+def test_all_leaves_out_a_name_for_as_long_as_its_certificate_is_revoked(cluster: Path, tmp_path: Path) -> None:
+    assert cli("cert", "revoke", "-c", str(cluster), "vpn-1", "vpn-2").exit_code == 0
+    assert cli("cert", "renew", "-c", str(cluster), "vpn-1").exit_code == 0
+    with (tmp_path / "revoked").open("a") as file:
+        file.write("vpn-3\n")
+    changed, result = changed_by(cluster, "cert", "renew", "--all")
+    assert (result.exit_code, changed) == (0, {"vpn-1.pem", "vpn-1.key", "operator.pem", "operator.key"})
+    assert "raftstore cert renew vpn-2" in result.stderr and "vpn-3 is revoked" in result.stderr
+
+    (tmp_path / "revoked").write_text("vpn-1\nvpn-2\nvpn-3\noperator\n")
+    changed, result = changed_by(cluster, "cert", "renew", "--all")
+    assert (result.exit_code, changed) == (1, set())
+
+
 def test_revoking_an_unknown_name_is_reported(cluster: Path, tmp_path: Path) -> None:
     """It is revoked anyway, because its holder's files may be elsewhere."""
     assert cli("cert", "client", "-c", str(cluster), "alice", str(tmp_path / "people")).exit_code == 0

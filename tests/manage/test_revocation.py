@@ -11,6 +11,7 @@ import pytest
 from raftstore import manage
 from raftstore.client import Forbidden
 from raftstore.errors import ConfigError, RaftstoreError
+from raftstore.manage.members.node_files import forget
 from raftstore.members import REVOKED, map_as_dict, map_from_dict
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.store.admin import server
@@ -238,3 +239,15 @@ async def test_only_unambiguous_lines_that_are_due_are_committed(tmp_path, lines
     (site.here / "revoked").write_text(lines)
     with pytest.raises(manage.ProcedureError, match=problem):
         await manage.share_revocations(site.cluster)
+
+
+async def test_renewing_all_heeds_changes_that_were_made_from_another_machine(running):
+    async with running() as site:
+        assert (await manage.revoke_certificates(site.cluster, ["vpn-3"])).problem is None
+        (site.here / "revoked").unlink()
+        forget(site.cluster, "vpn-2")
+        before = {file.name: file.read_bytes() for file in site.here.glob("*.pem")}
+        done = await site.type("cert", "renew", "--all")
+        renewed = {name for name, content in before.items() if (site.here / name).read_bytes() != content}
+        assert (done.exit_code, renewed) == (0, {"vpn-1.pem", "operator.pem"})
+        assert "vpn-3 is revoked" in done.stderr and "vpn-2 belongs to the cluster, but" in done.stderr
