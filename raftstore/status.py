@@ -213,9 +213,7 @@ class Status(GatewayStatus):
     certificate_renew_ms: NotRequired[int | None]  #: When it or a CA above it is due for renewal, as Unix time.
     authority_renew_ms: NotRequired[int | None]  #: The same for the trusted CA alone.
     link_problems: NotRequired[list[str]]  #: Links that keep stalling, and sockets that cannot be reached.
-    duplicates: NotRequired[
-        list[str]
-    ]  #: The members whose ids a second process has recently claimed, one message each.
+    duplicates: NotRequired[list[str]]  #: The second processes with a member's id that were recently refused.
     authority: str | None  #: The CA that signed this node's certificate. None without TLS.
     authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
     revoked: NotRequired[list[str]]  #: The names whose certificates it refuses. A long list is cut off with a count.
