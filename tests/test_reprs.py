@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftstore.install.files import WantedFile
-from raftstore.manage.wireguard.changing import ChangedWireguardClient
+from raftstore.manage.wireguard.changing import ChangedWireguardClient, ClientChange
 from raftstore.manage.wireguard.clients import NewWireguardClient
 from raftstore.store.transport.certs import Issued
 from raftstore.store.transport.pem import Block, _Piece
@@ -20,6 +20,7 @@ FILE = f"[Interface]\n# PrivateKey = {SECRET}\nPrivateKey = {SECRET}\n"
 HOLDERS = [
     NewWireguardClient("laptop", ("10.8.0.2",), "public", FILE),
     ChangedWireguardClient("laptop", ("10.8.0.2",), "public", FILE),
+    ClientChange({}, SECRET, True, SECRET, None),
     Issued(b"certificate", SECRET.encode()),
     Block("ca.key: line 1", "PRIVATE KEY", SECRET.encode()),
     _Piece("ca.key: line 2", SECRET),

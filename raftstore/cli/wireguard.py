@@ -13,6 +13,7 @@ from raftstore.cli.empty_values import MayBeEmpty
 from raftstore.cli.help import TaskGroup
 from raftstore.cli.output import console, print_progress, show
 from raftstore.cli.target import Option, Target, api_command, file_or_stdin
+from raftstore.cli.wireguard_asking import ask_before_withdrawing, set_client, yes_option
 from raftstore.cli.wireguard_files import export, import_
 from raftstore.cli.wireguard_key import rotate_key
 from raftstore.cli.wireguard_output import ClientFilePath, client_output
@@ -20,7 +21,7 @@ from raftstore.cli.wireguard_probe import probe
 from raftstore.cli.wireguard_settings import client_settings
 from raftstore.cli.wireguard_table import client_table
 from raftstore.config.tables import FLOATING
-from raftstore.manage.wireguard.changing import set_wireguard_client
+from raftstore.manage.wireguard.changing import client_change
 from raftstore.manage.wireguard.clients import (
     add_wireguard_client,
     disable_wireguard_client,
@@ -175,6 +176,7 @@ def add(
 @_client_options(MayBeEmpty)
 @click.option("--new-key", is_flag=True, help="Generate a new key pair. The client's old file stops working.")
 @click.option("--no-preshared-key", is_flag=True, help="Remove its preshared key.")
+@yes_option
 @api_command
 def set_(
     target: Target,
@@ -193,12 +195,16 @@ def set_(
     expires: int | None,
     new_key: bool,
     no_preshared_key: bool,
+    yes: bool,
 ) -> None:
     """Change a client, and print its configuration unless only its label or expiry date changes.
 
     Settings that you omit are kept. --address and --network replace all previous values, and "" clears a value. A new
     label or date does not interrupt the tunnel. Any other change does, for up to timing.lease_ttl_ms. A new date
     re-enables an expired client.
+
+    On a terminal, a new key is printed or saved before it takes effect. If you are logged in with SSH through this
+    client, the command asks before it interrupts the tunnel or brings its expiry forward.
 
     \b
       raftstore wireguard set alice --label "Alice's phone"
@@ -218,10 +224,7 @@ def set_(
     has_flag = secret or no_preshared_key or new_key or public_key or wanted or networks
     if not has_flag and all(value is None for value in (label, endpoint, keepalive, expires)):
         raise click.UsageError("Specify what to change, such as --label or --address.")
-    changing = partial(
-        set_wireguard_client,
-        target,
-        name,
+    change = client_change(
         label=label,
         addresses=wanted or None,
         networks=networks or None,
@@ -231,14 +234,9 @@ def set_(
         public_key=public_key,
         new_key=new_key,
         preshared_key=False if no_preshared_key else secret or None,
-        progress=print_progress,
     )
     with client_output(target.output, qr=qr, path=path) as output:
-        changed = asyncio.run(changing())
-        if changed.configuration:
-            output.deliver(changed._asdict())
-        else:
-            show(target.output, changed._asdict(), f"Updated {name}.")
+        set_client(target, name, change, output, yes=yes)
 
 
 def _preshared_key(is_new: bool, file: str | None) -> str | bool:
@@ -319,12 +317,15 @@ def move(target: Target, name: str | None, address: bool, to: str) -> None:
 
 @wireguard.command()
 @_name
+@yes_option
 @api_command
-def disable(target: Target, name: str) -> None:
+def disable(target: Target, name: str, yes: bool) -> None:
     """Stop serving a client, but keep its keys and addresses.
 
-    A partitioned gateway keeps serving it until its lease expires.
+    A partitioned gateway keeps serving it until its lease expires. On a terminal, the command asks first if you are
+    logged in with SSH through this client.
     """
+    ask_before_withdrawing(target, name, yes=yes)
     asyncio.run(disable_wireguard_client(target, name))
     show(target.output, {"disabled": name}, f"{name} is disabled.")
 
@@ -351,12 +352,14 @@ def enable(target: Target, name: str | None, expired_early: bool) -> None:
 @wireguard.command()
 @_optional_name
 @click.option("--expired", is_flag=True, help="Remove all clients that have expired. `list --expired` shows them.")
+@yes_option
 @api_command
-def remove(target: Target, name: str | None, expired: bool) -> None:
+def remove(target: Target, name: str | None, expired: bool, yes: bool) -> None:
     """Remove a client, and stop serving it.
 
     A partitioned gateway keeps serving it until its lease expires. --expired keeps a client whose date is still in the
-    future by this machine's clock.
+    future by this machine's clock. On a terminal, the command asks first if you are logged in with SSH through this
+    client.
     """
     if expired == (name is not None):
         raise click.UsageError("Name either a client, or --expired.")
@@ -364,6 +367,7 @@ def remove(target: Target, name: str | None, expired: bool) -> None:
         names = asyncio.run(remove_expired_wireguard_clients(target, progress=print_progress))
         show(target.output, {"removed_clients": names}, f"Removed {counted(len(names), 'expired client')}.")
     else:
+        ask_before_withdrawing(target, name, yes=yes)
         asyncio.run(remove_wireguard_client(target, name, progress=print_progress))
         show(target.output, {"removed": name}, f"{name} is removed.")
 

@@ -71,6 +71,11 @@ class ClientOutput:
                 "at most 15 letters, digits and signs of _=+.-"
             )
 
+    def discard(self) -> None:
+        """Remove the file, because its configuration has not taken effect."""
+        if self._file is not None:
+            self._file[0].unlink(missing_ok=True)
+
     def _print(self, result: dict[str, Any]) -> None:
         if self._qr and self._output != "json":
             _print_qr_code(result["configuration"])

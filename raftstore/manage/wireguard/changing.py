@@ -1,16 +1,21 @@
-"""Changes a client of WireGuard gateways in one step.
+"""Changes a client of WireGuard gateways with a single operation.
 
 The gateways treat a changed entry as if the client had been removed and added again. Its gateway releases it, and no
 gateway serves it until every lease under which the old entry could be served has expired
 (`raftstore/gateway/client_table.py`). So an address can safely be reassigned to another client immediately. A changed
 label and an expiry date are stored next to the entry, and interrupt nothing.
+
+A change can cut off the very connection over which its configuration would be delivered. So `draft_change` returns the
+configuration beforehand, and stores nothing. `apply_change` then refuses the draft if the client has changed since.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from raftstore.client import Client
 from raftstore.config import Address, WireguardTable
 from raftstore.config.typed_values import read_list, refuse_empty
 from raftstore.errors import InvalidArgument
@@ -55,6 +60,33 @@ class ChangedWireguardClient(NamedTuple):
         return repr_without(self, "configuration")
 
 
+class ClientChange(NamedTuple):
+    """What to change. Its keys are already generated, so a draft and its application agree."""
+
+    fields: Mapping[str, Any]  # of the entry
+    private_key: str | None
+    sets_preshared_key: bool
+    preshared_key: str | None
+    expires_at: int | None
+
+    @property
+    def keeps_file(self) -> bool:
+        """Whether only the label or the date changes."""
+        return self.fields.keys() <= {"label"} and not self.sets_preshared_key
+
+    def __repr__(self) -> str:
+        return repr_without(self, "private_key", "preshared_key")
+
+
+class Draft(NamedTuple):
+    """What a change would do."""
+
+    changed: ChangedWireguardClient
+    basis: str  # a digest of the client as it is now
+    interrupts: bool  # whether its tunnel is interrupted
+    earlier_expiry: int | None  # its new date, if that ends its access sooner
+
+
 async def set_wireguard_client(
     cluster: Cluster,
     name: str,
@@ -80,76 +112,165 @@ async def set_wireguard_client(
     A new label or date does not interrupt the tunnel. Any other change does, for up to one logged lease, and needs the
     gateways' key file if the client has a preshared key.
     """
-    gateways = gateways_of(cluster)
+    change = client_change(
+        label=label,
+        addresses=addresses,
+        networks=networks,
+        endpoint=endpoint,
+        keepalive=keepalive,
+        public_key=public_key,
+        new_key=new_key,
+        preshared_key=preshared_key,
+        expires_at=expires_at,
+    )
+    return await apply_change(cluster, name, change, progress=progress)
+
+
+def client_change(
+    *,
+    label: str | None = None,
+    addresses: Sequence[str] | None = None,
+    networks: Sequence[str] | None = None,
+    endpoint: str | None = None,
+    keepalive: int | None = None,
+    public_key: str | None = None,
+    new_key: bool = False,
+    preshared_key: str | bool | None = None,
+    expires_at: int | None = None,
+) -> ClientChange:
+    """Check the arguments of `set_wireguard_client`, and generate the keys that they ask for."""
     refuse_empty(public_key=public_key)
     if public_key and new_key:
         raise InvalidArgument("public_key", "give either this or `new_key`")
     private_key = keys.new_key() if new_key else None
     key = keys.public_key(private_key) if private_key else public_key and keys.pasted_key(public_key, "public")
     secret = None if preshared_key is None else given_preshared_key(preshared_key)
-    for_gateways = {
+    fields = {
+        "key": key or None,
+        "label": label,
         "addresses": None if addresses is None else read_list("addresses", addresses, may_be_empty=True),
         "networks": None if networks is None else read_list("networks", networks, may_be_empty=True),
         "endpoint": endpoint and check_endpoint(endpoint),
         "keepalive": keepalive,
     }
-    given: dict[str, Any] = {field: value for field, value in for_gateways.items() if value is not None}
-    given |= {"key": key} if key else {}
-    keeps_file = not given and preshared_key is None
-    given |= {} if label is None else {"label": label}
-    all_clients: dict[str, ClientEntry] = {}
+    given = {field: value for field, value in fields.items() if value is not None}
+    return ClientChange(given, private_key, preshared_key is not None, secret, expires_at)
 
-    def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
-        nonlocal all_clients, secret
-        all_clients = all_clients_in(entries)
-        if name not in all_clients:
-            raise unknown_client(name)
-        previous = all_clients[name]
-        entry = in_usual_form(previous._replace(**given))
-        if preshared_key is None and not keeps_file:
-            secret = stored_preshared_key(gateways, name, previous)
-        if preshared_key is not None or entry.key != previous.key:
-            entry = entry._replace(sealed_key=_sealed(gateways, secret, entry))
-        all_clients[name] = entry
-        expiry = expiry_of(entries, name)
-        is_revived = expires_at is not None and expiry is not None and expiry.has_disabled
-        dated = storing(entries, name, _changed_expiry(expiry, entry, expires_at))
-        if entry._replace(label=previous.label) == previous and not is_revived:
-            return dated | ({} if entry == previous else {LABELS + name: pack_label(entry)})
-        place = (CLIENTS if CLIENTS + name in entries or is_revived else DISABLED) + name
-        if place == CLIENTS + name:
-            check_level(applied, name, entry)
-        own = (CLIENTS + name, DISABLED + name, LABELS + name)
-        others = {each: value for each, value in entries.items() if each not in own}
-        _admit(Roster(others, cluster.config, hosts), name, entry)
-        return dated | {each: None for each in own if each in entries} | {place: entry.pack()}
 
+async def draft_change(cluster: Cluster, name: str, change: ClientChange) -> Draft:
+    """Run the checks of a change, and return what it would do. This changes nothing."""
+    edit = _ClientEdit(cluster, name, change, basis=None)
     async with cluster.connect() as client:
-        applied = await client.cluster_map()
-        check_expiry(applied, expires_at)
-        statuses = await statuses_in_reach(cluster)
-        table = await client.read_table()
-        if secret is not None:
-            server_key = keys.public_key(keys.read_key(gateways.key))
-            check_server_key(gateways, server_key, statuses, table)
-        hosts = await hosts_in_use(cluster, gateways, applied, statuses)
-        in_file = gateways if keeps_file else for_files(gateways, table.entries)
-        endpoints = [] if keeps_file else await addresses_of(Address.parse(in_file.public_endpoint))
+        entries = await edit.prepare(client)
+    changes = edit(entries)
+    expiry = expiry_of(entries, name)
+    ends_sooner = change.expires_at and (expiry is None or change.expires_at < expiry.at_s)
+    return Draft(
+        changed=edit.result(),
+        basis=_basis(all_clients_in(entries)[name]),
+        interrupts=CLIENTS + name in changes,
+        earlier_expiry=change.expires_at if ends_sooner else None,
+    )
+
+
+async def apply_change(
+    cluster: Cluster, name: str, change: ClientChange, *, basis: str | None = None, progress: Progress = silent
+) -> ChangedWireguardClient:
+    """Make a change. With the `basis` of its draft, raise RefusedError if the client has changed since then.
+
+    A draft with a new key can be applied again, which tells whether an attempt without an answer has succeeded.
+    """
+    edit = _ClientEdit(cluster, name, change, basis)
+    async with cluster.connect() as client:
+        await edit.prepare(client)
         written = await change_table(client, edit)
-    if expires_at is not None:
-        progress(about_expiry(name, expires_at))
+    if change.expires_at is not None:
+        progress(about_expiry(name, change.expires_at))
     if DISABLED + name in written:
         enable = shell_command("raftstore wireguard enable", name)
         progress(f"{name} is still disabled. To let it connect, run: {enable}")
     if CLIENTS + name in written:
-        settings = {} if applied is None else dict(applied.settings)
+        settings = {} if edit.applied is None else dict(edit.applied.settings)
         lease_ms = settings.get("timing.lease_ttl_ms", cluster.config.timing.lease_ttl_ms)
         progress(f"The gateways serve {name} again within {int(lease_ms) / 1_000:g} s.")
-    entry = all_clients.pop(name)
-    if keeps_file:
-        return ChangedWireguardClient(name, entry.addresses, entry.key, None)
-    text = client_file(in_file, entry, all_clients.values(), endpoints, private_key=private_key, preshared_key=secret)
-    return ChangedWireguardClient(name, entry.addresses, entry.key, text)
+    return edit.result()
+
+
+class _ClientEdit:
+    """The edit of the shared table for one change. Call `prepare`, then the edit itself, and then `result`."""
+
+    def __init__(self, cluster: Cluster, name: str, change: ClientChange, basis: str | None) -> None:
+        self._cluster = cluster
+        self._gateways = gateways_of(cluster)
+        self._name = name
+        self._change = change
+        self._basis = basis
+        self._secret = change.preshared_key
+        self._all_clients: dict[str, ClientEntry] = {}
+
+    async def prepare(self, client: Client) -> Mapping[str, bytes]:
+        """Fetch what the checks and the configuration need, and return the table's entries."""
+        gateways = self._gateways
+        keeps_file = self._change.keeps_file
+        self.applied = await client.cluster_map()
+        check_expiry(self.applied, self._change.expires_at)
+        statuses = await statuses_in_reach(self._cluster)
+        table = await client.read_table()
+        if self._secret is not None:
+            server_key = keys.public_key(keys.read_key(gateways.key))
+            check_server_key(gateways, server_key, statuses, table)
+        self._hosts = await hosts_in_use(self._cluster, gateways, self.applied, statuses)
+        self._in_file = gateways if keeps_file else for_files(gateways, table.entries)
+        self._endpoints = [] if keeps_file else await addresses_of(Address.parse(self._in_file.public_endpoint))
+        return table.entries
+
+    def __call__(self, entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
+        name = self._name
+        change = self._change
+        self._all_clients = all_clients_in(entries)
+        if name not in self._all_clients:
+            raise unknown_client(name)
+        previous = self._all_clients[name]
+        if self._basis not in (None, _basis(previous)) and previous.key != change.fields.get("key"):
+            raise RefusedError(f"{name} has changed since this configuration was made. Discard it, and start again.")
+        entry = in_usual_form(previous._replace(**change.fields))
+        if not change.sets_preshared_key and not change.keeps_file:
+            self._secret = stored_preshared_key(self._gateways, name, previous)
+        if change.sets_preshared_key or entry.key != previous.key:
+            entry = entry._replace(sealed_key=_sealed(self._gateways, self._secret, entry))
+        self._all_clients[name] = entry
+        expiry = expiry_of(entries, name)
+        is_revived = change.expires_at is not None and expiry is not None and expiry.has_disabled
+        dated = storing(entries, name, _changed_expiry(expiry, entry, change.expires_at))
+        if entry._replace(label=previous.label) == previous and not is_revived:
+            return dated | ({} if entry == previous else {LABELS + name: pack_label(entry)})
+        place = (CLIENTS if CLIENTS + name in entries or is_revived else DISABLED) + name
+        if place == CLIENTS + name:
+            check_level(self.applied, name, entry)
+        own = (CLIENTS + name, DISABLED + name, LABELS + name)
+        others = {each: value for each, value in entries.items() if each not in own}
+        _admit(Roster(others, self._cluster.config, self._hosts), name, entry)
+        return dated | {each: None for each in own if each in entries} | {place: entry.pack()}
+
+    def result(self) -> ChangedWireguardClient:
+        """Return the client as the last edit has left it."""
+        entry = self._all_clients[self._name]
+        if self._change.keeps_file:
+            return ChangedWireguardClient(self._name, entry.addresses, entry.key, None)
+        text = client_file(
+            self._in_file,
+            entry,
+            self._all_clients.values(),
+            self._endpoints,
+            private_key=self._change.private_key,
+            preshared_key=self._secret,
+        )
+        return ChangedWireguardClient(self._name, entry.addresses, entry.key, text)
+
+
+def _basis(entry: ClientEntry) -> str:
+    """The label is left out, because a client's file does not depend on it."""
+    return hashlib.sha256(repr(entry._replace(label=None)).encode()).hexdigest()
 
 
 def _changed_expiry(previous: Expiry | None, entry: ClientEntry, expires_at: int | None) -> Expiry | None:
