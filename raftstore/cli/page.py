@@ -7,6 +7,7 @@ command runs.
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import socket
@@ -18,10 +19,11 @@ from pathlib import Path
 import click
 from aiohttp import web
 
-from raftstore.cli.exits import UNKNOWN, failure_of
+from raftstore.cli.exits import UNKNOWN, Failure, failure_of
 from raftstore.cli.target import Target, api_command
 from raftstore.errors import RaftstoreError
 from raftstore.manage.wireguard.clients import gateways_of
+from raftstore.manage.wireguard.login import login_address
 from raftstore.page.changes import Changes, Result
 from raftstore.page.server import HOSTS, application
 from raftstore.page.watch import ClusterWatch
@@ -35,7 +37,8 @@ def page(target: Target, port: int, manage: bool) -> None:
     """Show the cluster in your browser: who owns what, what has moved, and what is wrong.
 
     The page is served on this machine only, until you press Ctrl-C. Keep its URL private, because the token in it acts
-    as a password. It is read-only without --manage, which needs the same files as `raftstore wireguard add`.
+    as a password. It is read-only without --manage, which needs the same files as `raftstore wireguard add`. It
+    warns before it cuts off the client through which you are logged in with SSH.
 
     To view a cluster remotely, forward the port with ssh and open the URL that the command prints:
 
@@ -46,9 +49,10 @@ def page(target: Target, port: int, manage: bool) -> None:
         target.client(node)  # Report a missing file here rather than in the browser.
     if manage:
         gateways_of(target)  # This raises ConfigError if there is no VPN to manage.
-    changes = Changes(target, explain) if manage else None
+    login = login_address()
+    changes = Changes(target, explain, login) if manage else None
     token = secrets.token_urlsafe(24)
-    with socket.create_server((HOSTS[0], port)) as server, tempfile.NamedTemporaryFile("w", suffix=".html") as redirect:
+    with _listen(port) as server, tempfile.NamedTemporaryFile("w", suffix=".html") as redirect:
         address = f"http://{HOSTS[0]}:{server.getsockname()[1]}/{token}/"
         click.echo(f"{address}\nPress Ctrl-C to stop.")
         if os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"):
@@ -56,7 +60,21 @@ def page(target: Target, port: int, manage: bool) -> None:
             redirect.write(f'<meta http-equiv="refresh" content="0; url={address}">')
             redirect.flush()
             threading.Thread(target=webbrowser.open, args=(Path(redirect.name).as_uri(),), daemon=True).start()
-        web.run_app(application(ClusterWatch(target), token, changes), sock=server, print=None, access_log=None)
+        app = application(ClusterWatch(target, login=login), token, changes)
+        web.run_app(app, sock=server, print=None, access_log=None)
+
+
+def _listen(port: int) -> socket.socket:
+    """A page outlives an SSH session that was cut. It cannot tell, because a browser's hidden tab is just as silent."""
+    try:
+        return socket.create_server((HOSTS[0], port))
+    except OSError as problem:
+        if problem.errno != errno.EADDRINUSE:
+            raise
+        raise Failure(
+            f"port {port} is already in use, perhaps by a `raftstore page` whose SSH session was cut. "
+            f"`ss -ltnp sport = :{port}` shows the process. End that page with `kill`, or choose another --port."
+        ) from None
 
 
 def explain(problem: RaftstoreError | OSError) -> Result:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from importlib import resources
 
 # in the order in which they run
-SCRIPTS = ("lanes.js", "words.js", "chart.js", "zoom.js", "clients.js", "manage.js", "page.js")
+SCRIPTS = ("lanes.js", "words.js", "chart.js", "zoom.js", "clients.js", "manage.js", "new_key.js", "page.js")
 
 
 def _part(name: str) -> str:

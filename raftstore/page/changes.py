@@ -1,6 +1,8 @@
 """The changes that `raftstore page --manage` offers. Each calls the procedure behind the matching command.
 
-This file has no rules of its own, and keeps no result, because one may contain a private key.
+This file keeps no result, because one may contain a private key. That includes the two steps of replacing a key.
+`draft-key` returns the new file with a ticket, and `commit-key` takes that ticket. The ticket holds only the public key
+and a digest of the client, so nothing waits here in between, and a closed tab leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -12,18 +14,21 @@ import click
 
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
+from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress
-from raftstore.manage.wireguard.changing import set_wireguard_client
+from raftstore.manage.wireguard.changing import apply_change, client_change, draft_change, set_wireguard_client
 from raftstore.manage.wireguard.clients import (
     add_wireguard_client,
     disable_wireguard_client,
     enable_wireguard_client,
     remove_wireguard_client,
 )
+from raftstore.manage.wireguard.login import is_login_client
 from raftstore.manage.wireguard.moves import move_wireguard_address
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import ComingTime
 from raftstore.wireguard.clients.client_file import qr_modules
+from raftstore.wireguard.clients.entry import Host
 
 RUNNING_MAX = 8  # changes at a time, from all browsers
 
@@ -35,6 +40,7 @@ class Order(NamedTuple):
     name: str  # of the client, or of the gateway that is to get the virtual IP
     label: str | None = None
     expires: str | None = None  # as for --expires
+    ticket: str | None = None  # from the result of `draft-key`
 
     @classmethod
     def read(cls, body: Any) -> Order:
@@ -45,6 +51,8 @@ class Order(NamedTuple):
             raise ValueError("each field of a change is a string")
         if body["action"] not in _ACTIONS:
             raise ValueError(f"the actions are {', '.join(_ACTIONS)}")
+        if ("ticket" in body) != (body["action"] == "commit-key"):
+            raise ValueError("commit-key needs a ticket, and no other action takes one")
         return cls(**body)
 
 
@@ -55,17 +63,19 @@ class Result(NamedTuple):
     message: str
     configuration: str | None = None  # a client's file, with its private key
     qr: list[list[int]] | None = None  # the same as a QR code, if it fits into one
+    ticket: str | None = None  # if the file is not in effect until this is committed
 
 
 Explain = Callable[[RaftstoreError | OSError], Result]  # describes an error as the commands do
 
 
 class Changes:
-    """Carries out the orders of all browsers."""
+    """Carries out the orders of all browsers. `login` is the address from which the operator has logged in."""
 
-    def __init__(self, cluster: Cluster, explain: Explain) -> None:
+    def __init__(self, cluster: Cluster, explain: Explain, login: Host | None = None) -> None:
         self._cluster = cluster
         self._explain = explain
+        self._login = login
         self._running: set[str] = set()  # what is being changed
 
     async def carry_out(self, order: Order) -> Result:
@@ -77,12 +87,21 @@ class Changes:
         notes: list[str] = []
         self._running.add(subject)
         try:
+            await self._check_answer_can_arrive(order)
             result = await _ACTIONS[order.action](self._cluster, order, notes.append)
         except (RaftstoreError, OSError) as problem:
             return self._explain(problem)
         finally:
             self._running.remove(subject)
         return result._replace(message=" ".join([result.message, *notes]))
+
+    async def _check_answer_can_arrive(self, order: Order) -> None:
+        """`replace-key` takes one step, so the tunnel of that client is gone before the only copy of its key leaves."""
+        if order.action == "replace-key" and await is_login_client(self._cluster, order.name, self._login):
+            raise RefusedError(
+                f"you are logged in through {order.name}, so its new key could not reach you. Use draft-key, and then "
+                "commit-key. Nothing was changed."
+            )
 
 
 async def _add(cluster: Cluster, order: Order, note: Progress) -> Result:
@@ -100,6 +119,20 @@ async def _replace_key(cluster: Cluster, order: Order, note: Progress) -> Result
     changed = await set_wireguard_client(cluster, order.name, new_key=True, progress=note)
     assert changed.configuration is not None
     return _with_file(f"{order.name} has a new key.", changed.configuration)
+
+
+async def _draft_key(cluster: Cluster, order: Order, _note: Progress) -> Result:
+    draft = await draft_change(cluster, order.name, client_change(new_key=True))
+    assert draft.changed.configuration is not None
+    result = _with_file(f"This is a new file for {order.name}.", draft.changed.configuration)
+    return result._replace(ticket=f"{draft.changed.public_key} {draft.basis}")
+
+
+async def _commit_key(cluster: Cluster, order: Order, note: Progress) -> Result:
+    assert order.ticket is not None
+    public_key, _, basis = order.ticket.partition(" ")
+    await apply_change(cluster, order.name, client_change(public_key=public_key), basis=basis, progress=note)
+    return Result("done", f"{order.name} has a new key.")
 
 
 async def _disable(cluster: Cluster, order: Order, _note: Progress) -> Result:
@@ -139,7 +172,9 @@ def _with_file(message: str, configuration: str) -> Result:
 _ACTIONS: Mapping[str, Callable[[Cluster, Order, Progress], Awaitable[Result]]] = {
     "add": _add,
     "update": _update,
-    "replace-key": _replace_key,
+    "replace-key": _replace_key,  # The page no longer uses it, but it was released.
+    "draft-key": _draft_key,
+    "commit-key": _commit_key,
     "disable": _disable,
     "enable": _enable,
     "remove": _remove,

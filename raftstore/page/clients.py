@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Any, NamedTuple
 
 from raftstore.errors import RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_clients
+from raftstore.manage.wireguard.login import client_at
 from raftstore.page.lanes import Phase, TrailCache
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.system.wording import byte_size
-from raftstore.wireguard.clients.entry import printable
+from raftstore.wireguard.clients.entry import Host, printable
 
 CLIENTS_SHOWN_MAX = 100  # rows at a time. The browser turns pages.
 CLIENTS_FRESH_S = 5.0  # How long one list of clients serves all browsers.
@@ -51,10 +52,12 @@ class Selection(NamedTuple):
 
 
 class ClientList:
-    """The most recent list of clients."""
+    """The most recent list of clients. `login` is the address from which the operator has logged in."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, login: Host | None = None) -> None:
         self._cluster = cluster
+        self._login = login
+        self._login_client: str | None = None
         self._by_name: dict[str, WireguardClient] = {}
         self._listed_ms: int | None = None
         self._problem: str | None = None  # why the last attempt failed
@@ -91,6 +94,7 @@ class ClientList:
             self._problem = str(problem)
         else:
             self._by_name = {client.client: client for client in found}
+            self._login_client = _served_at(self._login, found)
             self._listed_ms = time.time_ns() // 1_000_000
             self._problem = None
         self._fresh_until_s = time.monotonic() + max(CLIENTS_FRESH_S, FRESH_PER_CLIENT_S * len(self._by_name))
@@ -154,7 +158,15 @@ class ClientList:
             "expires_ms": client.expires_at and client.expires_at * 1_000,
             "state": client.state,
             "problem": client.problem and printable(client.problem),
+            "is_login": client.client == self._login_client,
         }
+
+
+def _served_at(address: Host | None, clients: Iterable[WireguardClient]) -> str | None:
+    if address is None:
+        return None
+    served = (client for client in clients if client.state not in WITHDRAWN_STATES)
+    return client_at(address, {client.client: (*client.addresses, *client.networks) for client in served})
 
 
 def _traffic(count: int | None) -> str | None:

@@ -3,11 +3,12 @@
 const QR_PIXELS = 360; // roughly, because each module gets a whole number of pixels
 const FILE_NAME_MAX = 15; // wg-quick and the Android app refuse more characters before ".conf".
 const DOWNLOAD_MS = 10000; // how long the browser gets to start saving a file
+const ANSWER_MS = 15000; // how long to wait for the answer to a change that may cut off its own connection
 const AWAY = ["gone", "no answer", "no member", "no quorum", "not started", "stopped"]; // states of gateways
 const QUESTIONS = {
   disable: (name) => ["Disable", `Disable ${name}?`, "Its tunnel stops. It keeps its keys and addresses, so you can enable it again."],
   remove: (name) => ["Remove", `Remove ${name}?`, "Its tunnel stops, and its file never works again."],
-  "replace-key": (name) => ["Replace key", `Replace the key of ${name}?`, "Its current file stops working. You get a new file and QR code."],
+  update: (name) => ["Save", `Let ${name} expire?`, "Its tunnel stops when that day begins."],
   move: (name) => ["Move", `Move the virtual IP to ${name}?`, "All clients follow after a short pause. With NAT, their connections may break."],
 };
 
@@ -75,14 +76,30 @@ function editorsOrder() {
   return order;
 }
 
+// Whether the order ends the tunnel through which the operator is logged in, now or at an earlier date than before.
+function cutsOff(order) {
+  if (!edited?.is_login || order.name !== edited.id) return false;
+  if (order.action !== "update") return ["disable", "remove"].includes(order.action);
+  const day = $("edit-expires").value;
+  return Boolean(order.expires && day) && (!edited.expires_ms || day < dayOf(edited.expires_ms));
+}
+
+function save() {
+  const order = editorsOrder();
+  if (cutsOff(order)) askFirst(order);
+  else change(order, $("edit"));
+}
+
 function askFirst(order) {
   if (isChanging) return;
   awaitingAnswer = order;
   [$("confirmed").textContent, $("question").textContent, $("consequence").textContent] = QUESTIONS[order.action](order.name);
+  $("cuts-you-off").hidden = !cutsOff(order);
+  $("cuts-you-off").textContent = cutsOff(order) ? `You are logged in through ${order.name}. This cuts you off, and you need another way in to undo it.` : "";
   openDialog($("confirm"));
 }
 
-function showFile(name, { message, configuration, qr }) {
+function showFile(name, { message, configuration, qr, ticket }) {
   fileName = `${name.slice(0, FILE_NAME_MAX)}.conf`;
   $("file-heading").textContent = name;
   $("file-message").textContent = message;
@@ -90,6 +107,7 @@ function showFile(name, { message, configuration, qr }) {
   $("configuration").parentElement.open = !qr;
   $("qr").hidden = !qr;
   if (qr) drawCode(qr);
+  beginNewKey(name, ticket);
   openDialog($("file"));
 }
 
@@ -122,11 +140,13 @@ function report(message, isProblem = false) {
 
 // -- changing ----------------------------------------------------------------------------------------------------------
 
-async function send(order) {
+// A tunnel that has stopped breaks no connection, so without `waitMs` the request may wait forever.
+async function send(order, waitMs) {
   try {
     // With the page's own referrer policy, some browsers would hide the origin, which the server needs.
     const request = { method: "POST", headers: { "Content-Type": "application/json" }, referrerPolicy: "same-origin" };
-    return await (await fetch("change", { ...request, body: JSON.stringify(order) })).json();
+    const signal = waitMs ? AbortSignal.timeout(waitMs) : null;
+    return await (await fetch("change", { ...request, signal, body: JSON.stringify(order) })).json();
   } catch {
     return { outcome: "unknown", message: "outcome unknown: raftstore page did not answer. The operation may have happened." };
   }
@@ -137,7 +157,8 @@ async function change(order, dialog) {
   if (isChanging) return;
   isChanging = true;
   document.body.ariaBusy = "true";
-  const result = await send(order);
+  const isCutOff = cutsOff(order) && order.action !== "update";
+  const result = await send(order, isCutOff ? ANSWER_MS : null);
   isChanging = false;
   document.body.ariaBusy = null;
   ask();
@@ -147,9 +168,14 @@ async function change(order, dialog) {
   }
   $("confirm").close();
   $("edit").close();
-  const hasLostKey = result.outcome === "unknown" && ["add", "replace-key"].includes(order.action);
   if (result.configuration) showFile(order.name, result);
-  else report(result.message + (hasLostKey ? ` If ${order.name} is in the table, replace its key to get a file.` : ""), result.outcome !== "done");
+  else report(result.outcome === "unknown" ? aboutUnknown(order, result.message, isCutOff) : result.message, result.outcome !== "done");
+}
+
+function aboutUnknown({ action, name }, message, isCutOff) {
+  if (action === "draft-key") return `No new file arrived, so the key of ${name} was not replaced.`;
+  if (action === "add") return `${message} If ${name} is in the table, replace its key to get a file.`;
+  return isCutOff ? `${message} That is likely, because it stops the tunnel through which you were logged in.` : message;
 }
 
 // The row that opened a dialog may have been redrawn or removed since.
@@ -159,14 +185,13 @@ function restoreFocus() {
 }
 
 $("add").addEventListener("click", () => openEditor(null));
-$("edit-form").addEventListener("submit", (event) => { event.preventDefault(); change(editorsOrder(), $("edit")); });
+$("edit-form").addEventListener("submit", (event) => { event.preventDefault(); save(); });
 $("enable").addEventListener("click", () => change({ action: "enable", name: edited.id }, $("edit")));
-for (const action of ["disable", "replace-key", "remove"]) $(action).addEventListener("click", () => askFirst({ action, name: edited.id }));
+$("replace-key").addEventListener("click", () => change({ action: "draft-key", name: edited.id }, $("edit")));
+for (const action of ["disable", "remove"]) $(action).addEventListener("click", () => askFirst({ action, name: edited.id }));
 $("confirmed").addEventListener("click", () => change(awaitingAnswer, $("confirm")));
 $("download").addEventListener("click", saveFile);
-$("file").addEventListener("close", wipeFile);
 $("outcome").lastElementChild.addEventListener("click", () => report(""));
-addEventListener("pagehide", () => { wipeFile(); $("file").close(); });
 for (const dialog of document.querySelectorAll("dialog")) {
   // The second click of a double click may land in the next dialog, where it would confirm or close it unseen.
   const ignoreSecondClick = (event) => {

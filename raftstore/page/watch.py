@@ -30,6 +30,7 @@ from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.status import Status
 from raftstore.types import Session, SessionState
+from raftstore.wireguard.clients.entry import Host
 
 FRESH_S = 1.0  # how long one answer serves all browsers
 SHOWN_MS = 3_600_000
@@ -44,7 +45,7 @@ LIVING_STATES = (SessionState.ATTACHED, SessionState.RECOVERING, SessionState.FR
 class ClusterWatch:
     """What the page knows about the cluster. It queries the nodes only when a browser asks."""
 
-    def __init__(self, cluster: Cluster, fresh_s: float = FRESH_S) -> None:
+    def __init__(self, cluster: Cluster, fresh_s: float = FRESH_S, login: Host | None = None) -> None:
         self._cluster = cluster
         self._fresh_s = fresh_s
         self._turn = asyncio.Lock()
@@ -53,7 +54,7 @@ class ClusterWatch:
         self._trail = TrailCache()
         self._number = 0  # of the last event that was read
         self._leases = LeaseHistory()
-        self._clients = None if cluster.config.wireguard is None else ClientList(cluster)
+        self._clients = None if cluster.config.wireguard is None else ClientList(cluster, login)
         self._is_floating = cluster.config.wireguard is not None and cluster.config.wireguard.mode == FLOATING
         self._sessions: list[Session] = []  # as the nodes last listed them
         self._sure_ms: int | None = None  # when a node with a majority last answered

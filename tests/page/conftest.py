@@ -8,7 +8,7 @@ from raftstore.cli.target import Target
 from raftstore.page.changes import Changes
 from raftstore.page.server import application
 from raftstore.page.watch import ClusterWatch
-from tests.cli.wireguard_rig import gateways  # noqa: F401
+from tests.cli.wireguard_rig import gateways, use_level  # noqa: F401
 from tests.page.rig import TOKEN
 from tests.support import browser as browsers
 from tests.support.fake_cluster import cluster  # noqa: F401
@@ -19,16 +19,17 @@ def serve(cluster):  # noqa: F811
     """Serves the page of the fake cluster, with cluster.conf as it is at that time, and returns its address."""
     runners = []
 
-    async def start(manage):
+    async def start(manage, login):
         target = Target(cluster.path)
-        app = application(ClusterWatch(target, fresh_s=0), TOKEN, Changes(target, explain) if manage else None)
+        changes = Changes(target, explain, login) if manage else None
+        app = application(ClusterWatch(target, fresh_s=0, login=login), TOKEN, changes)
         runner = web.AppRunner(app, access_log=None)
         runners.append(runner)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", 0).start()
         return f"http://127.0.0.1:{runner.addresses[0][1]}/{TOKEN}/"
 
-    yield lambda manage=False: cluster.on_loop(start(manage))
+    yield lambda manage=False, login=None: cluster.on_loop(start(manage, login))
     for runner in runners:
         cluster.on_loop(runner.cleanup())
 
@@ -36,6 +37,13 @@ def serve(cluster):  # noqa: F811
 @pytest.fixture
 def address(serve):
     return serve()
+
+
+@pytest.fixture
+def managed(gateways, serve):  # noqa: F811
+    """The address of a page that may change the clients."""
+    use_level(gateways, 3)
+    return serve(manage=True)
 
 
 @pytest.fixture(scope="module")

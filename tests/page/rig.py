@@ -2,8 +2,9 @@
 
 import json
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import quote
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 from raftstore.types import Binding, Session, SessionState, Table
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
@@ -20,6 +21,23 @@ MARKUP = "<img/src=x/onerror=document.title='broken'>"  # a session id that the 
 def ask(address: str, path: str) -> Any:
     with urlopen(address + path) as answer:
         return json.loads(answer.read())
+
+
+def post(address, body, method="POST", **changed_headers):
+    """Send a request as the page does, and return the status, the text and the headers. None removes a header."""
+    headers = {"Origin": address.rsplit("/", 2)[0], "Content-Type": "application/json"} | changed_headers
+    sent = body if isinstance(body, bytes) else json.dumps(body).encode()
+    request = Request(f"{address}change", sent, {name: text for name, text in headers.items() if text}, method=method)
+    try:
+        answer = urlopen(request)
+    except HTTPError as refusal:
+        answer = refusal
+    with answer:
+        return answer.status, answer.read().decode(), answer.headers
+
+
+def change(address, action, name="alice", **fields):
+    return json.loads(post(address, {"action": action, "name": name, **fields})[1])
 
 
 def put(cluster: FakeCluster, name: str, owner: str, state: SessionState = SessionState.ATTACHED) -> None:

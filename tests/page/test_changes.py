@@ -6,8 +6,6 @@ import logging
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 import pytest
 
@@ -18,34 +16,10 @@ from raftstore.types import OpId, Reason
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.clients.expiry import expiry_of
 from raftstore.wireguard.clients.keys import public_key
-from tests.cli.wireguard_rig import alice, table, use_level, value
-from tests.page.rig import MARKUP, TOKEN, ask, listed
+from tests.cli.wireguard_rig import alice, table, value
+from tests.page.rig import MARKUP, TOKEN, ask, change, listed, post
 
 ADD = {"action": "add", "name": "alice"}
-
-
-@pytest.fixture
-def managed(gateways, serve):
-    """The address of a page that may change the clients."""
-    use_level(gateways, 3)
-    return serve(manage=True)
-
-
-def post(address, body, method="POST", **changed_headers):
-    """Send a request as the page does, and return the status, the text and the headers. None removes a header."""
-    headers = {"Origin": address.rsplit("/", 2)[0], "Content-Type": "application/json"} | changed_headers
-    sent = body if isinstance(body, bytes) else json.dumps(body).encode()
-    request = Request(f"{address}change", sent, {name: text for name, text in headers.items() if text}, method=method)
-    try:
-        answer = urlopen(request)
-    except HTTPError as refusal:
-        answer = refusal
-    with answer:
-        return answer.status, answer.read().decode(), answer.headers
-
-
-def change(address, action, name="alice", **fields):
-    return json.loads(post(address, {"action": action, "name": name, **fields})[1])
 
 
 # --- who gets in
@@ -133,6 +107,7 @@ def test_a_client_goes_through_its_whole_life(gateways, managed):
         (("add", "Bob's phone"), ("add", "Bob's phone")),
         (("disable", "bob"), ("disable", "bob")),
         (("replace-key", "bob"), ("set", "bob", "--new-key")),
+        (("draft-key", "bob"), ("set", "bob", "--new-key")),
         (("move", "vpn-2"), ("move", "--address", "--to", "vpn-2")),
         (("move", "vpn-9"), ("move", "--address", "--to", "vpn-9")),
     ],
@@ -217,7 +192,7 @@ def test_a_double_click_adds_one_client_whose_key_is_shown_once(gateways, manage
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("action", ["disable", "replace-key", "remove"])
+@pytest.mark.parametrize("action", ["disable", "remove"])
 def test_a_destructive_action_asks_first(gateways, managed, page, action):
     """Neither a double click nor Enter is an answer."""
     change(managed, "add")

@@ -1,0 +1,62 @@
+// The second step of replacing a key. The dialog #file already has the new file, and says whether it is in effect.
+// Each stage has a verdict, its explanation, and the labels of the buttons that commit and close, if it has them.
+const STAGES = {
+  draft: ["This file is not in effect yet.", "Save or scan it, and then replace the key. Until then, the current file keeps working.", "Replace the key", "Cancel"],
+  sent: ["The key is being replaced.", "Keep both files until that is confirmed.", "", ""],
+  unknown: ["This file may be in effect.", "Keep both files, and try this one first. It is safe to try replacing the key again.", "Try again", "Close"],
+  done: ["This file is in effect.", "The previous one no longer works.", "", "Done"],
+};
+const OWN_STAGES = {
+  draft: "You are logged in through this client, so replacing its key cuts you off. Save the file now, but switch to it only after the key is replaced.",
+  sent: "Your tunnel stops now, so the confirmation may not arrive. Switch to the new file.",
+  unknown: "No confirmation is expected while your tunnel is down. Switch to the new file, and log in again if necessary.",
+  done: "Switch to the new file to get your tunnel back.",
+};
+
+let newKey = null; // { name, ticket, stage, isOwn, isSaved }, or null if the dialog shows a new client or is closed
+
+function beginNewKey(name, ticket) {
+  newKey = ticket ? { name, ticket, stage: "draft", isOwn: edited.is_login, isSaved: false } : null;
+  showNewKey();
+}
+
+const mustSaveFirst = () => newKey.isOwn && !newKey.isSaved;
+
+function showNewKey() {
+  const [verdict, explanation, commit, close] = newKey ? STAGES[newKey.stage] : ["", "", "", "Done"];
+  const texts = { "own-key": newKey?.isOwn ? OWN_STAGES[newKey.stage] : "", commit, "close-file": close };
+  for (const [id, text] of Object.entries(texts)) Object.assign($(id), { textContent: text, hidden: !text });
+  $("effect").hidden = !newKey;
+  $("effect").firstElementChild.textContent = verdict;
+  $("effect").lastElementChild.textContent = explanation;
+  $("commit").disabled = Boolean(newKey) && mustSaveFirst();
+}
+
+async function commitKey() {
+  const key = newKey, before = key.stage, problem = $("file").querySelector(".problem");
+  key.stage = "sent";
+  problem.textContent = "";
+  showNewKey();
+  $("download").focus({ preventScroll: true });
+  const result = await send({ action: "commit-key", name: key.name, ticket: key.ticket }, ANSWER_MS);
+  ask();
+  if (newKey !== key) return;
+  key.stage = result.outcome === "failed" ? before : result.outcome; // A failure does not undo an earlier attempt.
+  (result.outcome === "done" ? $("file-message") : problem).textContent = result.message;
+  showNewKey();
+  $("close-file").scrollIntoView({ block: "nearest" });
+}
+
+function onFileClosed() {
+  if (newKey?.stage === "sent") return $("file").showModal(); // Escape must not wipe a key that is taking effect.
+  if (newKey?.stage === "draft") report(`The key of ${newKey.name} was not replaced. The new file does not work, so discard it.`);
+  if (newKey?.stage === "unknown") report(`The key of ${newKey.name} may have been replaced. If neither file works, replace it again.`, true);
+  newKey = null;
+  wipeFile();
+}
+
+$("commit").addEventListener("click", commitKey);
+$("download").addEventListener("click", () => { if (newKey) { newKey.isSaved = true; showNewKey(); } });
+$("file").addEventListener("close", onFileClosed);
+addEventListener("beforeunload", (event) => { if (["sent", "unknown"].includes(newKey?.stage)) event.preventDefault(); });
+addEventListener("pagehide", () => { newKey = null; wipeFile(); $("file").close(); });
