@@ -4,17 +4,21 @@
 
 Besides the events that `handles.py` and `host_rules.py` explain, the simulator records these. All values are unique.
 
-    host_save    a call of `save` on a `handle`: its `value`, its `outcome` (ok, fail or info) and `until` when it ran
-    host_logout  the same for `logout`, with the `reason` of a failure
-    host_renew   the node renews the handle that it made at this `state_version` in this `cluster`, `until` this time
-    host_due     the node of this `handle` has had ample time to save its last value: since `on_release` returned, it
-                 has long been healthy and has never lost its connection to the server
-    host_made    a node made a handle at this `state_version` in this `cluster`. A paused worker may never see it.
+    host_save      a call of `save` on a `handle`: its `value`, its `outcome` (ok, fail or info) and `until` when it ran
+    host_logout    the same for `logout`. A failure has its `reason`, and says whether the session `has_expired`.
+    host_renew     the node renews the handle that it made at this `state_version` in this `cluster`, `until` this time
+    host_due       the node of this `handle` has had ample time to save its last value: since `on_release` returned, it
+                   has long been healthy and has never lost its connection to the server
+    host_answer    a node has read a worker's answer with this last `value`
+    host_unsaved   a node has tried to save this last `value`, and the cluster could not commit it in time
+    host_hands_on  a node proposes to move or reconnect the session that has this `state_version` in this `cluster`
+
+A `handle_release` that has returned after its timeout `is_late`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from typing import Any
 
@@ -35,6 +39,24 @@ HANDS_ON = ("freeze", "reconnect")
 BY_CHOICE = ("MOVED", "REPLACED", "DETACHED")  # end reasons after which the node must save the last value
 
 
+class Traces:
+    """What the history shows of the way from `on_release` to the log."""
+
+    def __init__(self, history: Sequence[Event]) -> None:
+        self.set_directly = {one["value"]["value"] for one in history if one["f"] == "host_set"}
+        self._events = [one for one in history if one["f"] in ("host_answer", "host_unsaved", "host_hands_on")]
+
+    def first(self, f: str, key: str | None, **fields: object) -> float:
+        """Return the index of the first such event, or infinity."""
+        found = (one for one in self._events if (one["f"], one["key"]) == (f, key))
+        return next((one["index"] for one in found if fields.items() <= one["value"].items()), inf)
+
+    def proposal_of(self, transition: Event) -> float:
+        """Return the index at which a node first proposed this move or reconnect, or else that of the transition."""
+        expected = {"cluster": transition["value"]["cluster"], "state_version": _version(transition) - 1}
+        return min(self.first("host_hands_on", transition["key"], **expected), int(transition["index"]))
+
+
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check the writes of all handles. "not checked" if there are no handles."""
     errors = Errors(VALUE_LOST, STILL_ALIVE, STARVED)
@@ -42,12 +64,12 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     rots = [fault for fault in faults if fault["value"].get("kind") == "rot"]
     losses = list(filter(ends_its_session, history))
     renewals = [event for event in history if event["f"] == "host_renew"]
-    set_directly = {event["value"]["value"] for event in history if event["f"] == "host_set"}
+    traces = Traces(history)
     stories = [story for story in stories_of(history) if story.handles]
     for story in stories:
         findings = (
-            *_overtaken_last_values(story, rots, set_directly),
-            *_overdue_last_values(story, rots, losses),
+            *_overtaken_last_values(story, rots, traces),
+            *_overdue_last_values(story, rots, losses, traces),
             *_logouts(story),
             *_starved_calls(story, renewals),
         )
@@ -120,9 +142,12 @@ def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_val
     return (was_late and not was_saved) or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
 
 
-def _overtaken_last_values(
-    story: SessionHistory, rots: Sequence[Event], set_directly: Collection[str]
-) -> Iterator[Finding]:
+def _is_after_end(handle: Handle, transition: Event) -> bool:
+    """Whether the handle's node had ended it before it applied this transition."""
+    return handle.ended_at_node is not None and _version(transition) > _version(handle.ended_at_node)
+
+
+def _overtaken_last_values(story: SessionHistory, rots: Sequence[Event], traces: Traces) -> Iterator[Finding]:
     """A process that ends a handle voluntarily saves its last value before it moves or reconnects the session."""
     by_version = {_version(one): one for one in story.transitions}
     for handle in story.handles:
@@ -136,28 +161,50 @@ def _overtaken_last_values(
         if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:
             continue
         found = before["value"].get("value", last_value)
-        # Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a
-        # takeover after a lost lease."
-        if found == last_value or found in set_directly:
+        if found == last_value or _was_settled(story, handle, leaving, traces):
             continue
-        if not _may_leave_unsaved(story, handle, leaving) and not _has_rotted(handle, leaving, rots):
+        if not _may_leave_unsaved(story, handle, leaving, traces) and not _has_rotted(handle, leaving, rots):
             what = f"{leaving['value']['op']} (event {leaving['index']}) found {found}"
             yield VALUE_LOST, f"on_release returned {last_value} for {handle}, but the {what}"
 
 
-def _may_leave_unsaved(story: SessionHistory, handle: Handle, leaving: Event) -> bool:
+def _was_settled(story: SessionHistory, handle: Handle, until: Event, traces: Traces) -> bool:
+    """Whether the last value was saved for a later handle by then, or `set_value` has made it obsolete."""
+    for change in _transitions_until(story, handle, until):
+        value = change["value"].get("value")
+        if value == _last_value(handle) and any(change["index"] < one["index"] < until["index"] for one in story.made):
+            return True
+        # Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a
+        # takeover after a lost lease."
+        if change["value"]["op"] == "set_value" and value in traces.set_directly and _is_after_end(handle, change):
+            return True
+    return False
+
+
+def _transitions_until(story: SessionHistory, handle: Handle, until: Event) -> list[Event]:
+    """Return the transitions since the handle's binding, up to and including that event."""
+    return [
+        one for one in story.transitions if _version(one) > _version(handle.opened) and one["index"] <= until["index"]
+    ]
+
+
+def _may_leave_unsaved(story: SessionHistory, handle: Handle, leaving: Event, traces: Traces) -> bool:
     # Allowed by `SessionHost`: "The process crashes, or a worker loses its connection to the node."
     if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"]:
         return True
-    # Allowed by `SessionHost`: "A worker misses its deadline, and the session gets its next handle before that worker
-    # has answered."
-    if handle.has_lapsed_by(leaving):
+    # The node has stopped waiting for the worker, and has proposed the change before it had the value.
+    # Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a takeover
+    # after a lost lease."
+    changes = (one for one in _transitions_until(story, handle, leaving) if one["value"]["op"] in HANDS_ON)
+    answered = traces.first("host_answer", None, value=_last_value(handle))
+    if handle.has_lapsed_by(leaving) and any(traces.proposal_of(change) < answered for change in changes):
         return True
-    # Allowed by `SessionHost`: "The cluster cannot save it before the session arrives again on the same node."
-    return any(handle.opened["index"] < one.opened["index"] < leaving["index"] for one in story.handles)
+    return _is_superseded(story, handle, leaving, traces)
 
 
-def _overdue_last_values(story: SessionHistory, rots: Sequence[Event], losses: Sequence[Event]) -> Iterator[Finding]:
+def _overdue_last_values(
+    story: SessionHistory, rots: Sequence[Event], losses: Sequence[Event], traces: Traces
+) -> Iterator[Finding]:
     """However a handle has ended, its node saves the last value as soon as it can, unless the session has changed.
 
     Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a takeover
@@ -165,16 +212,20 @@ def _overdue_last_values(story: SessionHistory, rots: Sequence[Event], losses: S
     """
     for handle in story.handles:
         due, last_value = handle.due, _last_value(handle)
-        if due is None or _has_rotted(handle, due, rots) or _has_successor(story, handle, due):
+        if due is None or _has_rotted(handle, due, rots) or _is_superseded(story, handle, due, traces):
             continue
         if _has_ended_with_owner(handle, due, losses):
             continue
         own = {_version(change) for change, _ in _stored_saves(story, handle)}
-        since = [one for one in story.transitions if _version(one) > _version(handle.opened)]
-        since = [one for one in since if one["index"] < due["index"]]
-        is_unchanged = all(one["value"]["event"] in ("Renewed", "Detached") or _version(one) in own for one in since)
+        since = _transitions_until(story, handle, due)
+        changes = (one for one in since if one["value"]["event"] not in ("Renewed", "Detached"))
+        is_unchanged = all(_version(one) in own or _is_earlier_write(handle, one) for one in changes)
         if is_unchanged and not any(one["value"].get("value") == last_value for one in since):
             yield VALUE_LOST, f"on_release returned {last_value} for {handle}, still unsaved at event {due['index']}"
+
+
+def _is_earlier_write(handle: Handle, transition: Event) -> bool:
+    return transition["value"]["event"] == "ValueChanged" and not _is_after_end(handle, transition)
 
 
 def _has_ended_with_owner(handle: Handle, until: Event, losses: Sequence[Event]) -> bool:
@@ -187,17 +238,23 @@ def _has_ended_with_owner(handle: Handle, until: Event, losses: Sequence[Event])
     return any(loss["key"] == opened["key"] and opened["index"] < loss["index"] < until["index"] for loss in losses)
 
 
-def _has_successor(story: SessionHistory, handle: Handle, until: Event) -> bool:
-    """Whether a node has made a later handle by then. Several handles in a row may have the same version.
-
-    Allowed by `SessionHost`: "A worker misses its deadline, and the session gets its next handle before that worker has
-    answered."
-    Allowed by `SessionHost`: "The cluster cannot save it before the session arrives again on the same node."
-    """
-    version = _version(handle.opened)
-    made = [_version(one) for one in story.made if one["index"] < until["index"]]
-    seen = [_version(one.opened) for one in story.handles if one.opened["index"] <= handle.opened["index"]]
-    return max(made, default=0) > version or made.count(version) > seen.count(version)
+def _is_superseded(story: SessionHistory, handle: Handle, until: Event, traces: Traces) -> bool:
+    """Whether the session has got a later handle by then, which did not have to wait for this one's last value."""
+    value, opened = _last_value(handle), handle.opened
+    later = [one for one in story.made if handle.made < one["index"] < until["index"]]
+    # Allowed by `SessionHost`: "A worker misses its deadline, and the session gets its next handle before that worker
+    # has answered."
+    answered = traces.first("host_answer", None, value=value)
+    if any(handle.has_lapsed_by(one) and one["index"] < answered for one in later):
+        return True
+    here = [one for one in later if one["node"] == opened["node"]]
+    # The callback's result does not count then.
+    # Allowed by `SessionHost`: "If the callback raises or takes longer than three seconds, the session stays here, and
+    # `raftstore status` names it."
+    if here and handle.releases[-1]["value"]["is_late"]:
+        return True
+    # Allowed by `SessionHost`: "The cluster cannot save it before the session arrives again on the same node."
+    return any(traces.first("host_unsaved", opened["key"], value=value) < one["index"] for one in here)
 
 
 # -- logouts -----------------------------------------------------------------------------------------------------------
@@ -217,7 +274,7 @@ def _logouts(story: SessionHistory) -> Iterator[Finding]:
             if any(one["value"]["to_state"] == "TERMINATED" and one["time"] <= fields["until"] for one in later):
                 continue
             following = next((one for one in later if one["time"] > fields["until"]), None)
-            may_have_expired = following is None or following["value"]["op"] == "sweep"
+            may_have_expired = fields.get("has_expired") if following is None else following["value"]["op"] == "sweep"
             if fields["outcome"] == "ok" or not may_have_expired:
                 what = f"the logout of {handle} (event {logout['index']}) ended with {fields['reason'] or 'success'}"
                 yield STILL_ALIVE, f"{what}, but the session lived on"

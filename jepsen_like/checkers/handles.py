@@ -4,12 +4,19 @@ A server in the simulator records these events. Each value names its `handle`, a
 
     handle_opened    the server received it: whether it is `live`, its `state_version` and `binding`, and the `cluster`
                      and `incarnation` of the node's process. A `worker` also names itself, and the session's `life`.
-                     `has_on_release` and `release_veto` are the server's options.
+                     `has_on_release` and `release_veto` are the server's options. `made` is the index of its
+                     `host_made`. If it is false already, `lapsed_at` or `is_unleased` stands for one of the last two.
     handle_turned    its truth value changed to `live`, or its process died. `is_drained` refers to its node.
     handle_ended     `wait_ended` has returned this `reason`
     handle_lingers   it is false and has not ended, although its process has run for `false_ms` since
     handle_release   `on_release` was called: its `outcome` (ok, fail or null), `until` when it ran, its last `value`
     handle_lapsed    its worker missed its deadline, disconnected or died, for the first time since it got this handle
+    handle_unleased  the same for the lease of an embedded host's node
+
+A server may get a handle late or never, so its node records these:
+
+    host_made        it made a handle at this `state_version` in this `cluster`
+    host_ended       it ended the handle that was `made` at this index. `state_version` is the session's at that time.
 
 `host_rules.py` explains the event `transition`. Each exemption quotes the manual.
 """
@@ -39,7 +46,9 @@ class Handle:
 
     opened: Event
     turned_false: Event | None = None
-    lapsed: Event | None = None
+    ended_at_node: Event | None = None
+    lapsed_at: int | None = None
+    unleased_at: int | None = None
     reason: str | None = None
     releases: list[Event] = field(default_factory=list)
     # `handle_writes.py` explains these.
@@ -52,13 +61,23 @@ class Handle:
         return bool(self.opened["value"]["live"])
 
     @property
+    def made(self) -> int:
+        """The index of the event in which its node made it."""
+        return int(self.opened["value"]["made"])
+
+    @property
     def server(self) -> str:
         """The process that holds the handle."""
         return str(self.opened["value"].get("worker") or self.opened["value"]["incarnation"])
 
     def has_lapsed_by(self, event: Event) -> bool:
         """Whether its worker had missed its deadline by then. The node need not wait for such a worker."""
-        return self.lapsed is not None and self.lapsed["time"] <= event["time"]
+        return self.lapsed_at is not None and self.lapsed_at <= event["time"]
+
+    def has_lost_lease_by(self, event: Event) -> bool:
+        """Whether the node of its embedded host had lost its lease by then."""
+        has_lost_since = self.unleased_at is not None and self.unleased_at <= event["time"]
+        return has_lost_since or bool(self.opened["value"].get("is_unleased"))
 
     def __str__(self) -> str:
         return f"handle {self.opened['value']['handle']} of {self.opened['key']} (event {self.opened['index']})"
@@ -67,17 +86,23 @@ class Handle:
 def handles_of(history: Sequence[Event]) -> dict[str, Handle]:
     """Return the handles by name, in the order in which they were opened."""
     handles: dict[str, Handle] = {}
+    ends = {event["value"]["made"]: event for event in history if event["f"] == "host_ended"}
     for event in history:
         if not event["f"].startswith(("handle_", "host_save", "host_logout", "host_due")):
             continue
         value = event["value"]
-        handle = handles.setdefault(value["handle"], Handle(event))
+        if value["handle"] not in handles:
+            ended = ends.get(value.get("made"))
+            handles[value["handle"]] = Handle(event, ended_at_node=ended, lapsed_at=value.get("lapsed_at"))
+        handle = handles[value["handle"]]
         if value.get("live") is False:
             handle.turned_false = handle.turned_false or event
         elif event["f"] == "handle_ended":
             handle.reason = value["reason"]
-        elif event["f"] == "handle_lapsed":
-            handle.lapsed = event
+        elif event["f"] == "handle_lapsed" and handle.lapsed_at is None:
+            handle.lapsed_at = event["time"]
+        elif event["f"] == "handle_unleased":
+            handle.unleased_at = event["time"]
         elif event["f"] == "handle_release":
             handle.releases.append(event)
         elif event["f"] == "host_save":
@@ -120,12 +145,12 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
 
 def _may_be_lost(handle: Handle, event: Event) -> bool:
-    """Whether the handle may end with WORKER_LOST. One that its server got only after the lapse was never true.
+    """Whether the handle may end with WORKER_LOST.
 
     Allowed by docs/embed/embed.md, "Why a handle ends": "A worker is stopping, has lost its connection, or has missed
     its deadline."
     """
-    return handle.has_lapsed_by(event) or not handle.was_live
+    return handle.has_lapsed_by(event)
 
 
 def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
@@ -143,33 +168,22 @@ def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
 
 
 def _early_successors(handles: Sequence[Handle], history: Sequence[Event]) -> Iterator[str]:
-    """A session leaves a worker only after `on_release`.
-
-    The nodes do not always wait for an embedded host. `dual_owner.py` checks the data path that its callback stops.
-
-    Allowed by `SessionHost`: "If this node loses its lease, however, other nodes take over without waiting for the
-    callback."
-    """
+    """A session leaves a server only after `on_release`. Servers may get handles out of the order of their making."""
     ends = [event for event in history if event["f"] == "transition" and event["value"]["to_state"] == "TERMINATED"]
     previous: dict[str, Handle] = {}  # by session
-    for handle in handles:
+    for handle in sorted(handles, key=lambda one: one.made):
         session_id = handle.opened["key"]
-        if "worker" not in handle.opened["value"]:
-            continue
-        before = previous.get(session_id)
-        # A server may get such a handle long after it was made. It can only replace one whose release has failed.
-        # Allowed by `SessionHost`: "Never serve a client without a live handle."
-        if not handle.was_live:
-            if before is not None and before.server == handle.server and _has_vetoed(before):
-                del previous[session_id]
-            continue
-        previous[session_id] = handle
+        before, previous[session_id] = previous.get(session_id), handle
         if before is not None and not _may_follow(before, handle, ends):
-            yield f"{handle} was opened while the worker of {before} was within its deadline and had not released it"
+            yield f"{handle} was opened while the server of {before} had its deadline or lease, and had not released it"
 
 
 def _may_follow(before: Handle, handle: Handle, ends: Sequence[Event]) -> bool:
-    """Whether a worker may get this handle after `before`. `ends` are the transitions that have ended a life."""
+    """Whether a server may get this handle after `before`. `ends` are the transitions that have ended a life."""
+    # Allowed by `SessionHost`: "If this node loses its lease, however, other nodes take over without waiting for the
+    # callback."
+    if before.has_lost_lease_by(handle.opened):
+        return True
     # Allowed by docs/reference/never-two.md, "Workers": "That means the worker's confirmation, or the end of its last
     # deadline."
     if before.has_lapsed_by(handle.opened):
@@ -179,6 +193,9 @@ def _may_follow(before: Handle, handle: Handle, ends: Sequence[Event]) -> bool:
         return True
     # Allowed by docs/reference/never-two.md, "Workers": "The session expires, or another node ends it | Its id stays
     # reserved until the lease that the log had granted by then has expired."
+    # Allowed by docs/reference/never-two.md, "Ended sessions": "It may be cut off, and unaware that the session has
+    # ended, so the tombstone can be neither revived nor forgotten until that owner's lease has expired, unless the
+    # owner has ended the session itself."
     return any(_is_involuntary(end, before) and end["index"] < handle.opened["index"] for end in ends)
 
 

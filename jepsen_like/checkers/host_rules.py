@@ -46,7 +46,7 @@ class SessionHistory:
         self.calls: list[Event] = []
         self.transitions: list[Event] = []
         self.handles: list[Handle] = []
-        self.made: list[Event] = []  # see `handle_writes.py`
+        self.made: list[Event] = []  # see `handles.py`
 
     def life_at(self, version: int) -> int:
         """Return the life that has this version. A life inherited through a restore is 0."""
@@ -151,7 +151,7 @@ def _evictions(story: SessionHistory) -> Iterator[Finding]:
     stale = [call for call in story.calls if _is_stale(story, call)]
     fresh = [call for call in story.calls if call not in stale]
     for handle in story.handles:
-        end = handle.turned_false
+        end = handle.turned_false if handle.was_live else handle.ended_at_node
         if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
             continue
         suspects = [call for call in stale if _was_in_flight(call, end, AFTERMATH_NS)]
@@ -161,10 +161,6 @@ def _evictions(story: SessionHistory) -> Iterator[Finding]:
 
 def _has_other_cause(handle: Handle, end: Event) -> bool:
     """Whether a stale call need not be what has cost this handle's client its connection."""
-    # It was false when its server got it, so it had no client to evict.
-    # Allowed by `SessionHost`: "Never serve a client without a live handle."
-    if not handle.was_live:
-        return True
     # Allowed by docs/embed/workers.md, "When a worker or its node fails": "The node is drained. | Its handles end with
     # `MOVED`, and the clients reconnect at another node."
     if end["value"]["is_drained"] and handle.reason == "MOVED":

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, NamedTuple
 
+from jepsen_like.history import Event
 from jepsen_like.sim.plan import Plan
 from jepsen_like.sim.process import RELEASE_FAILS, Process
 from jepsen_like.sim.virtual_time import MS, SimLoop
@@ -24,7 +25,6 @@ from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
 POLL_MS = 1_000  # the interval between checks for false handles that have not ended
 RELEASE_S = (0, 0.001, 0.03)
-IN_TIME = 0.9  # A paused release that takes more than this share of its timeout may count as failed.
 WITH_VETO = 0.6  # the share of varied servers whose failing `on_release` keeps the session
 LAST_VALUES = 0.7  # the share of releases that return a last value
 
@@ -143,9 +143,16 @@ class Server(ABC):
     def _released(self, handle: SessionHandle) -> None:  # noqa: B027 - only some servers have a data path
         """Remove the session from a data path outside this process."""
 
+    @abstractmethod
     def _opened(self, watched: Watched) -> dict[str, Any]:
-        """Return additional history fields for a new handle."""
-        return {}
+        """Return additional history fields for a new handle, including the index of the event that `made` it."""
+
+    def _made(self, handle: SessionHandle, number: int) -> Event:
+        """Return the event in which the node made a handle with this number, or an embedded one at this version."""
+        history: list[Event] = self._world.history
+        events = (one for one in reversed(history) if one["f"] == "host_made")
+        label = f"{self.name}:{number}"
+        return next(one for one in events if (one["key"], one["value"]["label"]) == (handle.session_id, label))
 
     def _arrived(self, handle: SessionHandle) -> None:
         self._world.reached["host arrival"] += 1
@@ -207,10 +214,10 @@ class Server(ABC):
 
     async def _release(self, handle: SessionHandle) -> bytes | None:
         """Remove the session from the data path. This occasionally fails or times out."""
-        watched, rng, began = self._watch(handle), self._rng, self._world.scheduler.now
+        watched, rng, began = self._watch(handle), self._rng, self.loop.time()
         self.poll()
         self._spend_on_callback()
-        entry = self._record("handle_release", watched, outcome=None, until=None, value=None)
+        entry = self._record("handle_release", watched, outcome=None, until=None, value=None, is_late=False)
         chance = 1.0 if self._world.is_ending else rng.random()
         if self.bad_releases and not self._world.is_ending:
             self.bad_releases -= 1
@@ -226,13 +233,14 @@ class Server(ABC):
             raise
         self._released(handle)
         last_value = f"last-{watched.name}" if rng.random() < LAST_VALUES else None
-        entry |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value}
+        is_late = self.loop.time() - began >= RELEASE_MAX_S  # after a pause, the callback may beat its overdue timer
+        entry |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value, "is_late": is_late}
         self.last_values.pop(handle, None)
         if last_value is None:
             return None
         # Allowed by `SessionHost`: "If the callback raises or takes longer than three seconds, the session stays here,
         # and `raftstore status` names it."
-        if self._world.scheduler.now - began < RELEASE_MAX_S * 1_000 * MS * IN_TIME:
+        if not is_late:
             self.last_values[handle] = self._world.scheduler.now
         return last_value.encode()
 
@@ -263,11 +271,30 @@ class HostProgram(Server):
     def __init__(self, world: World, process: Process, poll_everywhere: Callable[[], None]) -> None:
         super().__init__(world, process, process.name, process.loop, poll_everywhere)
         self._host = SessionHost(process.node, **self._host_arguments())
+        self._lease_until_ns = 0  # as last observed
+        self._unleased_at = 0  # when its node was last seen without a lease
+        self._leased: list[Watched] = []  # the handles received since its node last lost its lease
         process.on_event.append(self.poll)
 
     @property
     def host(self) -> SessionHost:
         return self._host
+
+    def _opened(self, watched: Watched) -> dict[str, Any]:
+        made = self._made(watched.handle, watched.handle._record.state_version)
+        if self._unleased_at >= made["time"] and not watched.is_live:
+            return {"made": made["index"], "is_unleased": True}
+        self._leased.append(watched)
+        return {"made": made["index"]}
+
+    def poll(self) -> None:
+        super().poll()
+        previous_ns, runtime = self._lease_until_ns, self.process.runtime
+        self._lease_until_ns = 0 if runtime is None or self.life.is_dead else runtime.owned.lease_until_ns
+        if min(previous_ns, self._lease_until_ns) <= self.loop.clock():
+            self._unleased_at = self._world.scheduler.now
+            while self._leased:
+                self._record("handle_unleased", self._leased.pop(0))
 
     def serve(self, handle: SessionHandle) -> None:
         # Without the veto, a server must check its handles, and can have no data path outside its process.

@@ -8,16 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from jepsen_like.checkers.models import EFFECTS
 from jepsen_like.checkers.trail import is_transition
+from jepsen_like.sim.host_program import text_of
 from jepsen_like.sim.load import SimLoad, kind_of, observe
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.world import World
-from raftstore import Node
+from raftstore import Node, RaftstoreError, Rejected
+from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.writes import may_succeed_later
+from raftstore.store.node.workers.worker import RemoteHandle
 from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.types import Session
@@ -34,25 +38,59 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime.execute = partial(_recorded, load, process, runtime.execute)
     runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
     runtime.bindings.writes.detach_later = partial(_detached_later, load, process, runtime.bindings.writes.detach_later)
-    runtime.bindings.writes.renew = partial(_renewed, load.world, process, runtime.bindings.writes.renew)
-    runtime.bindings.open = partial(_made, load.world, process, runtime.bindings.open)
+    runtime.bindings.writes.renew = partial(_renewed, process, runtime.bindings.writes.renew)
+    runtime.bindings.writes.save_last_value = partial(_saved_last, process, runtime.bindings.writes.save_last_value)
+    runtime.bindings.open = partial(_made, process, runtime.bindings.open)
 
 
-def _made(world: World, process: Process, make: Callable[..., object], record: SessionRecord, *more: Any) -> object:
-    value = {"cluster": process.core.raft.cluster_id, "state_version": record.state_version}
-    world.record("observer", "info", "host_made", key=record.session_id, value=value, node=process.node_id)
-    return make(record, *more)
+def _record(process: Process, f: str, session_id: str, **fields: Any) -> dict[str, Any]:
+    value = {"cluster": process.core.raft.cluster_id, **fields}
+    world = cast("World", process.world)
+    return world.record("observer", "info", f, key=session_id, value=value, node=process.node_id)
 
 
-async def _renewed(
-    world: World, process: Process, renew: Callable[..., Awaitable[None]], handle: BaseHandle, ttl_ms: int
+def _made(process: Process, make: Callable[..., BaseHandle], record: SessionRecord, *more: Any) -> BaseHandle:
+    """Record a handle from the node's side, because its server may get it late or never."""
+    made = _record(process, "host_made", record.session_id, state_version=record.state_version)
+    handle = make(record, *more)
+    if isinstance(handle, RemoteHandle):
+        made["value"]["label"] = f"{handle.worker.requests.asked_by}:{handle.number}"
+    else:
+        made["value"]["label"] = f"{process.name}:{record.state_version}"
+    has_ended = False
+
+    def note_end() -> None:
+        nonlocal has_ended
+        if has_ended or process.life.is_dead:
+            return
+        has_ended = True
+        current = process.core.replica.machine.sessions.get(record.session_id) or record
+        fields = {"made": made["index"], "state_version": current.state_version, "is_drained": process.is_drained}
+        _record(process, "host_ended", record.session_id, **fields)
+
+    handle._waiters.append(note_end)
+    if handle.reason is not None:
+        note_end()
+    return handle
+
+
+async def _saved_last(
+    process: Process, save: Callable[[BaseHandle, int], Awaitable[None]], handle: BaseHandle, timeout_ms: int
 ) -> None:
-    value = {"cluster": process.core.raft.cluster_id, "state_version": handle._record.state_version, "until": None}
-    world.record("observer", "info", "host_renew", key=handle.session_id, value=value, node=process.node_id)
+    try:
+        await save(handle, timeout_ms)
+    except RaftstoreError as problem:
+        if not isinstance(problem, Rejected) or may_succeed_later(process.runtime, problem):
+            _record(process, "host_unsaved", handle.session_id, value=text_of(handle._last_value))
+        raise
+
+
+async def _renewed(process: Process, renew: Callable[..., Awaitable[None]], handle: BaseHandle, ttl_ms: int) -> None:
+    renewal = _record(process, "host_renew", handle.session_id, state_version=handle._record.state_version, until=None)
     try:
         await renew(handle, ttl_ms)
     finally:
-        value["until"] = world.scheduler.now
+        renewal["value"]["until"] = process.world.scheduler.now
 
 
 def _detached_later(
@@ -68,6 +106,9 @@ def _detached_later(
 async def _recorded(
     load: SimLoad, process: Process, propose: Callable[..., Awaitable[Answer]], request: Request, **options: Any
 ) -> Answer:
+    if request.op in (ops.freeze, ops.reconnect):
+        session_id, version, *_ = request.fields
+        _record(process, "host_hands_on", session_id, state_version=version)
     kind = kind_of(request.op)
     if kind not in RECORDED:
         return await propose(request, **options)

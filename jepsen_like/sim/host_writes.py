@@ -15,6 +15,7 @@ from random import Random
 from jepsen_like.sim.host_program import Server
 from jepsen_like.sim.world import World
 from raftstore import OutcomeUnknown, RaftstoreError, Reason, SessionHandle
+from raftstore.store.ownership.transitions import standing
 
 SAVES = (1, 2, 3, 5)  # in one burst
 APART_S = (0, 0, 0.002, 0.02, 0.06)  # between two saves of a burst
@@ -92,12 +93,20 @@ class HandleWriter:
             await call()
         except RaftstoreError as problem:
             entry |= {"outcome": outcome_of(problem), "reason": reason_of(problem)}
+            if entry["reason"] == Reason.SESSION_TERMINATED:
+                entry["has_expired"] = self._has_expired()
             raise
         else:
             entry["outcome"] = "ok"
         finally:
             entry["until"] = self._world.scheduler.now
             self._world.reached[f"{kind} {entry['reason'] or entry['outcome']}"] += 1
+
+    def _has_expired(self) -> bool:
+        """Whether the session's time is over at its node, whether or not the sweep has ended it."""
+        core = self._server.process.core
+        record = None if core is None else core.replica.machine.sessions.get(self._handle.session_id)
+        return record is not None and standing(core.replica.machine, record, core.cluster_clock.now_ms()) is not None
 
 
 def outcome_of(problem: Exception) -> str:

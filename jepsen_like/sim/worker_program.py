@@ -7,6 +7,7 @@ A varied or overloaded worker has a second loop for its connection, like `Worker
 from __future__ import annotations
 
 import asyncio
+from base64 import b64decode
 from collections.abc import Callable
 from random import Random
 from typing import Any, cast
@@ -77,7 +78,15 @@ class _SimLink(WorkerLink):
                 detail = f"{process.name} granted a deadline before the release event of {handle.session_id}"
                 process.world.violation("workers", detail)
 
+    def _released(self, message: Message) -> None:
+        if (value := message.get("value")) is not None:
+            answer, process = {"value": b64decode(value).decode()}, self._process
+            process.world.record("observer", "info", "host_answer", value=answer, node=process.node_id)
+        super()._released(message)
+
     def broken(self, problem: str) -> None:
+        # Allowed by docs/reference/worker-protocol.md, "Errors": "It is also closed when 32 MiB of output are waiting
+        # for you to read."
         is_overrun = _is_overrun(self._process.world.plan, cast("SocketEnd", self.transport))
         if not self._process.life.is_dead and not is_overrun:
             self._process.world.violation("exception", f"{self._process.name} disconnected a worker: {problem}")
@@ -113,6 +122,8 @@ class WorkerProgram(Server):
         self.covered_since = 0  # when its current, unbroken series of deadlines began
         self._on_lapse = on_lapse
         self._until_ns = 0  # its current deadline, as last observed
+        self._gaps: list[tuple[int, int]] = []  # from when until when it was without a deadline, except for now
+        self._lapsed_at = 0  # when it last lost its deadline
         self._covered: list[Watched] = []  # the handles received since its last lapse
         self._orphans: list[Watched] = []  # the handles whose connection was lost before the server saw them
         self._opened_at: dict[str, int] = {}  # when it last received a handle, by session
@@ -171,7 +182,14 @@ class WorkerProgram(Server):
         is_orphan = watched.handle._remote.link is not self._worker._link
         (self._orphans if is_orphan else self._covered).append(watched)
         self._opened_at[watched.handle.session_id] = self._world.scheduler.now
-        return {"worker": self.name, "life": watched.handle.session.created_at_ms}
+        made = self._made(watched.handle, watched.handle._remote.number)
+        fields = {"worker": self.name, "life": watched.handle.session.created_at_ms, "made": made["index"]}
+        return fields if watched.is_live else {**fields, "lapsed_at": self._first_lapse_since(made["time"])}
+
+    def _first_lapse_since(self, since: int) -> int | None:
+        """Return the first time since then at which it had no deadline, or None."""
+        gaps = self._gaps if self._until_ns else [*self._gaps, (self._lapsed_at, self._world.scheduler.now)]
+        return next((max(began, since) for began, ended in gaps if ended >= since), None)
 
     def poll(self) -> None:
         super().poll()
@@ -183,9 +201,12 @@ class WorkerProgram(Server):
             covered, self._covered = self._covered, []
             for watched in covered:
                 self._record("handle_lapsed", watched)
+            self._lapsed_at = self._world.scheduler.now
             self._on_lapse(self)
         if min(until_ns, self._until_ns) <= now_ns:
             self.covered_since = self._world.scheduler.now
+            if until_ns > now_ns:
+                self._gaps.append((self._lapsed_at, self.covered_since))
         self._until_ns = until_ns if until_ns > now_ns else 0
 
     # --- faults ----------------------------------------------------------------------------------------------

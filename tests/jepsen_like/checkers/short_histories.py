@@ -25,6 +25,16 @@ def numbered(*events: Event) -> list[Event]:
     return [event | {"index": index} for index, event in enumerate(sorted(events, key=lambda event: event["time"]))]
 
 
+def linked(*events: Event) -> list[Event]:
+    """Number the events, and turn each `made` from the time of a `host_made` in milliseconds into its index."""
+    history = numbered(*events)
+    made = {event["time"] // MS: event["index"] for event in history if event["f"] == "host_made"}
+    for event in history:
+        if "made" in event["value"]:
+            event["value"] = event["value"] | {"made": made[event["value"]["made"]]}
+    return history
+
+
 def op(begin: int, end: int, kind: str, process: int, node: str = "n1", f: str = "renew", **more: Any) -> list[Event]:
     base = {"process": process, "node": node, "key": "s"}
     return [at(begin, "invoke", f, **base), at(end, kind, f, **base, **more)]

@@ -6,7 +6,7 @@ import pytest
 
 from jepsen_like.checkers import handle_writes
 from jepsen_like.checkers.handle_writes import STARVED, STILL_ALIVE, VALUE_LOST
-from tests.jepsen_like.checkers.short_histories import at, numbered
+from tests.jepsen_like.checkers.short_histories import at, linked
 from tests.jepsen_like.reference import MS
 
 
@@ -16,7 +16,19 @@ def event(ms, f, **value):
 
 def opened(ms, version, handle="first"):
     made = event(ms, "host_made", state_version=version)
-    return made, event(ms, "handle_opened", handle=handle, live=True, state_version=version)
+    return made, event(ms, "handle_opened", handle=handle, live=True, state_version=version, made=ms)
+
+
+def ended_at_node(ms, version):
+    return event(ms, "host_ended", made=1, state_version=version)
+
+
+def answer(ms):
+    return event(ms, "host_answer", value="last") | {"key": None}
+
+
+def release(is_late=False):
+    return event(30, "handle_release", handle="first", outcome="ok", until=30 * MS, value="last", is_late=is_late)
 
 
 def transition(ms, version, name, op, to_state="ATTACHED", **more):
@@ -31,8 +43,8 @@ def save(ms, until_ms, value, outcome="ok"):
     return event(ms, "host_save", handle="first", value=value, outcome=outcome, until=until_ms * MS)
 
 
-def logout(ms, outcome, reason=None, lasts_ms=5):
-    return event(ms, "host_logout", handle="first", outcome=outcome, reason=reason, until=(ms + lasts_ms) * MS)
+def logout(ms, outcome, reason=None, lasts_ms=5, **more):
+    return event(ms, "host_logout", handle="first", outcome=outcome, reason=reason, until=(ms + lasts_ms) * MS, **more)
 
 
 def renewal(ms, until_ms):
@@ -45,12 +57,17 @@ def freeze(ms, version):
 
 def errors_of(*events):
     login = transition(0, 1, "SessionCreated", "create", value="key")
-    return [kind.what for kind in handle_writes.check(numbered(login, *opened(1, 1), *events), {}).kinds]
+    return [kind.what for kind in handle_writes.check(linked(login, *opened(1, 1), *events), {}).kinds]
 
 
 RECONNECT = (transition(20, 2, "Reattached", "reconnect"), *opened(21, 2, "second"))
 DETACH = transition(20, 2, "Detached", "detach", "RECOVERING", value=None)
-RELEASE = event(30, "handle_release", handle="first", outcome="ok", until=30 * MS, value="last")
+RELEASE = release()
+LAPSE = event(25, "handle_lapsed", handle="first")
+UNSAVED = event(35, "host_unsaved", value="last")
+ARRIVAL = opened(40, 1, "second")
+PROPOSAL = event(40, "host_hands_on", state_version=1)
+SET = (event(15, "host_set", value="a"), stored(20, 2, "a"))
 DUE = event(90, "host_due", handle="first")
 MOVED = event(31, "handle_ended", handle="first", reason="MOVED")
 SAVES = [save(10 + number, 50, value) for number, value in enumerate("abcd")]
@@ -65,18 +82,42 @@ CASES = {
     "a last value precedes a move": ([RELEASE, MOVED, stored(40, 2, "last"), freeze(50, 3)], []),
     "a move overtakes a last value": ([RELEASE, MOVED, freeze(50, 2)], [VALUE_LOST]),
     "an earlier save displaces a last value": ([RELEASE, MOVED, stored(40, 2, "a"), freeze(50, 3)], [VALUE_LOST]),
-    "set_value displaces a last value": (
-        [RELEASE, MOVED, event(35, "host_set", value="a"), stored(40, 2, "a"), freeze(50, 3)],
+    "set_value displaces a last value": ([ended_at_node(18, 1), *SET, RELEASE, MOVED, freeze(50, 3)], []),
+    "set_value precedes the end and a move": (
+        [*SET, ended_at_node(25, 2), RELEASE, MOVED, freeze(50, 3)],
+        [VALUE_LOST],
+    ),
+    "set_value makes a last value obsolete": ([ended_at_node(18, 1), *SET, RELEASE, DUE], []),
+    "set_value precedes the end": ([*SET, ended_at_node(25, 2), RELEASE, DUE], [VALUE_LOST]),
+    "a move precedes a lost worker's answer": ([LAPSE, RELEASE, MOVED, PROPOSAL, answer(45), freeze(50, 2)], []),
+    "a move follows a lost worker's answer": (
+        [LAPSE, RELEASE, MOVED, answer(35), PROPOSAL, freeze(50, 2)],
+        [VALUE_LOST],
+    ),
+    "an arrival precedes a lost worker's answer": ([LAPSE, RELEASE, *ARRIVAL, answer(45), DUE], []),
+    "an arrival follows a lost worker's answer": ([LAPSE, RELEASE, answer(35), *ARRIVAL, DUE], [VALUE_LOST]),
+    "an arrival follows a failed write": ([RELEASE, UNSAVED, *ARRIVAL, DUE], []),
+    "an arrival follows a late release": ([release(is_late=True), *ARRIVAL, DUE], []),
+    "an arrival overtakes a last value": ([RELEASE, *ARRIVAL, DUE], [VALUE_LOST]),
+    "a failed write, an arrival and a move": ([RELEASE, MOVED, UNSAVED, *ARRIVAL, freeze(50, 2)], []),
+    "an arrival and a move overtake a last value": ([RELEASE, MOVED, *ARRIVAL, freeze(50, 2)], [VALUE_LOST]),
+    "the next handle replaces a saved last value": (
+        [RELEASE, MOVED, stored(35, 2, "last"), *opened(40, 2, "second"), stored(45, 3, "a"), freeze(50, 4)],
         [],
     ),
     "a last value is saved": ([DETACH, RELEASE, stored(40, 3, "last"), DUE], []),
     "a last value is overdue": ([DETACH, RELEASE, DUE], [VALUE_LOST]),
     "a last value is not due yet": ([DETACH, RELEASE], []),
     "a last value follows a reconnect": ([*RECONNECT, RELEASE, DUE], []),
-    "a last value follows an unseen arrival": ([event(20, "host_made", state_version=1), RELEASE, DUE], []),
+    "a last value follows an unseen arrival": ([LAPSE, event(28, "host_made", state_version=1), RELEASE, DUE], []),
     "a logout ends the life": ([logout(10, "ok"), transition(12, 2, "Terminated", "terminate", "TERMINATED")], []),
     "a logout only detaches": ([logout(18, "ok"), DETACH], [STILL_ALIVE]),
     "a logout claims an end": ([logout(10, "fail", "SESSION_TERMINATED"), *RECONNECT], [STILL_ALIVE]),
+    "a logout claims an end, and nothing follows": (
+        [logout(10, "fail", "SESSION_TERMINATED", has_expired=False)],
+        [STILL_ALIVE],
+    ),
+    "a logout follows the expiry": ([logout(10, "fail", "SESSION_TERMINATED", has_expired=True)], []),
     "a logout precedes the sweep": (
         [logout(10, "fail", "SESSION_TERMINATED"), transition(50, 2, "Expired", "sweep", "TERMINATED")],
         [],

@@ -1,9 +1,11 @@
 """Tests of the simulator's servers on `SessionHost`."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from jepsen_like.sim.bounds import BACKLOG_WORKERS, HOST_BOUNDS
-from jepsen_like.sim.host_program import draw_options
+from jepsen_like.sim.host_program import Server, draw_options
 from jepsen_like.sim.plan import UPGRADE
 from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.scenes import busy_servers
@@ -17,6 +19,22 @@ def test_clients_reach_each_outcome():
     reached = {what for result in results for what in result.stats["reached"]}
     assert reached >= {"login ok", "reconnect ok", "reconnect REPLAY_DETECTED", "reconnect SESSION_TERMINATED"}
     assert reached >= {"host arrival", "handle MOVED", "handle REPLACED", "handle NEW_LOGIN", "handle DETACHED"}
+
+
+@pytest.mark.parametrize(("lasts_s", "is_due"), [(2.99, True), (3.0, False)])
+async def test_a_last_value_becomes_due_unless_its_release_has_timed_out(lasts_s, is_due):
+    server = Mock(last_values={}, bad_releases=0)
+    server._world.scheduler.now = server.loop.time.return_value = server._rng.choice.return_value = 0
+    server._rng.random.return_value = 0.5
+    server._record.return_value = {}
+
+    def pause(_handle):
+        server.loop.time.return_value = lasts_s
+        server._world.scheduler.now = int(lasts_s * 1e9)
+
+    server._released = pause
+    assert await Server._release(server, "handle") is not None
+    assert ("handle" in server.last_values) == is_due
 
 
 def test_a_fair_share_of_seeds_has_a_host():
