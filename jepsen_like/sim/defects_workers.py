@@ -179,7 +179,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "arrival-misses-a-save": Defect(
         "`on_arrival` gets a handle while a save of the previous one can still commit.",
         "handle_values",
-        attribute(UndecidedWrites, "track", lambda _: lambda self, record, commit: commit),
+        attribute(UndecidedWrites, "track", lambda _: lambda self, ticket, proposal: proposal),
     ),
     "saves-starve-their-handle": Defect(
         "Waiting saves are not merged, so a renewal or a logout waits for a commit of each.",

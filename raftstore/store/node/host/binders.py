@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
@@ -27,6 +28,7 @@ from raftstore.store.node.host.arguments import Verified
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.writes import is_same_binding, is_transient
+from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.moves.claim import Claim
 from raftstore.store.node.moves.fetch import lease_left_ms
@@ -193,8 +195,12 @@ class Binder(Claim[BaseHandle]):
         return record
 
     async def _release_previous(self, request: Request) -> bool:
-        """Let the program release the session's previous handle before this request. Returns whether there was one."""
-        if not self._bindings.unreleased.must_release(self._session_id):
+        """Let the session's previous handle finish before this request. Returns whether there was anything to wait for.
+
+        That includes its write in flight. Otherwise a handle that saves steadily would win every race for the version.
+        """
+        writes_in_flight = partial(self._bindings.undecided.in_flight, self._session_id)
+        if not self._bindings.unreleased.must_release(self._session_id) and not writes_in_flight():
             return False
         if refusal := why_not_taken(self._runtime.core, request):
             raise refusal
@@ -202,11 +208,18 @@ class Binder(Claim[BaseHandle]):
         try:
             async with self._long_wait():
                 await self._bindings.unreleased.release(self._session_id, self._left_ms())
+                await waiting.becomes_true(self._runtime.core, lambda: not writes_in_flight(), self._left_ms())
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
         finally:
             self._bindings.offer(self._session_id)  # It gets a new handle if this call ends up not binding it.
+        if writes_in_flight():
+            raise self._still_writing()
         return True
+
+    def _still_writing(self) -> Rejected:
+        detail = "its previous handle is still writing"
+        return Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
 
     async def _handle_of(self, bound: SessionRecord) -> BaseHandle:
         """Return a live handle. The node may have lost its lease while the binding was in flight."""
@@ -369,8 +382,8 @@ class TakeUp(Binder):
             await self._bindings.unreleased.release_for(self._holder, self._session_id, self._left_ms())
             return None
         undecided = self._bindings.undecided
-        if undecided.is_in_flight(self._session_id):
-            raise Rejected(Reason.SESSION_FROZEN, to_session(record), detail="its previous handle is still writing")
+        if undecided.in_flight(self._session_id):
+            raise self._still_writing()
         if record.state == ATTACHED and not undecided.may_commit(self._session_id):
             return record
         op = ops.resume if record.state == FROZEN else ops.reattach

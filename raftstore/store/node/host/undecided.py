@@ -12,14 +12,13 @@ handle gets a binding of its own. That raises the version, and the write has the
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown
+from raftstore.store.core.proposals import Ticket
 from raftstore.store.node.host.notes import Notes
 from raftstore.store.node.intake.admission import Admission
-from raftstore.store.ownership import SessionRecord
 
 T = TypeVar("T")
 
@@ -29,27 +28,28 @@ class UndecidedWrites:
 
     def __init__(self, runtime: Admission) -> None:
         self._runtime = runtime
-        self._in_flight: Counter[str] = Counter()
+        self._in_flight: dict[str, list[Ticket]] = {}
         self._in_doubt: Notes[int] = Notes(self._is_current)  # the version that a write of unknown outcome expects
 
-    async def track(self, record: SessionRecord, commit: Awaitable[T]) -> T:
-        """Await the commit of a write that expects this record's version."""
-        session_id = record.session_id
-        self._in_flight[session_id] += 1
+    async def track(self, ticket: Ticket, proposal: Awaitable[T]) -> T:
+        """Await the coroutine that proposes this write."""
+        session_id, version = ticket.request.fields[:2]
+        tickets = self._in_flight.setdefault(session_id, [])
+        tickets.append(ticket)
         try:
-            return await commit
+            return await proposal
         except (OutcomeUnknown, asyncio.CancelledError):
-            if self._is_current(session_id, record.state_version):
-                self._in_doubt.put(session_id, record.state_version)
+            if self._is_current(session_id, version):
+                self._in_doubt.put(session_id, version)
             raise
         finally:
-            self._in_flight[session_id] -= 1
-            if not self._in_flight[session_id]:
+            tickets.remove(ticket)
+            if not tickets:
                 del self._in_flight[session_id]
 
-    def is_in_flight(self, session_id: str) -> bool:
-        """Return whether a write to the session is waiting for the cluster's decision."""
-        return session_id in self._in_flight
+    def in_flight(self, session_id: str) -> Sequence[Ticket]:
+        """Return the writes to the session that are waiting for the cluster's decision."""
+        return self._in_flight.get(session_id, ())
 
     def may_commit(self, session_id: str) -> bool:
         """Return whether any write can still change the session."""

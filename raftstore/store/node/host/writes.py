@@ -31,6 +31,7 @@ from raftstore.store.node.host.write_queue import Save, WriteQueue
 from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.moves.fetch import TRANSIENT
+from raftstore.store.node.serving.releases import WRITES
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import RECOVERING, lease_length_ms
@@ -307,9 +308,8 @@ class HandleWrites:
             if op is ops.renew and not self._bindings.keep_alive.extends(record, fields[0]):
                 handle.session = to_session(record)
                 return
-            commit = self.commit(self._request(handle, record, op, fields, time))
-            try:  # The node does not act for a session while an operation that gives it up is undecided.
-                written = await (commit if op.gives_up else self._bindings.undecided.track(record, commit))
+            try:
+                written = await self.commit(self._request(handle, record, op, fields, time))
             except (Rejected, Unavailable) as refusal:
                 if not may_succeed_later(self._runtime, refusal) or time.is_over:
                     raise
@@ -357,9 +357,13 @@ class HandleWrites:
         return record
 
     async def _propose(self, request: Request) -> Answer:
-        runtime = self._runtime
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         ticket = Ticket(request, partial(settle, answered))
+        proposal = self._submit(ticket, answered)
+        return await (self._bindings.undecided.track(ticket, proposal) if request.op in WRITES else proposal)
+
+    async def _submit(self, ticket: Ticket, answered: asyncio.Future[Answer]) -> Answer:
+        runtime = self._runtime
         runtime.submit(ticket)
         try:
             answer = await answered

@@ -1,14 +1,15 @@
 """Saves that wait for a commit are merged, so that they cannot starve their handle."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
-from raftstore import OutcomeUnknown, Reason, Unavailable
+from raftstore import OutcomeUnknown, Reason, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
-from tests.store.node.host.rig import PATIENCE_MS, both_hosts, refusal_of, servers
+from tests.store.node.host.rig import PATIENCE_MS, both_hosts, refusal_of, rejections, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -153,3 +154,29 @@ async def test_a_save_that_has_lost_a_race_is_not_retried_ahead_of_a_newer_one(h
             assert commits.sent == [b"1", b"2", b"3"]
         await asyncio.gather(*losers, *newer)
         assert handle.value == b"3"
+
+
+@pytest.mark.parametrize("call", ["reconnect", "login"])
+@pytest.mark.parametrize("is_elsewhere", [False, True], ids=["here", "elsewhere"])
+@both_hosts
+async def test_steady_saves_do_not_starve_the_call_that_replaces_their_handle(is_worker, is_elsewhere, call):
+    savers = []
+
+    async def save_steadily(handle):
+        with suppress(Rejected):
+            while handle:
+                await handle.save(b"again", timeout_ms=PATIENCE_MS)
+
+    def serve(handle):  # With several calls, one is always in flight.
+        savers.extend(asyncio.create_task(save_steadily(handle)) for _ in range(3))
+
+    async with servers(is_worker=is_worker, on_arrival=serve) as (first, second, _):
+        old = await first.login()
+        serve(old)
+        await until(lambda: old.value == b"again")
+        before = rejections(first.node)
+        server = second if is_elsewhere else first
+        new = await (server.reconnect(counter=1) if call == "reconnect" else server.login())
+        await asyncio.gather(*savers)
+        assert new and len(savers) == 3
+        assert rejections(first.node) <= before + 1  # The last save may lose the race.

@@ -97,9 +97,9 @@ async def test_a_release_is_forgotten_only_when_the_worker_has_answered(monkeypa
         while event["event"] == "release":
             worker.tell("released", handle=1, problem="busy")
             event = await worker.read()
-        assert event == {"event": "forget", "handle": 1}
-        arrival = await worker.read()
+        arrival = event
         assert arrival["event"] == "arrival"
+        assert await worker.read() == {"event": "forget", "handle": 1}
         await worker.ask("leave")
         worker.tell("released", handle=arrival["handle"])
 
