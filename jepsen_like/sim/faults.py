@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from jepsen_like.sim.faults_ailments import AilmentFaults
 from jepsen_like.sim.faults_certificates import CertificateFaults
+from jepsen_like.sim.faults_clones import CloneFaults
 from jepsen_like.sim.faults_machine import KEEPS, MachineFaults
 from jepsen_like.sim.faults_network import NetworkFaults
 from jepsen_like.sim.faults_restore import RestoreFaults
@@ -49,7 +50,16 @@ class _Eight(NamedTuple):
     second: SimMachine | None = None  # the next leader, which has an unreplicated entry from its term
 
 
-class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, CertificateFaults, StallFaults, WorkerFaults):
+class Faults(
+    NetworkFaults,
+    MachineFaults,
+    RestoreFaults,
+    AilmentFaults,
+    CertificateFaults,
+    StallFaults,
+    WorkerFaults,
+    CloneFaults,
+):
     """All faults of one world."""
 
     def __init__(self, rivals: Rivals) -> None:

@@ -28,6 +28,7 @@ SHORT_STALLS = under("short_stall", callers(), every_ms=1_500)
 POWER_CUTS = under("power_all", callers(snapshot_every_entries=20, sync_max_ms=40), every_ms=2_000)
 SLOW_RESTARTS = under("power_all", callers(sync_max_ms=100), every_ms=2_000)
 RESTORE = under("restore", callers(), every_ms=8_000)
+CLONES = under("clone", callers(12), every_ms=2_000)
 REVOCATIONS = under("revoke revoke settings", callers(), every_ms=1_000)
 SHORT_TTL = callers(sessions=SESSIONS | {"ttl_default_ms": 1_000}, gather_ms=20)
 MOVES = calm("moves", FLOATING)
@@ -188,6 +189,10 @@ FINDINGS: dict[str, Finding] = {
     "revocations-not-kept": Finding(REVOCATIONS, 1),
     "majority-revoked": Finding(REVOCATIONS, 0),
     "wiped-member-votes": Finding(under("amnesia", callers()), 1),
+    # Cloned machines
+    "copy-admitted": Finding(CLONES, 0),
+    "refused-copy-keeps-running": Finding(CLONES, 4),
+    "restart-taken-for-a-copy": Finding(CALLERS, 0),
     # Restored clusters
     "restored-numbers-go-on": Finding(RESTORE, 1),
     "former-cluster-let-in": Finding(RESTORE, 0),
@@ -277,4 +282,7 @@ WORDS: dict[str, str] = {
     "trials-never-rest": "was tried",
     "address-never-returns": "could",
     "any-answer-is-a-proof": "could",
+    "copy-admitted": "without a refusal",
+    "refused-copy-keeps-running": "was admitted",
+    "restart-taken-for-a-copy": "NODE_DUPLICATE",
 }

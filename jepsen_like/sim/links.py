@@ -4,20 +4,26 @@ Both nodes of a pair dial, but the one with the larger id waits for a while firs
 and decides which of two connections to keep. The other is superseded and stops delivering, unless the plan says
 otherwise, because nodes must not rely on that. A peer that is silent for too long is dropped. Handlers are called on
 the process's event loop, never from within `send`, `flush`, `drop`, `follow` or `greet_again`.
+
+Before a node accepts a member's process that it has not admitted last, it probes the member's address, and production
+code decides on the answers. Only a claim from another machine waits for its probe, so that a restart takes no time.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from math import inf
 
 from jepsen_like.sim.network import FRAME_OVERHEAD_BYTES, End, SimConnection, SimNetwork
+from jepsen_like.sim.probes import Answers, Probe
 from jepsen_like.sim.releases import as_read_by
 from jepsen_like.sim.virtual_time import MS, SimLoop
 from raftstore.members import Hello
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.hello import (
+    PROBE_GENERATION,
     LocalIdentity,
     Origin,
     Refusal,
@@ -25,10 +31,14 @@ from raftstore.store.transport.hello import (
     dials_first,
     judge,
     replaces,
+    says_duplicate,
     says_replaced,
+    why_duplicate,
 )
 from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkInfo, LinkLimits
 from raftstore.store.transport.tls import PeerName
+
+ELSEWHERE = "another machine"  # where a refused process has connected from
 
 
 class SimLinks:
@@ -57,16 +67,26 @@ class SimLinks:
         self.counters: Counter[str] = Counter()
         self.certificates = None
         self._current: dict[str, End] = {}
+        self._admitted: dict[str, int] = {}  # by member, the incarnation that was admitted last
         self._isolated: frozenset[str] = frozenset()
         self._dialing: dict[str, End] = {}
         self._backoff_ms: dict[str, int] = {}
         self._dials = 0
         self._due: dict[str, int] = {}  # when to dial each peer, unless it is connected by then
         self._is_started = False
-        self._is_closed = False
+        self.is_closed = False
         self._is_check_due = False  # whether `_check_flushed` will run after this loop iteration
         self._checks = 0
         self._beat_at = 0
+
+    @property
+    def peers(self) -> Collection[str]:
+        """The nodes whose addresses this process knows."""
+        return self._peers.keys()
+
+    def why_refused(self, hello: Hello) -> Refusal | None:
+        """Return why this process must not talk to the sender of a hello, or None if it may."""
+        return judge(hello, self.local, self._founders, certified=None, dialed=None)
 
     # --- the node's interface --------------------------------------------------------------------------------
     def problems(self) -> list[str]:
@@ -78,15 +98,18 @@ class SimLinks:
         return []
 
     async def start(self) -> None:
-        self.network.listening[self.node_id] = self
+        self._listen()
         self._is_started = True
         for peer in self._peers:
             self._dial_first(peer)
         self._beat_at = self.network.scheduler.now
         self._beat_soon()
 
+    def _listen(self) -> None:
+        self.network.listening[self.node_id] = self
+
     async def close(self) -> None:
-        self._is_closed = True
+        self.is_closed = True
         if self.network.listening.get(self.node_id) is self:
             self.network.forget(self.node_id)
         for end in [*self._current.values(), *self._dialing.values()]:
@@ -133,6 +156,7 @@ class SimLinks:
         """Update the set of peers. Simulated nodes are addressed by id, so only the keys matter."""
         previous = self._peers
         self._peers = dict.fromkeys(peer_id for peer_id in sorted(addresses) if peer_id != self.node_id)
+        self._admitted = {peer_id: one for peer_id, one in self._admitted.items() if peer_id in self._peers}
         for end in self._open_ends():
             if end.peer_id in previous and end.peer_id not in self._peers:
                 self._doom(end, LinkEvent.PEER_REMOVED)
@@ -212,7 +236,7 @@ class SimLinks:
         scheduler.at(due, loop.run, self._dial, peer, due, life=loop.life, on_loop=True)
 
     def _dial(self, peer: str, due: int) -> None:
-        if self._is_closed or self.loop.life.is_cut_off or peer not in self._peers or self._due[peer] != due:
+        if self.is_closed or self.loop.life.is_cut_off or peer not in self._peers or self._due[peer] != due:
             return
         if peer in self._current or peer in self._dialing:
             return
@@ -233,7 +257,7 @@ class SimLinks:
 
     def _hello_arrives(self, connection: SimConnection, hello: Hello) -> None:
         network, target = self.network, connection.target
-        if network.is_blocked(self.node_id, target) or network.is_blocked(target, self.node_id):
+        if not network.connects(self.node_id, target):
             return
         accepting = network.listening.get(target)
         if accepting is None or accepting.loop.life.is_dead:
@@ -247,8 +271,28 @@ class SimLinks:
 
     def accept(self, connection: SimConnection, hello: Hello) -> None:
         """Handle an incoming hello. Runs on this process's loop."""
-        refusal = judge(hello, self.local, self._founders, certified=None, dialed=None)
-        if self._is_closed or connection.broken or hello.node_id in self._isolated or refusal is not None:
+        claimant, member = connection.dialer.links, hello.node_id
+        if member not in self._peers or self._admitted.get(member) == hello.incarnation:
+            self._greet(connection, hello, {})
+        elif claimant.loop.life.is_gone or claimant.is_closed:
+            self._greet(connection, hello, {})  # The worst case for a late hello: no successor answers in time.
+        elif self.network.listening.get(member) is claimant:
+            self._greet(connection, hello, {hello.incarnation: member})
+        elif self.why_refused(hello) is not None:
+            self._greet(connection, hello, {})
+        else:
+            Probe(self, member, partial(self._greet, connection, hello)).send()
+
+    def probed(self, hello: Hello, reply: Callable[[Hello], None]) -> None:
+        """Answer a probe, unless this node has stopped serving. Runs on this process's loop."""
+        is_welcome = hello.node_id not in self._isolated and self.why_refused(hello) is None
+        if is_welcome and not self.is_closed and not self.has_stopped():
+            reply(self.local.hello(PROBE_GENERATION))
+
+    def _greet(self, connection: SimConnection, hello: Hello, answers: Answers) -> None:
+        """Accept or refuse a connection, given which processes have answered at the member's address."""
+        refusal = self.why_refused(hello) or why_duplicate(hello, ELSEWHERE, answers)
+        if self.is_closed or connection.broken or hello.node_id in self._isolated or refusal is not None:
             connection.dialer.reset(refusal)
             return
         if not self._is_better(connection, hello):
@@ -269,7 +313,7 @@ class SimLinks:
 
     def answered(self, end: End, hello: Hello) -> None:
         """Handle the acceptor's hello. Runs on this process's loop."""
-        if not end.is_open or end.doomed or self._dialing.get(hello.node_id) is not end or self._is_closed:
+        if not end.is_open or end.doomed or self._dialing.get(hello.node_id) is not end or self.is_closed:
             return
         refusal = judge(hello, self.local, self._founders, certified=None, dialed=end.peer_id)
         if refusal is not None:
@@ -285,10 +329,13 @@ class SimLinks:
     def refused(self, end: End, refusal: Refusal) -> None:
         """Handle a refusal from the process at the other end."""
         if end.is_open and end.doomed is None:
+            certified = PeerName(self.local.cluster, end.peer_id)
             if refusal.reason is RefusalReason.REMOVED:
                 self.handler.removed_by(end.peer_id, refusal.map_version)
-            elif says_replaced(refusal, self.local, PeerName(self.local.cluster, end.peer_id)):
+            elif says_replaced(refusal, self.local, certified):
                 self.handler.replaced_by(end.peer_id)
+            elif says_duplicate(refusal, self.local, certified):
+                self.handler.refused_as_duplicate(end.peer_id, refusal.detail)
             self.close_end(end, LinkEvent.REFUSED_BY_PEER)
 
     def _is_better(self, connection: SimConnection, hello: Hello) -> bool:
@@ -307,6 +354,8 @@ class SimLinks:
         if previous is not None:
             self.close_end(previous, LinkEvent.SUPERSEDED)
         self._backoff_ms.pop(hello.node_id, None)
+        if hello.node_id in self._peers:
+            self._admitted[hello.node_id] = hello.incarnation
         end.peer = hello
         end.heard = self.network.scheduler.now
         self._current[hello.node_id] = end
@@ -353,7 +402,7 @@ class SimLinks:
 
     def _beat(self) -> None:
         """Drop peers that were silent for too long. No pings are sent; `_hears` decides whether one would arrive."""
-        if self._is_closed:
+        if self.is_closed:
             return
         now = self.network.scheduler.now
         overslept = now - self._beat_at > 2 * self.limits.ping_interval_ms * MS

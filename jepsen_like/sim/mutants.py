@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from jepsen_like.sim.defects import Defect
 from jepsen_like.sim.defects_attach import ATTACH_MUTANTS
+from jepsen_like.sim.defects_clones import CLONE_MUTANTS
 from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
 from jepsen_like.sim.defects_health import HEALTH_MUTANTS, MODE_OF_HEALTH
 from jepsen_like.sim.defects_host import HOST_MUTANTS
@@ -38,6 +39,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "Health": HEALTH_MUTANTS,
     "Leader placement": LEADERSHIP_MUTANTS,
     "Changes of the cluster map": MEMBER_MUTANTS,
+    "Cloned machines": CLONE_MUTANTS,
     "Restored clusters": RESTORE_MUTANTS,
     "Elections, replication and reads": RAFT_MUTANTS,
     "Disks": STORAGE_MUTANTS,

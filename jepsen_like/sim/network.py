@@ -52,6 +52,16 @@ class SimNetwork:
             delay += int(self.rng.random() * REPEAT_MAX_NS)
         return delay
 
+    def delay_max_ns(self, one: str, other: str) -> int:
+        """Return the longest that `delay_ns` can currently be, in either direction."""
+        machines_ns = self.slow.get(one, 0) + self.slow.get(other, 0)
+        link_ns = max(self.slow_links.get((one, other), 0), self.slow_links.get((other, one), 0))
+        return self.latency_ns + self.jitter_ns + machines_ns + link_ns + (REPEAT_MAX_NS if self.loss else 0)
+
+    def connects(self, one: str, other: str) -> bool:
+        """Return whether both directions are open, as a new connection needs."""
+        return not self.is_blocked(one, other) and not self.is_blocked(other, one)
+
     def is_blocked(self, source: str, target: str) -> bool:
         return (source, target) in self.blocked
 
@@ -117,9 +127,13 @@ class Links(Protocol):
 
     node_id: str
     loop: SimLoop
+    is_closed: bool
 
     def accept(self, connection: SimConnection, hello: Hello) -> None:
         """Handle an incoming connection and its hello."""
+
+    def probed(self, hello: Hello, reply: Callable[[Hello], None]) -> None:
+        """Handle a hello that only asks which process answers here."""
 
     def answered(self, end: End, hello: Hello) -> None:
         """Handle the hello with which the dialed process accepts the connection."""

@@ -23,6 +23,8 @@ WORKERS_DRAINED = 0.4  # the share of seeds with workers that also get WORKER_DR
 WORKER_DRAINS = 3
 FIRST_FAULT_MS = 2_000
 OVERLOAD = "overload"
+CLONE = "clone"
+CLONE_EVERY_MS = 5_000
 
 
 class Extra(NamedTuple):
@@ -77,6 +79,12 @@ def _with_workers(plan: Plan, rng: Random) -> Plan:
     return _with_faults(plan, WORKER_FAULT, plan.time_limit_ms // WORKER_FAULT_EVERY_MS, plan.time_limit_ms - 500, rng)
 
 
+def _with_clones(plan: Plan, rng: Random) -> Plan:
+    """Copies of members' machines start. A copy of a sole node meets no peer, so the cluster has at least three."""
+    plan = replace(plan, size=max(plan.size, 3))
+    return _with_faults(plan, CLONE, plan.time_limit_ms // CLONE_EVERY_MS, plan.time_limit_ms - 500, rng)
+
+
 def _can_host(plan: Plan) -> bool:
     return plan.workload == "mix" and plan.old_release >= HANDLES_LEVEL
 
@@ -91,6 +99,7 @@ EXTRAS = {
     "host": Extra(0.3, _can_host, _with_host),
     "workers": Extra(0.12, _can_host, _with_workers),
     OVERLOAD: Extra(0.15, lambda plan: plan.host is not None and plan.host.workers > 0, with_overload),
+    CLONE: Extra(0.0, lambda plan: not plan.is_sticky, _with_clones),
 }
 
 
