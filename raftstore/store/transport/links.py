@@ -115,6 +115,7 @@ class PeerLinks:
         self.tls: TlsContexts | None = None  # for the connections with peers
         self.certificates: TlsContexts | None = None  # The same, unless only the API of this node uses certificates.
         self._revocations = 0  # see `TlsContexts.look_again`
+        self._is_duplicate = False  # whether a peer has refused this process as a second one with its id
         self._is_dialing = False  # whether there should be a dialer for each peer
         self._dialers: dict[str, Dialer] = {}
         self._dialer_tasks: set[asyncio.Task[None]] = set()  # includes stopped dialers that have not finished yet
@@ -295,7 +296,7 @@ class PeerLinks:
 
     def new_connection(self, peer_id: str) -> Connection | None:
         """Return the object for a new connection to a peer, or None while this node must not connect to it."""
-        if peer_id in self._isolated:
+        if peer_id in self._isolated or self._is_duplicate:
             return None
         self._dials += 1
         return Connection(self, dialed=peer_id, generation=self._dials)
@@ -360,6 +361,9 @@ class PeerLinks:
         elif says_replaced(refusal, self.local, connection.certified):
             self.handler.replaced_by(peer_id)
         elif says_duplicate(refusal, self.local, connection.certified):
+            self._is_duplicate = True  # An embedded node's program may not exit, so it must not dial again.
+            for other in self._connections - {connection}:
+                other.doom(LinkEvent.CLOSED_HERE)
             self.handler.refused_as_duplicate(peer_id, refusal.detail)
         elif refusal == NEEDS_UPGRADE:
             self.handler.upgrade_needed(refusal.detail)

@@ -136,3 +136,15 @@ async def test_closing_ends_a_check(pki):
         probe.close()
     await until(lambda: asyncio.all_tasks() <= before)
     assert not judge.handler.ups()
+
+
+async def test_a_refused_copy_whose_program_keeps_running_leaves_its_peers_for_good(pki):
+    members = (*MEMBERS, "c")
+    original, judge, misled = (make(pki, name, members, limits=PATIENT) for name in members)
+    copy = make(pki, "a", members, limits=PATIENT)
+    async with running(original, judge), running(misled), running(copy):
+        copy.locate("c", misled.bound)
+        await linked(copy, misled)
+        copy.locate("b", judge.bound)
+        await until(lambda: is_told_to_stop(copy))
+        assert not copy.links.connected() and copy.links.new_connection("b") is None
