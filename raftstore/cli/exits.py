@@ -32,7 +32,7 @@ from raftstore.types import Reason
 
 OUTPUT = "raftstore.output"  # the key under which click's context stores the value of --output
 OK, ERROR, USAGE, NO_QUORUM, REJECTED, UNKNOWN, DEGRADED = range(7)
-TRY_AGAIN = 75  # only from `raftstore run`, for a gateway that has given up. It is EX_TEMPFAIL of sysexits.h.
+TRY_AGAIN = 75  # only from `raftstore run`, for a cause that may be temporary. It is EX_TEMPFAIL of sysexits.h.
 
 _UNPROVEN = (Reason.NO_QUORUM, Reason.LEASE_LOST)  # the node cannot currently prove that it may act
 

@@ -104,10 +104,10 @@ def run(
 
     SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown: the node gives up its sessions, transfers leadership and
     closes its files. A second signal, more than a second later, stops it immediately. After a fatal error, the exit
-    status is 1 and the last line gives the cause. If the gateway gives up for a reason that may be temporary, the exit
-    status is 75, and a restart may help. At startup, the node waits for an address, a network device, a DNS server or a
-    clock that is not ready yet, and for an expired certificate to be renewed. SIGHUP reloads the certificates, the key
-    and `revoked`, but not cluster.conf. SIGUSR1 and SIGUSR2 are ignored.
+    status is 1 and the last line gives the cause. If the disk is full, or the gateway gives up for a reason that may be
+    temporary, the exit status is 75, and a restart may help. At startup, the node waits for an address, a network
+    device, a DNS server or a clock that is not ready yet, and for an expired certificate to be renewed. SIGHUP reloads
+    the certificates, the key and `revoked`, but not cluster.conf. SIGUSR1 and SIGUSR2 are ignored.
 
     If cluster.conf has a [wireguard] table, every node except a witness is a gateway, which needs root. In the floating
     and balanced modes, a gateway always drains before it stops.

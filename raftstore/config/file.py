@@ -14,6 +14,8 @@ from typing import Any, Self
 from raftstore.config.toml_text import Statement, plain_toml
 from raftstore.errors import ConfigError
 from raftstore.system.file_kinds import CLUSTER_CONF, other_kind
+from raftstore.system.file_owners import why_unreadable
+from raftstore.system.foreign_links import open_input
 from raftstore.system.saved_text import SavedText
 from raftstore.system.text_files import character_name, decode, expanded, read_bytes
 
@@ -48,12 +50,12 @@ class ConfigFile:
     def read(cls, path: str | Path) -> Self:
         """Read the file. Also raises ConfigError if it cannot be read."""
         try:
-            with expanded(path).open("rb") as file:
+            with open_input(expanded(path)) as file:
                 data = read_bytes(file, str(path), CONFIG_BYTES_MAX)
         except FileNotFoundError:
             raise ConfigError(f"{path}: no such file. To create one, run: raftstore init DIR") from None
         except OSError as error:
-            problem = f"the file cannot be read: {error.strerror}"
+            problem = f"the file cannot be read: {why_unreadable(expanded(path), error)}"
             raise ConfigError(f"{path}: {problem}. Check the path and the permissions.") from None
         return cls(data, str(path))
 

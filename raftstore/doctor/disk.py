@@ -10,6 +10,7 @@ from pathlib import Path
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import StorageError
+from raftstore.store.storage.failures import advice_on_read_only
 from raftstore.store.storage.identity import check_identity, read_identity
 from raftstore.store.storage.pinned_disk import check_not_copied
 from raftstore.store.storage.replaced_mark import check_not_replaced
@@ -38,7 +39,7 @@ def _check_directory(config: ClusterConfig, directory: Path, key: str) -> Check:
         return Check("disk", Verdict.PROBLEM, f"{existing} is not a directory", f"Move it away, or change {key}.")
     info = os.statvfs(existing)
     if info.f_flag & os.ST_RDONLY:
-        remedy = f"Look for disk errors with `dmesg` and mount it again, or change {key}."
+        remedy = f"Change {key}, or {advice_on_read_only(directory)}."
         return Check("disk", Verdict.PROBLEM, f"{directory} is on a read-only file system", remedy)
     free_bytes = info.f_bavail * info.f_frsize
     needed_bytes = config.storage.disk_free_min_bytes

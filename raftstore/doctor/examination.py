@@ -23,6 +23,7 @@ from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
 from raftstore.doctor.host_names import ResolvedNames, check_names, listens_at, reached_at
 from raftstore.doctor.jobs import Job, run_within
 from raftstore.doctor.old_server import OldServer
+from raftstore.doctor.owners import check_owners
 from raftstore.doctor.report import AS_ROOT, Check, Report, Verdict
 from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT, Port, check_port, probing_context
 from raftstore.errors import ConfigError, RaftstoreError
@@ -94,6 +95,8 @@ def examine(
         replacing=server,
         has_announce_program=has_announce_program,
     )
+    # A running node repeats `jobs_for`, and has proven by starting that it can use its files.
+    jobs += [Job("owner", partial(check_owners, config, node)) for node in own]
     checks += run_jobs(jobs, left_s, timeout_s)
     if scan and config.wireguard is not None and any(node.role != WITNESS for node in own):
         # It runs alone, because the other checks cause ARP packets too.

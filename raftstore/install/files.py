@@ -26,6 +26,7 @@ from raftstore.manage.bundles.file_format import (
 from raftstore.manage.wireguard.key_files import KeyFiles
 from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, with_lines
 from raftstore.system.atomic_files import write_atomically
+from raftstore.system.foreign_links import open_file
 from raftstore.system.reprs import repr_without
 from raftstore.system.steps import PlannedStep
 from raftstore.system.text_files import decode, read_bytes
@@ -46,9 +47,9 @@ class WantedFile(NamedTuple):
         return repr_without(self, "data")
 
     def write(self) -> None:
-        """Write the file atomically."""
+        """Write the file atomically. It belongs to the caller, as whom the installed node runs."""
         make_directory(self.path.parent)
-        write_atomically(self.path, self.data, self.mode)
+        write_atomically(self.path, self.data, self.mode, keep_owner=False)
 
 
 def content_of(path: Path) -> bytes | None:
@@ -57,7 +58,7 @@ def content_of(path: Path) -> bytes | None:
         return None
     if not path.is_file():
         raise InstallError(f"{path} is in the way, and is not a regular file. Move it away.")
-    with path.open("rb") as file:
+    with open_file(path) as file:
         return read_bytes(file, str(path), ARCHIVE_BYTES_MAX)
 
 

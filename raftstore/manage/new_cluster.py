@@ -23,9 +23,11 @@ from raftstore.manage.members.node_files import node_table
 from raftstore.manage.progress import Progress, silent
 from raftstore.manage.wireguard.old_server import Host, check_is_enough, table_for
 from raftstore.members import WITNESS
+from raftstore.store.storage.owned_disk import OwnedDisk
 from raftstore.store.storage.start_mark import StartMark, is_unused, write_mark
 from raftstore.store.transport.certs import create_ca
-from raftstore.system.disk import OsDisk
+from raftstore.system.file_owners import FileOwner, give
+from raftstore.system.foreign_links import located, real_path
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.server_files.model import Server
 
@@ -154,21 +156,29 @@ def _addresses_in_use(config: ClusterConfig, given: Mapping[str, Any]) -> set[Ho
 
 def _write(directory: Path, config: ClusterConfig, timing: Timing | None, private_key: str | None) -> None:
     """Write the certificates first and cluster.conf last, so that a directory with a cluster.conf is complete."""
-    directory.mkdir(parents=True, exist_ok=True)
+    real_path(directory).mkdir(parents=True, exist_ok=True)
     ca = create_ca(config.cluster)
-    ca.write(config.ca_path, config.ca_path.with_suffix(".key"))
+    ca.write(config.ca_path, config.ca_path.with_suffix(".key"), for_node=True)
     for name in (*config.node_ids, OPERATOR):
         certify(ca, config, name)
     if config.wireguard is not None:
-        with open(os.open(config.wireguard.key, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as key:
-            key.write(f"{private_key or new_key()}\n")
-    with (directory / CONFIG_NAME).open("x", encoding="utf-8") as file:
-        file.write(_text_of(config, timing))
+        _create(Path(config.wireguard.key), f"{private_key or new_key()}\n", 0o600)
+    _create(directory / CONFIG_NAME, _text_of(config, timing), 0o666)
+
+
+def _create(path: Path, text: str, mode: int) -> None:
+    """Write a new file for the owner of its directory. Raises FileExistsError."""
+    with (
+        located(path, follow=False) as place,
+        open(place.open(os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file,
+    ):
+        give(file.fileno(), FileOwner.of(place.parent_status()))
+        file.write(text.encode())
 
 
 def _leave_marks(config: ClusterConfig, progress: Progress) -> bool:
     """Mark all data directories, so that the cluster bootstraps itself. Returns False if that is not possible."""
-    disk = OsDisk()
+    disk = OwnedDisk()
     nodes = tuple(sorted(config.node_ids))
     try:
         used = [node.data_dir for node in config.nodes if not is_unused(disk, str(node.data_dir))]

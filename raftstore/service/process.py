@@ -23,7 +23,8 @@ from raftstore.status import GatewayStatus
 from raftstore.store.admin.health_port import HealthPort
 from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.store.node.node import Node
-from raftstore.store.node.service_api import extend_status, resume_arrivals_with
+from raftstore.store.node.service_api import extend_status, has_stopped_on_full_disk, resume_arrivals_with
+from raftstore.store.storage.failures import is_disk_full
 from raftstore.store.storage.pinned_disk import DIRECTORY_CHANGED
 from raftstore.store.transport.tls import TlsFiles
 from raftstore.system.gc_tuning import calm_collector
@@ -55,8 +56,8 @@ async def serve(
 
     Returns None after a signal, and otherwise the reason for the failure. If the node cannot start, its error is
     raised. It waits for prerequisites that are merely not ready yet. If a gateway stops while its node is healthy,
-    GaveUpError is raised. A gateway with a kernel gate does not stop while its node belongs to a cluster, because the
-    vote is needed.
+    or if the disk is full, GaveUpError is raised. A gateway with a kernel gate does not stop while its node belongs to
+    a cluster, because the vote is needed.
 
     This function takes over the process: it handles signals, raises the file descriptor limit, and tunes the garbage
     collector. So call it once, in the main thread. With `drain` the sessions move away before the node stops.
@@ -94,6 +95,10 @@ async def serve(
                     else _with_doctor_findings(node, serving, devices)
                 ):
                     return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
+    except (RaftstoreError, OSError) as problem:
+        if is_disk_full(problem):
+            raise GaveUpError(str(problem)) from None
+        raise
     finally:
         watchdog.cancel()
         await probes.close()
@@ -119,6 +124,8 @@ async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -
         await node.stop()
         if isinstance(problem, NotReadyYet) and isinstance(serving, Gateway):
             await serving.close()  # The next attempt reopens its sockets.
+        if isinstance(problem, RaftstoreError) and has_stopped_on_full_disk(node):
+            raise GaveUpError(str(problem)) from None
         if isinstance(problem, HookError) and not isinstance(problem, HookMissingError):
             raise GaveUpError(str(problem)) from None  # The VPN may be starting too, or be temporarily hung.
         raise
@@ -173,7 +180,7 @@ async def _serve_until(
             await serving.stop(drain=drain and why is None)
     finally:
         await node.stop()
-    if why is not None and (has_given_up or why.startswith(DIRECTORY_CHANGED)):
+    if why is not None and (has_given_up or why.startswith(DIRECTORY_CHANGED) or has_stopped_on_full_disk(node)):
         raise GaveUpError(why)
     return why
 

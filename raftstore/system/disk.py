@@ -25,6 +25,10 @@ class DanglingLinkError(FileExistsError):
     """A directory cannot be created, because a symbolic link to nowhere has its name."""
 
 
+class SyncError(OSError):
+    """A sync has failed, so data that the kernel had accepted may be lost."""
+
+
 class ReadOnlyFile(Protocol):
     """The read-only part of an open file."""
 
@@ -149,7 +153,7 @@ class OsFile:
         os.ftruncate(self._descriptor, size)
 
     def datasync(self) -> None:
-        sync_data(self._descriptor)
+        _sync(sync_data, self._descriptor)
 
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
@@ -189,7 +193,7 @@ class OsDisk:
         if not is_there:
             self.makedirs(parent)
             try:
-                os.mkdir(path, mode=0o700)
+                self._mkdir(path)
             except FileExistsError:
                 if os.path.islink(path) and not os.path.exists(path):
                     raise DanglingLinkError(f"{path} is a link to {os.readlink(path)}, which does not exist") from None
@@ -204,6 +208,9 @@ class OsDisk:
             if not is_there:
                 raise
 
+    def _mkdir(self, path: str) -> None:
+        os.mkdir(path, mode=0o700)
+
     def rename(self, old: str, new: str) -> None:
         os.replace(old, new)
 
@@ -213,7 +220,7 @@ class OsDisk:
     def sync_dir(self, path: str) -> None:
         descriptor = _open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            sync_file(descriptor)
+            sync_directory(descriptor)
         finally:
             RESERVE.close(descriptor)
 
@@ -224,9 +231,11 @@ class OsDisk:
     def lock(self, path: str) -> Callable[[], None]:
         # The holder writes its process id into the file, so that others can report who holds it. The lock itself lives
         # in the kernel, so a file that a dead process left behind locks nothing.
-        file = OsFile(_open(path, os.O_RDWR | os.O_CREAT))
+        file = self.open(path, create=True)
         try:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file.truncate(0)
+            file.pwrite(f"{os.getpid()}\n".encode("ascii"), 0)
         except BlockingIOError as error:
             holder = file.pread(32, 0).decode("ascii", "replace").strip()
             file.close()
@@ -234,8 +243,6 @@ class OsDisk:
         except OSError:
             file.close()
             raise
-        file.truncate(0)
-        file.pwrite(f"{os.getpid()}\n".encode("ascii"), 0)
 
         def release() -> None:
             # A child that was forked a moment ago may still have the file open. Then closing alone would not unlock it.
@@ -286,6 +293,18 @@ def replace_file(disk: Disk, path: str, content: bytes | Iterator[bytes]) -> Non
         file.datasync()
     disk.rename(f"{path}.tmp", path)
     disk.sync_dir(os.path.dirname(path))
+
+
+def sync_directory(descriptor: int) -> None:
+    """Make the names in an open directory durable. Raises SyncError."""
+    _sync(sync_file, descriptor)
+
+
+def _sync(sync: Callable[[int], None], descriptor: int) -> None:
+    try:
+        sync(descriptor)
+    except OSError as error:
+        raise SyncError(*error.args) from error
 
 
 def _open(path: str, flags: int) -> int:

@@ -29,6 +29,7 @@ else:
     TCP_KEEPIDLE = getattr(socket, "TCP_KEEPALIVE", 0)  # its name on macOS. Only a node sets the option.
 
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)  # On macOS, fsync leaves the data in the drive's cache.
+NAME_ONLY: int = getattr(os, "O_PATH", 0)  # opens a name without its content. Only Linux has it.
 _MFD_CLOEXEC = 1
 _PEER_CREDENTIALS = struct.Struct("iII")  # process, user and group
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from raftstore.system.foreign_links import open_file
 from raftstore.system.platform import sync_file
 from raftstore.system.text_files import END_OF_FILE, wide_encoding
 
@@ -82,7 +83,7 @@ class SavedText:
 
 
 def _write_in_place(path: Path, data: bytes) -> None:
-    with path.open("r+b") as file:
+    with open_file(path, for_update=True) as file:
         file.write(data)
         file.truncate()
         sync_file(file.fileno())

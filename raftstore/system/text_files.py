@@ -13,6 +13,7 @@ from typing import IO
 
 from raftstore.errors import ConfigError
 from raftstore.system.file_kinds import HEAD_BYTES, refuse_binary
+from raftstore.system.foreign_links import open_input
 
 # The straight quotes, and the typographic ones that web pages and word processors substitute.
 DOUBLE_QUOTES = '"\u201c\u201d\u201e\u201f\xab\xbb'
@@ -43,7 +44,7 @@ def read_file(path: str | Path, bytes_max: int) -> str:
 
     Raises OSError if it cannot be read, because only the caller knows what to advise then.
     """
-    with expanded(path).open("rb") as file:
+    with open_input(expanded(path)) as file:
         return read_text(file, str(path), bytes_max)
 
 

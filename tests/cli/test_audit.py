@@ -14,7 +14,7 @@ import pytest
 
 from raftstore.store.audit import search
 from raftstore.store.audit.lines import gap_line, parse_line
-from raftstore.system.disk import OsDisk
+from raftstore.store.storage.owned_disk import OwnedDisk
 from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, write
 from tests.support.fake_cluster import CONFIG, cli
 
@@ -214,9 +214,9 @@ def test_an_interrupted_archive_loses_nothing(config: Path, monkeypatch: pytest.
     write(directory)
     answer = owner(config, "21:05")
     (config.parent / "archive/vpn-1").mkdir(parents=True)
-    real = getattr(OsDisk, step)
+    real = getattr(OwnedDisk, step)
 
-    def fail(disk: OsDisk, path: str, *more: Any, **options: Any) -> Any:
+    def fail(disk: OwnedDisk, path: str, *more: Any, **options: Any) -> Any:
         if "archive/vpn-1" in path and not options.get("read_only"):
             if step == "open":
                 real(disk, path, *more, **options).pwrite(b"half a file" * 1000, 0)
@@ -224,7 +224,7 @@ def test_an_interrupted_archive_loses_nothing(config: Path, monkeypatch: pytest.
         return real(disk, path, *more, **options)
 
     with monkeypatch.context() as patch:
-        patch.setattr(OsDisk, step, fail)
+        patch.setattr(OwnedDisk, step, fail)
         for _ in range(2):
             assert "No space left on device" in cli("audit", "archive", "-c", str(config)).stderr
             assert owner(config, "21:05") == answer

@@ -118,11 +118,11 @@ def test_an_interrupted_step_can_be_rerun(machines: Machines, monkeypatch: pytes
     """Steps 1 and 2 write 14 files. The operator presses Ctrl-C after this many of them, and reruns the command."""
     old, left, write = certificates_in(machines.here / "ca.pem")[0], [written], certs._write
 
-    def interrupted(path: Path, content: bytes, mode: int) -> None:
+    def interrupted(path: Path, content: bytes, mode: int, **options) -> None:
         left[0] -= 1
         if left[0] == -1:
             raise KeyboardInterrupt
-        write(path, content, mode)
+        write(path, content, mode, **options)
 
     monkeypatch.setattr(certs, "_write", interrupted)
     said = ""

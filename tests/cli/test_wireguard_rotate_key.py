@@ -1,6 +1,7 @@
 """`raftstore wireguard rotate-key` loses no key, wherever it is interrupted and whoever runs it."""
 
 import itertools
+import os
 import re
 import shutil
 import stat
@@ -131,12 +132,12 @@ class Interruption:
     def __init__(self, office, monkeypatch, number):
         self.place = None
         self._left = number
-        replace, change_table = Path.replace, office.node.change_table
+        replace, change_table = os.replace, office.node.change_table
 
-        def replacing(path, target):
-            self._pass(f"before {target.name}", KeyboardInterrupt())
-            replace(path, target)
-            self._pass(f"after {target.name}", OSError("the disk is full"))
+        def replacing(path, target, **directories):
+            self._pass(f"before {Path(target).name}", KeyboardInterrupt())
+            replace(path, target, **directories)
+            self._pass(f"after {Path(target).name}", OSError("the disk is full"))
 
         async def changing(version, changes):
             self._pass("before the table", Unavailable(Reason.NO_QUORUM))
@@ -144,7 +145,7 @@ class Interruption:
             self._pass("after the table", OutcomeUnknown(OpId("vpn-1", 1, 1)))
             return version
 
-        monkeypatch.setattr(Path, "replace", replacing)
+        monkeypatch.setattr(os, "replace", replacing)
         monkeypatch.setattr(office.node, "change_table", changing)
 
     def _pass(self, place, problem):

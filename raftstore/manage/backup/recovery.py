@@ -15,9 +15,9 @@ If the old nodes come back anyway, they stop when they contact the new cluster, 
 
 import os
 import secrets
-import shutil
 import socket
 import ssl
+import stat
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,7 +30,7 @@ from raftstore.config import Address, ClusterConfig, NodeConfig
 from raftstore.doctor.tcp_ports import probing_context
 from raftstore.errors import CorruptionError
 from raftstore.manage.backup.files import BackupFile
-from raftstore.manage.backup.saving import DISK, SavedState, load_backup, stopped_node
+from raftstore.manage.backup.saving import DATA_DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unspecified
@@ -43,9 +43,12 @@ from raftstore.store.founding import write_founder
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.storage import identity as identities
+from raftstore.store.storage.owned_disk import owner_of_data
 from raftstore.store.storage.replaced_mark import has_replaced_mark
 from raftstore.store.storage.start_mark import is_unused, remove_mark
 from raftstore.system.disk import Disk
+from raftstore.system.file_owners import FileOwner, make_owned_directory
+from raftstore.system.foreign_links import real_path, remove_tree
 from raftstore.system.users import user_and_host
 
 CONFIRMATION = "the others are gone"  # what the operator must enter before `recover_cluster` does anything
@@ -92,9 +95,9 @@ def restore_cluster(
     """
     node = _founder(config, node_id)
     with suppress(CorruptionError):
-        identities.check_format(DISK, str(node.data_dir))
+        identities.check_format(DATA_DISK, str(node.data_dir))
     for directory in (node.data_dir, node.audit_dir):
-        if not is_unused(DISK, str(directory)):
+        if not is_unused(DATA_DISK, str(directory)):
             raise ProcedureError(
                 f"{directory} is not empty. Move its contents elsewhere if this node's data is not needed."
             )
@@ -131,14 +134,19 @@ def recover_cluster(
         raise ProcedureError("sticky nodes need no majority. Start the node, or restore a snapshot.")
     problems: dict[str, str] = {}
     trail = AuditTrail(
-        node.audit_dir, cluster=config.cluster, node_id=node.id, bounds=config.audit, on_trouble=problems.__setitem__
+        node.audit_dir,
+        cluster=config.cluster,
+        node_id=node.id,
+        bounds=config.audit,
+        on_trouble=problems.__setitem__,
+        disk=DATA_DISK,
     )
     with stopped_node(node.data_dir, trail=trail) as found:
         if unclear := _probe_others(config, node, found.cluster_map.members):
             progress(_about_open_ports(unclear))
         index, term = found.end
         progress(f"the log of {node.id} ends with entry {index} of term {term}")
-        if has_replaced_mark(DISK, str(node.data_dir)):
+        if has_replaced_mark(DATA_DISK, str(node.data_dir)):
             progress(f"{node.id} has seen a cluster that was restored from its own, and that may have newer data.")
         progress(f"If a node other than {node.id} still serves clients, sessions get two owners.")
         _require_confirmation(confirm)
@@ -158,7 +166,7 @@ def _founder(config: ClusterConfig, node_id: str) -> NodeConfig:
     A symlink is thus left alone, and the new directory is created on the disk that it points to.
     """
     node = config.node(node_id)
-    node = replace(node, data_dir=Path(os.path.realpath(node.data_dir)))
+    node = replace(node, data_dir=real_path(node.data_dir))
     if node.data_dir.is_mount():
         raise ProcedureError(
             f"{node.data_dir} is a mount point, which cannot be renamed. Make a directory in it, move the files of "
@@ -178,20 +186,33 @@ def _replace_directory(
     made = f"{node.data_dir}.restoring-{secrets.token_hex(4)}"
     who = user_and_host()
     wall_ms = time.time_ns() // 1_000_000
+    owner = _owner_of_new_directory(node)
+    DATA_DISK.makedirs(str(node.data_dir.parent))
+    make_owned_directory(made, owner)
     try:
-        make_directory(DISK, made, config, node.id, found, aside is not None, who, wall_ms, above, end_sessions)
+        make_directory(DATA_DISK, made, config, node.id, found, aside is not None, who, wall_ms, above, end_sessions)
         if aside is None:
-            remove_mark(DISK, place)
+            remove_mark(DATA_DISK, place)
         else:
-            DISK.rename(place, aside)
-        DISK.rename(made, place)  # This fails if the directory is not empty.
+            DATA_DISK.rename(place, aside)
+        DATA_DISK.rename(made, place)  # This fails if the directory is not empty.
     except BaseException:
-        shutil.rmtree(made, ignore_errors=True)
+        with suppress(OSError):
+            remove_tree(Path(made))
         raise
     if aside is not None:
         with suppress(FileNotFoundError):  # `audit.dir` may point elsewhere.
-            DISK.rename(f"{aside}/audit", f"{place}/audit")
-    DISK.sync_dir(str(node.data_dir.parent))
+            DATA_DISK.rename(f"{aside}/audit", f"{place}/audit")
+    DATA_DISK.sync_dir(str(node.data_dir.parent))
+
+
+def _owner_of_new_directory(node: NodeConfig) -> FileOwner:
+    """If the old directory is gone, the node's user is the one who alone can read its key."""
+    if not node.data_dir.exists() and node.key.exists():
+        key = node.key.lstat()
+        if not key.st_mode & (stat.S_IRGRP | stat.S_IROTH):
+            return FileOwner.of(key)
+    return owner_of_data(node.data_dir)
 
 
 def make_directory(

@@ -24,6 +24,7 @@ from raftstore.store.raft.entries import check_entries
 from raftstore.store.raft.journal import NO_OP
 from raftstore.store.storage import identity as identities
 from raftstore.store.storage.inspect import read_copy
+from raftstore.store.storage.owned_disk import OwnedDisk
 from raftstore.store.storage.snapshot_format import check_file, check_format, read_chunks
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import REMEDY, Entry, Limits
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from raftstore.client import Client
 
 DISK = OsDisk()
+DATA_DISK = OwnedDisk()  # for the directories of nodes
 CHUNK_BYTES_MAX = Limits().snapshot_chunk_bytes_max
 
 
@@ -171,7 +173,7 @@ def _checked_state(source: str, end: tuple[int, int], cluster: bytes, machine: S
 
 
 @contextmanager
-def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = None) -> Iterator[SavedState]:
+def stopped_node(directory: Path, disk: Disk = DATA_DISK, trail: AuditTrail | None = None) -> Iterator[SavedState]:
     """Load a stopped node's latest snapshot and all later entries, and keep the node from starting meanwhile.
 
     It is unknown which of the last entries were committed. All are applied, because any of them may have been

@@ -30,6 +30,7 @@ from raftstore.store.transport.revocations import with_lines
 from raftstore.store.transport.signatures import belongs_to
 from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.atomic_files import write_atomically
+from raftstore.system.foreign_links import copying, remove_file
 from raftstore.system.shell import quoted, shell_command
 from raftstore.system.text_files import expanded
 from raftstore.wireguard.clients.keys import read_key
@@ -54,6 +55,7 @@ def how_to_install(config: ClusterConfig, node_id: str) -> str:
     return f"ssh {quoted(config.node(node_id).peer.host)} sudo raftstore install - < {path}"
 
 
+@copying()
 def write_bundle(config_path: Path, node_id: str) -> Path:
     """Write the bundle of a node next to cluster.conf, from the current files, and return its path.
 
@@ -99,7 +101,7 @@ def refresh_bundles(config_path: Path) -> str:
             if node_id in config.node_ids:
                 write_bundle(config_path, node_id)
             else:
-                expanded(bundle_path(config, node_id)).unlink()
+                remove_file(expanded(bundle_path(config, node_id)))
     except (RaftstoreError, OSError) as problem:
         return f"The bundles here are out of date ({problem}). Fix that, and run: raftstore bundle"
     names = ", ".join(node_id + ENDING for node_id in stale if node_id in config.node_ids)

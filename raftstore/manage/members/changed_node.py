@@ -10,6 +10,7 @@ from raftstore.config import Address, ClusterConfig, NodeConfig
 from raftstore.config.file import ConfigFile, with_keys
 from raftstore.errors import ConfigError
 from raftstore.manage.cluster import Cluster
+from raftstore.system.foreign_links import copying
 from raftstore.system.shell import shell_command
 from raftstore.system.text_files import expanded
 
@@ -46,6 +47,7 @@ def plan_change(
     return TableChange(config.node(node_id), keys)
 
 
+@copying()
 def write_change(cluster: Cluster, change: TableChange | None) -> str:
     """Write the values into the node's table, and report that, or what remains to be done."""
     from raftstore.manage.bundles.writing import refresh_bundles  # This needs a large library.

@@ -19,6 +19,7 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS, Member
 from raftstore.members.revoked_names import NOBODY
+from raftstore.system.foreign_links import copying
 from raftstore.system.shell import shell_command
 from raftstore.system.text_files import expanded
 
@@ -102,6 +103,7 @@ def prepare(
     return "\n".join(["Start it with an empty data directory:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])
 
 
+@copying()
 def _append(file: Path, lines: list[str]) -> None:
     saved = ConfigFile.read(file).saved
     changed = saved.with_lines(["", *lines])
@@ -111,6 +113,7 @@ def _append(file: Path, lines: list[str]) -> None:
     saved.overwrite(expanded(file), changed)
 
 
+@copying()
 def forget(cluster: Cluster, node_id: str) -> str:
     """Delete a removed member's [[node]] table, and report what remains to be done."""
     from raftstore.manage.bundles.writing import refresh_bundles  # This needs a large library.

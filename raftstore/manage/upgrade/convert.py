@@ -33,10 +33,11 @@ from raftstore.store.converted import Conversion, LegacyMapping, read_conversion
 from raftstore.store.formats import FIRST_DATA_FORMAT
 from raftstore.store.ownership.records import TERMINATED
 from raftstore.store.storage.identity import check_format, format_version
-from raftstore.system.disk import Disk, OsDisk
+from raftstore.store.storage.owned_disk import OwnedDisk
+from raftstore.system.disk import Disk
 from raftstore.system.users import user_and_host
 
-_DISK = OsDisk()
+_DISK = OwnedDisk()
 
 
 class UpgradeOutcome(NamedTuple):

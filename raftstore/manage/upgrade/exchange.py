@@ -10,14 +10,13 @@ first. From then on the old release also refuses to start, so the new files cann
 
 from __future__ import annotations
 
-import os
-import shutil
 from pathlib import Path
 
 from raftstore.errors import StorageError
 from raftstore.store import converted
 from raftstore.store.storage.wal_reading import read_file
 from raftstore.system.disk import Disk, replace_file
+from raftstore.system.foreign_links import remove_tree
 
 STAGE = "upgrading"
 KEPT = "format-1"
@@ -45,8 +44,7 @@ def check_room(disk: Disk, directory: Path) -> None:
 def empty_stage(directory: Path) -> str:
     """Remove what an interrupted attempt left behind, and return where to create the new files."""
     stage = directory / STAGE
-    if stage.exists():
-        shutil.rmtree(stage)
+    remove_tree(stage)
     return str(stage)
 
 
@@ -56,7 +54,6 @@ def exchange(disk: Disk, directory: Path) -> None:
     kept = f"{directory}/{KEPT}"
     disk.makedirs(kept)
     replace_file(disk, f"{kept}/identity", read_file(disk, f"{directory}/identity"))
-    give_to_owner(directory, Path(kept), Path(kept, "identity"), *Path(stage).rglob("*"))
     for name in _REPLACED:
         if disk.exists(f"{stage}/{name}"):
             if disk.exists(f"{directory}/{name}"):
@@ -70,11 +67,3 @@ def _move(disk: Disk, name: str, source: str, target: str) -> None:
     disk.rename(f"{source}/{name}", f"{target}/{name}")
     disk.sync_dir(target)
     disk.sync_dir(source)
-
-
-def give_to_owner(directory: Path, *paths: Path) -> None:
-    """If root converts the data of a node that runs as another user, give the new files to that user."""
-    owner = (directory / "identity").stat()
-    if os.geteuid() == 0 and owner.st_uid != 0:
-        for path in paths:
-            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

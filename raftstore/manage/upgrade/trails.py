@@ -11,12 +11,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.manage.upgrade.exchange import give_to_owner
 from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.store.audit.files import AuditFileWriter
 from raftstore.store.audit.layouts import DATA_FORMAT_1
 from raftstore.store.audit.lines import GAP_EVENT, Stretch, event_line, gap_line
-from raftstore.store.audit.read import list_files, read_events
+from raftstore.store.audit.read import read_events
 from raftstore.store.ownership.events import Event, chain_next, pack_events
 from raftstore.system.disk import Disk
 
@@ -42,7 +41,6 @@ def complete_audit(
             del stretches[:count]
     finally:
         files.close()
-    give_to_owner(node.data_dir, node.audit_dir, *list_files(node.audit_dir, disk))
 
 
 def _own_stretches(unaudited: list[Stretch], number: int) -> list[Stretch]:

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from raftstore.manage.errors import RefusedError
 from raftstore.system.atomic_files import write_atomically
+from raftstore.system.foreign_links import copying, real_path, remove_file
 from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.shared_settings import digest
 
@@ -44,6 +45,7 @@ class KeyFiles:
         finally:
             os.close(descriptor)
 
+    @copying()
     def all_keys(self) -> dict[str, str]:
         """Return the private keys of all files by their public keys."""
         replaced = sorted(self.current.parent.glob(f"{glob.escape(self._previous_prefix)}*"))
@@ -54,12 +56,13 @@ class KeyFiles:
         """Store the next key durably. Only then may anything be sealed with it."""
         _write(self.new, key)
 
+    @copying()
     def replace_current(self, key: str) -> None:
         """Save the current key in its own file, and then write this key to `server.key`."""
         previous = read_key(self.current)
         if previous != key:
             _write(self.path_of_previous(previous), previous)
-            _write(self.current.resolve(), key)  # Keep a symlink intact.
+            _write(real_path(self.current), key)  # Keep a symlink intact.
 
     def path_of_previous(self, key: str) -> Path:
         """Return the file that keeps this private key once it has been replaced."""
@@ -67,7 +70,7 @@ class KeyFiles:
 
     def forget_new(self) -> None:
         """Finish the rotation, once `server.key` and the bundles hold the new key."""
-        self.new.unlink(missing_ok=True)
+        remove_file(self.new)
 
 
 def _write(path: Path, key: str) -> None:

@@ -36,6 +36,7 @@ from raftstore.protocol.gateway_names import ROTATED_KEY
 from raftstore.protocol.ops import TABLE_ENTRIES_MAX
 from raftstore.status import Status
 from raftstore.store.ownership.table_room import RESERVE_LEVEL, has_reserve
+from raftstore.system.foreign_links import copying
 from raftstore.system.programs import CommandError
 from raftstore.system.text_files import expanded
 from raftstore.types import Reason, Table
@@ -126,6 +127,7 @@ class _KeyRotation:
         self._files = files
         self._statuses = statuses
 
+    @copying()
     def unfinished_key(self, table: Table) -> str | None:
         """Return the private key of a rotation that has not reached all clients and gateways yet, or None.
 

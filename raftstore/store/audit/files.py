@@ -29,9 +29,12 @@ from raftstore.errors import FormatError, StorageError
 from raftstore.store.audit.ending import Ending, Rest, read_ending
 from raftstore.store.audit.layouts import DATA_FORMAT_1, LEVEL_1, Layout, layout_of_batch
 from raftstore.store.audit.lines import LINE_BYTES_MAX, Position, Stretch, file_name, header_line, layout_of, parse_line
-from raftstore.store.audit.read import OS_DISK, list_files, open_lines
+from raftstore.store.audit.read import list_files, open_lines
 from raftstore.store.ownership.events import GENESIS_HEAD
+from raftstore.store.storage.failures import with_remedy
+from raftstore.store.storage.owned_disk import OwnedDisk, owner_of_data
 from raftstore.system.disk import Disk, File, replace_file
+from raftstore.system.file_owners import make_owned_directory
 
 BLOCK_BYTES = 1 << 20  # Files are rewritten and archived in blocks of this size.
 
@@ -84,7 +87,8 @@ class AuditFileWriter:
                 self._check_header(path)
             return self._find_end(may_follow_format_1)
         except OSError as error:
-            raise StorageError(f"{self.directory}: the audit directory cannot be used: {error}") from error
+            problem = with_remedy(error, self.directory)
+            raise StorageError(f"{self.directory}: the audit directory cannot be used: {problem}") from error
 
     def store(self, stretches: Sequence[Stretch], prev_head: bytes) -> int:
         """Make at least one of `stretches` durable, and as many more as fit in the same file. Returns how many.
@@ -267,26 +271,34 @@ def archive_files(source: Path, archive: Path) -> int:
     The two newest stay, because a node may resume in either after a crash. After an interruption, call this again.
     Raises OSError if the archive cannot be used, or holds different content under the same name.
     """
-    OS_DISK.makedirs(str(archive))
-    paths = list_files(source)[:-2]
+    disk = OwnedDisk()
+    paths = list_files(source, disk)[:-2]
+    for directory in reversed((archive, *archive.parents)):
+        if not disk.exists(str(directory)):
+            with contextlib.suppress(FileExistsError):  # `makedirs` explains a link to nowhere.
+                make_owned_directory(directory, owner_of_data(source))  # The node serves archived files too.
+            disk.makedirs(str(directory))
+    disk.makedirs(str(archive))
     for path in paths:
         target = archive / f"{path.name}.gz"
         # An interrupted call may have left it.
-        if target.exists() and any(a != b for a, b in itertools.zip_longest(_blocks(path), _blocks(target))):
+        if disk.exists(str(target)) and any(
+            a != b for a, b in itertools.zip_longest(_blocks(path, disk), _blocks(target, disk))
+        ):
             problem = "this archive belongs to an earlier data directory of the node; rename its directory"
             raise FileExistsError(errno.EEXIST, problem, str(target))
-        replace_file(OS_DISK, str(target), _compressed(path))
-        path.unlink()
+        replace_file(disk, str(target), _compressed(path, disk))
+        disk.unlink(str(path))
     return len(paths)
 
 
-def _blocks(path: Path) -> Iterator[bytes]:
-    with open_lines(path) as file:
+def _blocks(path: Path, disk: Disk) -> Iterator[bytes]:
+    with open_lines(path, disk) as file:
         while block := file.read(BLOCK_BYTES):
             yield block
 
 
-def _compressed(path: Path) -> Iterator[bytes]:
+def _compressed(path: Path, disk: Disk) -> Iterator[bytes]:
     compressor = zlib.compressobj(6, wbits=16 + zlib.MAX_WBITS)  # selects the gzip format
-    yield from map(compressor.compress, _blocks(path))
+    yield from map(compressor.compress, _blocks(path, disk))
     yield compressor.flush()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from raftstore.status import GatewayStatus
 from raftstore.store.node.node import Node
+from raftstore.store.storage.failures import is_disk_full
 from raftstore.store.transport.tls import TlsContexts
 from raftstore.types import Session
 
@@ -27,6 +28,13 @@ def extend_status(node: Node, more: GatewayStatus) -> None:
     gateway = node._runtime.gateway
     of_gateway = gateway.status
     gateway.status = lambda: {**of_gateway(), **more}
+
+
+def has_stopped_on_full_disk(node: Node) -> bool:
+    """Return whether the node has failed only because its disk is full, so that it may simply be started again."""
+    runtime = node._runtime
+    has_storage_failed = runtime.failed is not None and runtime.failed[0] == "STORAGE_FAILED"
+    return has_storage_failed and is_disk_full(runtime.persistence.failure)
 
 
 def certificates_in_use(node: Node) -> TlsContexts | None:

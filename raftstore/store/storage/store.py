@@ -35,6 +35,7 @@ from contextlib import ExitStack, contextmanager
 
 from raftstore.errors import CorruptionError, DirectoryInUseError, StorageError
 from raftstore.store.storage import identity as identities
+from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.hard_state import HardStateFile
 from raftstore.store.storage.replaced_mark import write_replaced_mark
 from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotReader, SnapshotReceiver, SnapshotWriter
@@ -61,8 +62,7 @@ from raftstore.store.storage.wal_reading import (
     read_file,
     read_log,
 )
-from raftstore.system.descriptors import SHORTAGE
-from raftstore.system.disk import DanglingLinkError, Disk
+from raftstore.system.disk import Disk
 
 DEFAULT_LIMITS = Limits()
 
@@ -406,16 +406,7 @@ class Store:
         try:
             yield
         except OSError as error:
-            remedy = (
-                "; free up space or replace the disk, and start the node again; if it then refuses to start, " + REMEDY
-            )
-            if error.errno in SHORTAGE:
-                remedy = ""  # the disk works, and the error already says how to get more file descriptors
-            elif isinstance(error, DanglingLinkError):
-                remedy = "; mount the node's volume there, or create that directory if the old disk is lost"
-            elif isinstance(error, PermissionError):
-                remedy = "; give the user who runs the node permission to read and write there"
-            self.failure = StorageError(f"{self.directory}: {doing} failed: {error}{remedy}")
+            self.failure = StorageError(f"{self.directory}: {doing} failed: {with_remedy(error, self.directory)}")
             raise self.failure from error
 
 

@@ -39,6 +39,7 @@ from raftstore.store.transport.revocations import read_revocations, with_lines
 from raftstore.store.transport.revocations import revoked_path as revoked_path
 from raftstore.store.transport.signatures import SigningKey, belongs_to, sign_certificate
 from raftstore.system.atomic_files import write_atomically
+from raftstore.system.foreign_links import copying, real_path
 from raftstore.system.text_files import expanded
 
 CA_LIFE = timedelta(days=3_650)
@@ -75,10 +76,11 @@ def read_revoked(ca_path: str | Path) -> dict[str, float]:
     return read_revocations(ca_path).before
 
 
+@copying()
 def add_revoked(ca_path: str | Path, names: Iterable[str], now: datetime) -> None:
     """Add a line for each of these names to the list. The file is replaced atomically."""
     lines = [f"{name} {now:%Y-%m-%dT%H:%M:%SZ}" for name in names]
-    _write(revoked_path(ca_path).resolve(), with_lines(ca_path, lines), 0o644)
+    _write(real_path(revoked_path(ca_path)), with_lines(ca_path, lines), 0o644)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,11 +91,16 @@ class Issued:
     key_pem: bytes = field(repr=False)
     revoked: Mapping[str, float] = field(default_factory=dict)
 
-    def write(self, cert_path: str | Path, key_path: str | Path, *, overwrite: bool = False) -> None:
+    def write(
+        self, cert_path: str | Path, key_path: str | Path, *, overwrite: bool = False, for_node: bool = False
+    ) -> None:
         """Write both files. Raises FileExistsError if one exists, unless `overwrite` is set.
 
         Each file is replaced atomically, but a running node may read one of them before the other is replaced. It then
         logs that the two do not match, keeps the previous pair, and reads both again for its next connection.
+
+        With `overwrite` or `for_node`, they get their owner as `write_atomically` describes. Otherwise they belong to
+        the caller, because a user's key must not go to whoever owns the working directory.
         """
         cert_path = expanded(cert_path)
         key_path = expanded(key_path)
@@ -101,13 +108,15 @@ class Issued:
             for path in (cert_path, key_path):
                 if os.path.lexists(path):
                     raise FileExistsError(f"{path} exists. Choose another name or directory, or move the file away.")
+        keep_owner = overwrite or for_node
         if cert_path == key_path:
-            _write(key_path, self.cert_pem + self.key_pem, 0o600)
+            _write(key_path, self.cert_pem + self.key_pem, 0o600, keep_owner=keep_owner)
         else:
-            _write(key_path, self.key_pem, 0o600)
-            _write(cert_path, self.cert_pem, 0o644)
+            _write(key_path, self.key_pem, 0o600, keep_owner=keep_owner)
+            _write(cert_path, self.cert_pem, 0o644, keep_owner=keep_owner)
 
     @classmethod
+    @copying()
     def read(cls, cert_path: str | Path, key_path: str | Path) -> Issued:
         """Read a certificate and its key, usually those of the CA. Raises TransportError if they cannot be used.
 
@@ -286,6 +295,6 @@ def _host_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _write(path: Path, data: bytes, mode: int) -> None:
-    """Replace a file atomically. These files belong to the user who runs the command, so their umask applies."""
-    write_atomically(path, data, mode, apply_umask=True, sync_directory=False)
+def _write(path: Path, data: bytes, mode: int, *, keep_owner: bool = True) -> None:
+    """Replace a file atomically. The umask of the user who runs the command applies."""
+    write_atomically(path, data, mode, apply_umask=True, sync_directory=False, keep_owner=keep_owner)

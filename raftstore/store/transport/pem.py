@@ -20,6 +20,8 @@ from cryptography.hazmat.primitives import serialization
 from raftstore.errors import ConfigError, TransportError
 from raftstore.store.transport.signatures import SigningKey
 from raftstore.system.file_kinds import PEM, other_kind, refuse_binary
+from raftstore.system.file_owners import why_unreadable
+from raftstore.system.foreign_links import open_input
 from raftstore.system.reprs import repr_without
 from raftstore.system.text_files import decode, expanded, with_plain_spaces
 
@@ -226,12 +228,12 @@ def _decoded(place: str, label: str, body: list[_Piece]) -> Block:
 
 def _text_of(path: str | Path) -> str:
     try:
-        with expanded(path).open("rb") as file:
+        with open_input(expanded(path)) as file:
             data = file.read(PEM_BYTES_MAX + 1)
     except FileNotFoundError:
         raise TransportError(f"{path}: no such file ('raftstore init' creates them for a new cluster)") from None
     except OSError as problem:
-        raise TransportError(f"{path}: this file cannot be read: {problem.strerror}") from None
+        raise TransportError(f"{path}: this file cannot be read: {why_unreadable(expanded(path), problem)}") from None
     refuse_binary(data, str(path))
     if len(data) > PEM_BYTES_MAX:
         raise TransportError(f"{path}: this file is larger than {PEM_BYTES_MAX:,} bytes (is it the right one?)")

@@ -24,6 +24,8 @@ from pathlib import Path
 
 from raftstore.errors import ConfigError, TransportError
 from raftstore.members.revoked_names import time_text
+from raftstore.system.file_owners import why_unreadable
+from raftstore.system.foreign_links import open_input
 from raftstore.system.text_files import decode, expanded, with_plain_spaces
 from raftstore.system.times import ABBREVIATIONS, parse_time
 
@@ -124,12 +126,12 @@ def _joined(lines: list[str]) -> bytes:
 def bytes_of_list(path: Path) -> bytes:
     """Return the content of the file, which may be missing. Raises TransportError if it cannot be read."""
     try:
-        with path.open("rb") as file:
+        with open_input(path) as file:
             data = file.read(REVOKED_BYTES_MAX + 1)
     except FileNotFoundError:
         return b""
     except OSError as problem:
-        raise TransportError(f"{path}: this list cannot be read: {problem.strerror}") from None
+        raise TransportError(f"{path}: this list cannot be read: {why_unreadable(path, problem)}") from None
     if len(data) > REVOKED_BYTES_MAX:
         raise TransportError(f"{path}: this list cannot be read: it is larger than {REVOKED_BYTES_MAX:,} bytes")
     return data

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from raftstore.config import WireguardTable
 from raftstore.gate import Gate
+from raftstore.system.file_owners import why_unreadable
 from raftstore.system.programs import CommandError, NotReadyYet, require
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
@@ -102,7 +103,10 @@ class KernelPath:
         settings = self._settings
         if settings.health_address and not self.is_lenient:
             require("ping")  # Report a missing command before any client is served.
-        key = read_key(settings.key)
+        try:
+            key = read_key(settings.key)
+        except PermissionError as denial:
+            raise PermissionError(denial.errno, why_unreadable(settings.key, denial), settings.key) from None
         findings = inspection.check_device(settings, self._node_id) + inspection.check_links(settings)
         findings += inspection.check_port(settings, self._node_id)
         findings += inspection.check_filters(settings) if gate else []

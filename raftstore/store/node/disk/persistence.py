@@ -23,6 +23,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Protocol, TypeVar
 
 from raftstore.config import ClusterConfig
@@ -41,6 +42,8 @@ from raftstore.store.raft.entries import check_entry_formats
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
+from raftstore.store.storage.failures import with_remedy
+from raftstore.store.storage.owned_disk import OwnedDisk, is_run_for_another
 from raftstore.store.storage.pinned_disk import PinnedDisk, check_not_copied
 from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.store.storage.store import Store
@@ -156,6 +159,9 @@ class Persistence:
     async def _open(self) -> StateMachine:
         self.files = self._node.environment.disk()
         if isinstance(self.files, OsDisk):  # A simulated disk has neither mounts nor links.
+            is_plain = type(self.files) is OsDisk  # A program's own subclass stays in use.
+            if is_plain and await self._in_thread(lambda: is_run_for_another(Path(self._directory))):
+                self.files = OwnedDisk()
             self.files = PinnedDisk(self.files, self._directory, self._node.fail_soon)
         opening = self._in_thread(self._open_store)
         try:
@@ -198,6 +204,13 @@ class Persistence:
         return self._loop.run_in_executor(self._node.file_threads, work)
 
     def _open_store(self) -> tuple[Store, StoredState]:
+        try:
+            return self._recover_store()
+        except OSError as error:
+            problem = with_remedy(error, self._directory)
+            raise StorageError(f"{self._directory}: opening the data directory failed: {problem}") from error
+
+    def _recover_store(self) -> tuple[Store, StoredState]:
         check_not_replaced(self.files, self._directory)
         check_not_copied(self.files, self._directory)
         store, recovered = Store.open(
@@ -252,6 +265,11 @@ class Persistence:
             await self._in_thread(store.close)
         except StorageError as problem:
             self._node.report("STORAGE_FAILED", str(problem))
+
+    @property
+    def failure(self) -> Exception | None:
+        """The error that has stopped the storage of this node while it ran, or None."""
+        return self._worker.failure
 
     def mark_replaced(self, text: str) -> None:
         """Queue the mark that keeps this node from starting again. `close` waits for it."""
