@@ -429,6 +429,11 @@ class HostLoad(SimLoad):
     def _will_be_reached(self, client: HostClient, owning: list[Process]) -> bool:
         """Whether the session is bound at a node whose `on_arrival` must receive a handle for it."""
         for process in owning:
+            # After a veto it takes the client's reconnect to ask again.
+            # Allowed by docs/embed/embed.md, "Sessions that leave and arrive": "Otherwise a callback that fails or
+            # times out keeps the session here, and its client is refused everywhere until a later call succeeds."
+            if any(client.key in server.failed_releases for server in self.servers_at(process)):
+                continue
             if any(server.options.has_on_arrival for server in self.servers_at(process)):
                 record = process.core.replica.machine.sessions.get(client.key)
                 if record is not None and (record.owner, record.state) == (process.node_id, SessionState.ATTACHED):

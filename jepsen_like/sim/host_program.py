@@ -94,7 +94,7 @@ class Server(ABC):
         self.options = options or draw_options(world.plan, name)
         self.troubled_until = 0  # when this server's last fault ends
         self.last_values: dict[SessionHandle, int] = {}  # when `on_release` returned one, until it is due
-        self.failed_releases: set[str] = set()  # the sessions whose release it has ever vetoed
+        self.failed_releases: set[str] = set()  # the sessions whose release it has vetoed, until one succeeds
         self.arrivals: Counter[str] = Counter()  # how often `on_arrival` has got each session
         self._world = world
         self._poll_everywhere = poll_everywhere
@@ -236,6 +236,8 @@ class Server(ABC):
         is_late = self.loop.time() - began >= RELEASE_MAX_S  # after a pause, the callback may beat its overdue timer
         entry |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value, "is_late": is_late}
         self.last_values.pop(handle, None)
+        if not is_late:
+            self.failed_releases.discard(handle.session_id)
         if last_value is None:
             return None
         # Allowed by `SessionHost`: "If the callback raises or takes longer than three seconds, the session stays here,

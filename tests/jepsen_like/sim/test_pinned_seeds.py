@@ -14,6 +14,7 @@ OPTIONS = {
     "host-stalls": Options(extras=("short-stalls", "host"), varies_hosts=False),
     "workers": Options(extras=("workers",), varies_hosts=False),
     "varied-workers": Options(extras=("workers",), allows_heavy_writes=False),
+    "write-heavy-host": Options(extras=("host",)),
     "write-heavy-workers": Options(extras=("workers",)),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
@@ -33,7 +34,8 @@ SEEDS = {
     "host-stalls": (196273622,),
     "workers": (570024, 570083, 570105, 571000, 612310151),
     "varied-workers": (602, 640000017, 640000129, 710000154, 710000163, 710000190, 710000205, 710000325, 710000326),
-    "write-heavy-workers": (730000000, 730000008),
+    "write-heavy-host": (732000073, 732000140),
+    "write-heavy-workers": (730000000, 730000008, 732000212),
     "old-level": (920028,),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,

@@ -53,7 +53,8 @@ class UndecidedWrites:
 
     def may_commit(self, session_id: str) -> bool:
         """Return whether any write can still change the session."""
-        return session_id in self._in_flight or self._in_doubt.get(session_id) is not None
+        versions = [ticket.request.field("expected_version") for ticket in self.in_flight(session_id)]
+        return any(self._is_current(session_id, one) for one in versions) or self._in_doubt.get(session_id) is not None
 
     def tick(self) -> None:
         """Forget writes that can no longer commit. Call this periodically."""

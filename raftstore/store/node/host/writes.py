@@ -192,6 +192,8 @@ class HandleWrites:
         finally:
             if self._leaving.get(session_id) is handle:
                 del self._leaving[session_id]
+            if session_id in self._runtime.owned:  # A binding has won the race, and its caller may have given up.
+                self._bindings.offer(session_id)
 
     def _abandon(self, handle: BaseHandle) -> None:
         """Clean up after a close or a logout whose caller has given up before the node began it."""

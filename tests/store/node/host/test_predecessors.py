@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from raftstore import OutcomeUnknown, RaftstoreError, Unavailable
+from raftstore import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import bare
@@ -100,3 +100,20 @@ async def test_an_arrival_costs_no_commit_if_all_writes_are_decided():
         await handle.save(b"1")
         server.node._call(lambda _: lose_all(server))
         assert (await server.arrival()).session.state_version == handle.session.state_version
+
+
+async def test_a_save_that_has_lost_to_a_reconnect_does_not_delay_the_new_handle():
+    async with servers(1) as (server,):
+        old = await server.login(value=b"0")
+        with held(server, ops.reconnect) as reconnects:
+            call = asyncio.create_task(server.reconnect(counter=1, timeout_ms=5_000))
+            await reconnects.wait()
+            (binding,) = reconnects.tickets
+            reconnects.tickets.clear()
+        with held(server, ops.set_value) as saves:
+            save = asyncio.create_task(old.save(b"1", timeout_ms=PATIENCE_MS))
+            await saves.wait()
+            server.node._call(lambda runtime: runtime.submit(binding))
+            assert (await call).value == b"0"
+        with pytest.raises(Rejected):
+            await save
