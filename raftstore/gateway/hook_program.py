@@ -60,7 +60,6 @@ class HookProgram:
 
     async def _run(self, what: str, session: Mapping[str, object] | None) -> None:
         async with self._starting:
-            self._check_not_empty()
             process = await self._start(what, b"" if session is None else orjson.dumps(session) + b"\n")
         try:
             async with asyncio.timeout(RELEASE_MAX_S):

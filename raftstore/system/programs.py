@@ -158,6 +158,8 @@ def _check_startable(program: str) -> None:
         if not os.access(each, os.X_OK):
             code = errno.EACCES if os.path.exists(each) else errno.ENOENT
             raise OSError(code, os.strerror(code), each)
+    if os.path.getsize(path) == 0:  # `nice` would run it as a shell script, which succeeds.
+        raise OSError(errno.ENOEXEC, "it is empty", path)
 
 
 async def wait_or_kill(process: asyncio.subprocess.Process) -> int:

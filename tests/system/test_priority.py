@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from raftstore import deploy
-from raftstore.system import priority
+from raftstore.system import priority, programs
 from raftstore.system.programs import CommandError, call_in_child, run
 
 REPORT = "nice; cat /proc/self/oom_score_adj"
@@ -67,3 +67,12 @@ def test_a_call_in_a_child_returns_its_result_or_names_its_failure():
     assert call_in_child(os.getppid) == os.getpid()
     with pytest.raises(CommandError, match="invalid literal"):
         call_in_child(int, "many")
+
+
+async def test_an_empty_program_does_not_succeed_under_nice(tmp_path, monkeypatch):
+    """`nice` would run it as a shell script, so an announce program that is being rewritten would report success."""
+    monkeypatch.setattr(programs, "without_reserve", lambda: ["nice"])
+    path = tmp_path / "announce"
+    path.touch(0o755)
+    with pytest.raises(OSError, match="it is empty"):
+        await (await programs.start_program(str(path), stdin=subprocess.DEVNULL)).wait()
