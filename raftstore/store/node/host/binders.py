@@ -395,6 +395,7 @@ class TakeUp(Binder):
     def _may_open(self) -> bool:
         """The previous handle may have had a logout, a last value or a release while the binding was in flight."""
         if self._bindings.writes.has_open_logout(self._session_id):
+            self._bindings.writes.drop_logged_out(self._session_id)
             raise NothingToTakeUp
         if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
             detail = "its previous handle is being released"

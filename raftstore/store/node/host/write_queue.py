@@ -72,13 +72,14 @@ class Turns:
 class Save:
     """One call of `save`."""
 
-    __slots__ = ("answer", "is_writing", "time", "value")
+    __slots__ = ("answer", "is_late", "is_writing", "time", "value")
 
     def __init__(self, value: bytes, time: CallTime) -> None:
         self.value = value
         self.time = time
         self.answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # cancelled with its caller
         self.is_writing = False
+        self.is_late = False  # whether its timer has fired
 
     def fail(self, problem: Exception) -> None:
         """Raise this in the caller, if it is still waiting."""
@@ -87,6 +88,7 @@ class Save:
 
     def time_out(self) -> None:
         """Refuse a save whose value was never proposed. Otherwise its write knows best what has happened."""
+        self.is_late = True
         if not self.is_writing:
             self.fail(_timed_out())
 
@@ -150,7 +152,8 @@ class WriteQueue:
             self._has_next_turn = False
             while saves and not self._waiting:
                 await self._write_newest(saves, write)
-            self._waiting = saves | self._waiting  # A refusal has left these, and newer ones supersede them.
+            left = {save: None for save in saves if not save.answer.done()}  # by a refusal. Newer ones supersede them.
+            self._waiting = left | self._waiting
         finally:
             self.turns.leave(turn)
 
@@ -165,7 +168,7 @@ class WriteQueue:
         except _SupersededError:
             newest.is_writing = False
             saves[newest] = None
-            if newest.time.is_over:
+            if newest.is_late:
                 newest.time_out()
             return
         except (Rejected, Unavailable) as refusal:

@@ -96,6 +96,12 @@ class HandleWrites:
         handle = self._bindings.newest(session_id)
         return handle is not None and self.can_log_out(handle)
 
+    def drop_logged_out(self, session_id: str) -> None:
+        """Detach a session that was bound again during its open logout, unless that is still under way."""
+        handle = self._bindings.newest(session_id)
+        if handle is not None and not self.is_leaving(session_id):
+            self.drop(handle)
+
     def tick(self) -> None:
         """Forget the logouts that can no longer be repeated. Call this periodically."""
         self._logouts.prune()

@@ -8,10 +8,11 @@ from raftstore import Reason, SessionState, Unavailable
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import bare
-from tests.store.node.host.held_commits import refuse_once
+from tests.store.node.host.held_commits import held, refuse_once
 from tests.store.node.host.rig import (
     PATIENCE_MS,
     SHORT_DEADLINE,
+    Server,
     both_hosts,
     is_in_state,
     lose_all,
@@ -114,3 +115,19 @@ async def test_a_handle_that_was_false_before_the_call_cannot_log_out(is_worker)
         await handle.wait_ended()
         assert await refusal_of(handle.logout()) is Reason.OWNERSHIP_CONFLICT
         assert await server.host.get("alice")
+
+
+async def test_a_session_whose_logout_fails_while_its_arrival_is_in_flight_ends_up_detached():
+    async with servers(1, settings=SHORT_DEADLINE, is_worker=True) as (server,), bare(server.node) as worker:
+        await worker.login()
+        await is_in_state(server, SessionState.RECOVERING)
+        assert (await worker.read())["reason"] == "WORKER_LOST"
+        successor = Server(server.node, is_worker=True, reaches_clients=True)
+        with held(server, ops.reattach) as bindings:
+            async with successor.host:
+                await bindings.wait()
+                refuse_once(server, ops.terminate)
+                assert (await worker.ask("logout", handle=1))["error"]["reason"] == "OVERLOADED"
+                await bindings.let_through()
+                await is_in_state(server, SessionState.RECOVERING)
+        assert not successor.arrived
