@@ -11,7 +11,6 @@ from collections.abc import Iterator
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.manage.views import Views, answers
-from raftstore.store.transport.sockets import Resolver, connect
 
 ACCEPT_WAIT_S = 1.0  # how long `raftstore status` waits for a connection to a member's peer address
 
@@ -52,6 +51,8 @@ async def _not_accepting(nodes: list[NodeConfig]) -> list[NodeConfig]:
 
 
 async def _accepts(node: NodeConfig) -> bool:
+    from raftstore.store.transport.sockets import Resolver, connect  # Most commands need none of the transport.
+
     resolver = Resolver(ACCEPT_WAIT_S)
     try:
         addresses = await resolver.resolve(node.peer)

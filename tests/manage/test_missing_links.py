@@ -1,5 +1,7 @@
 """`raftstore status` exits with status 6 if a missing connection leaves the majority dependent on one node."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from raftstore.manage.causes import Condition
@@ -33,7 +35,7 @@ def causes_in(views):
 class Scripted:
     """A cluster that gives these answers in turn, and then repeats the last one."""
 
-    config = None
+    config = SimpleNamespace(nodes=(), wireguard=None)
 
     def __init__(self, *rounds):
         self._rounds = rounds

@@ -33,8 +33,9 @@ async def test_a_last_value_becomes_due_unless_its_release_has_timed_out(lasts_s
         server._world.scheduler.now = int(lasts_s * 1e9)
 
     server._released = pause
-    assert await Server._release(server, "handle") is not None
-    assert ("handle" in server.last_values) == is_due
+    handle = Mock()
+    assert await Server._release(server, handle) is not None
+    assert (handle in server.last_values) == is_due
 
 
 def test_a_fair_share_of_seeds_has_a_host():
