@@ -16,6 +16,7 @@ OPTIONS = {
     "varied-workers": Options(extras=("workers",), allows_heavy_writes=False),
     "write-heavy-host": Options(extras=("host",)),
     "write-heavy-workers": Options(extras=("workers",)),
+    "workers-and-clones": Options(extras=("workers", "clone")),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -36,6 +37,7 @@ SEEDS = {
     "varied-workers": (602, 640000017, 640000129, 710000154, 710000163, 710000190, 710000205, 710000325, 710000326),
     "write-heavy-host": (732000073, 732000140),
     "write-heavy-workers": (730000000, 730000008, 732000212),
+    "workers-and-clones": (733000008,),
     "old-level": (920028,),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,
