@@ -111,7 +111,7 @@ class LinkHandler(Protocol):
         """Called when an authenticated peer refuses this process, because another answers at this node's address."""
 
     def awaits_address(self, is_waiting: bool) -> None:
-        """Called with True if the node starts without the address to which it binds, and with False once it has it."""
+        """Called with True if the node starts with an address that its machine lacks, and with False once it has it."""
 
     def end_of_inputs(self) -> None:
         """Called after all messages that arrived together. This is the best moment to send the responses."""

@@ -155,7 +155,8 @@ class PeerLinks:
         if self._listener.has_had_address:
             self._start_dialing()
         else:
-            self.handler.awaits_address(True)
+            # A name server that is down says nothing about the address, and must not stop a node that needs no peer.
+            self.handler.awaits_address(self._listener.has_resolved)
             self._listener.on_first_address = self._address_appeared
         self._beat_ns = self.clock.now_ns()
         self._beat()

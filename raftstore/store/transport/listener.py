@@ -85,6 +85,7 @@ class Listener:
         self._stranger_notices = stranger_notices  # separate, so that unidentified clients cannot suppress other lines
         self._wait_for_address = wait_for_address
         self.has_had_address = False  # whether this machine has ever had the address while the listener was running
+        self.has_resolved = False  # whether its host name has ever had an address
         self.on_first_address: Callable[[], None] | None = None  # called when that becomes true
         self.problem: str | None = None  # why the listener cannot be reached
         self._file: os.stat_result | None = None  # what this process has created at the path of a Unix socket
@@ -142,6 +143,7 @@ class Listener:
                 text = f"{self._who} cannot resolve {self.bind.host}, which {self._key} in cluster.conf names"
                 self._out_of_reach(f"{text}, and {self._tries_again()}: {in_words(problem)} (is the name server up?)")
             return
+        self.has_resolved = True
         self._listen_on(self.bind, resolved)
 
     def _listen_on(self, bind: Endpoint, resolved: list[Resolved]) -> None:
