@@ -115,8 +115,8 @@ async def test_the_step_that_issues_certificates_can_be_interrupted_anywhere(run
         write = certs._write
         written = set()
 
-        def write_one_more(path, content, mode):
-            write(path, content, mode)
+        def write_one_more(path, content, mode, **options):
+            write(path, content, mode, **options)
             if path not in written:
                 written.add(path)
                 raise KeyboardInterrupt
