@@ -136,6 +136,12 @@ class ArrivalWatch:
         # reattach for one window."
         if record.reason == "RESTORED":
             return True
+        # The client's call has ended the previous handle, and waits for the cluster to decide that one's write.
+        # Allowed by docs/embed/embed.md, "Results and errors": "A call rides out an election and waits for a dead
+        # owner's lease, within `timeout_ms`, about seven seconds by default."
+        bindings = process.runtime.bindings
+        if record.session_id in bindings.calls_by_session and bindings.undecided.in_flight(record.session_id):
+            return True
         events = [event for event in self._world.history if event.get("key") == record.session_id]
         # Allowed by docs/reference/worker-protocol.md, "Requests": "If it fails, the session is only detached, and
         # causes no `arrival`."
