@@ -152,8 +152,8 @@ class WriteQueue:
             self._has_next_turn = False
             while saves and not self._waiting:
                 await self._write_newest(saves, write)
-            left = {save: None for save in saves if not save.answer.done()}  # by a refusal. Newer ones supersede them.
-            self._waiting = left | self._waiting
+            unanswered = {save: None for save in saves if not save.answer.done()}
+            self._waiting = unanswered | self._waiting  # A refusal has left these, and newer ones supersede them.
         finally:
             self.turns.leave(turn)
 
