@@ -132,9 +132,11 @@ class Fetch:
         if not self._is_in_doubt:
             return True
         read_ms = min(SETTLE_MS, self._runtime.config.timing.op_timeout_max_ms)
+        has_read = False
         try:
             async with asyncio.timeout(SETTLE_MS / 1_000):
                 record = await read(read_ms)
+                has_read = True
                 for request in self._open:
                     if _is_void(request, record):
                         continue
@@ -142,7 +144,9 @@ class Fetch:
                         return False
                     await self._let_log_pass(request.deadline_ms)
         except (TimeoutError, OutcomeUnknown, Rejected, Unavailable):
-            return False
+            # A change during the wait may have voided them. The replica has then applied any earlier freeze too.
+            record = self._runtime.machine.sessions.get(self._wanted.session_id)
+            return has_read and all(_is_void(request, record) for request in self._open)
         return True
 
     async def _let_log_pass(self, time_ms: int) -> None:
