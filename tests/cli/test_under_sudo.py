@@ -24,11 +24,11 @@ from raftstore.store.transport.certs import add_revoked, create_ca
 from raftstore.system.saved_text import SavedText
 from raftstore.testing.files import SMALL_DISK, free_ports, temporary_directory, write_config
 from raftstore.wireguard.clients.keys import new_key
+from tests.support.ordinary_user import as_user
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
 
 APP = 1500
-AS_APP = ("setpriv", f"--reuid={APP}", f"--regid={APP}", "--clear-groups")
 RECOVER = ("recover", "--node", "vpn-1", "--confirm", "the others are gone")
 RENEW = ("cert", "renew", "vpn-1")
 REFUSED = "root does not follow this link"
@@ -47,7 +47,7 @@ def succeed(*words: str) -> None:
 
 def isolated(*words: str, as_app: bool) -> subprocess.CompletedProcess[str]:
     """Run a command in a process with a network of its own."""
-    command = ["unshare", "--net", *(AS_APP if as_app else ()), sys.executable, "-m", "raftstore", *words]
+    command = ["unshare", "--net", *(as_user(APP) if as_app else ()), sys.executable, "-m", "raftstore", *words]
     return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S)
 
 
