@@ -8,6 +8,7 @@ import shlex
 import tomllib
 from collections import Counter
 from contextlib import suppress
+from datetime import datetime
 from importlib import import_module
 from pathlib import Path
 
@@ -139,6 +140,8 @@ def test_every_file_that_is_named_exists(page: Path) -> None:
 def test_every_command_that_is_shown_is_valid(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its options exist, and it takes these arguments. A sentence may name a command without them."""
     monkeypatch.chdir(tmp_path)
+    # Options refuse a time on the wrong side of now, so the examples are read at the end of the day that they show.
+    monkeypatch.setattr("time.time_ns", lambda: int(datetime(2026, 12, 17, 23, 59).timestamp()) * 10**9)
     (tmp_path / "hook").touch(0o700)  # Examples name programs that their reader has written.
     text = page.read_text().replace("\\\n", " ").replace("--announce /etc/raftstore/announce", "--announce hook")
     lines = re.findall(r"^ {4,}(?:\S*/)?raftstore ([a-z].*)", text, re.MULTILINE)
