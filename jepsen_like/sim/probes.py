@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.network import SimNetwork
+from jepsen_like.sim.virtual_time import MS, SimLoop
 from raftstore.members import Hello
-from raftstore.store.transport.hello import PROBE_GENERATION
-
-if TYPE_CHECKING:
-    from jepsen_like.sim.links import SimLinks
+from raftstore.store.transport.hello import PROBE_GENERATION, LocalIdentity, Refusal
+from raftstore.store.transport.interfaces import LinkLimits
 
 Answers = Mapping[int, str]  # by incarnation, the address at which it has answered
 PROBE_TRIPS = 4  # TCP and TLS take three trips, and the answer takes one
 
 
+class Prober(Protocol):
+    """What a probe needs from the links of the process that sends it."""
+
+    network: SimNetwork
+    loop: SimLoop
+    local: LocalIdentity
+    node_id: str
+    limits: LinkLimits
+
+    def why_refused(self, hello: Hello) -> Refusal | None:
+        """Return why this process must not talk to the sender of a hello, or None if it may."""
+
+
 class Probe:
     """One probe. `then` runs once on the prober's loop, with the answer or after the ping timeout."""
 
-    def __init__(self, prober: SimLinks, member: str, then: Callable[[Answers], None]) -> None:
+    def __init__(self, prober: Prober, member: str, then: Callable[[Answers], None]) -> None:
         self._prober = prober
         self._network = prober.network
         self._member = member
@@ -30,7 +42,7 @@ class Probe:
         prober, network = self._prober, self._network
         there_ns = (PROBE_TRIPS - 1) * network.delay_ns(prober.node_id, self._member)
         network.scheduler.at(network.scheduler.now + there_ns, self._arrive)
-        self._run_in(prober, prober.limits.idle_timeout_ms * MS, self._end, {})
+        self._run_in(prober.limits.idle_timeout_ms * MS, self._end, {})
 
     def _arrive(self) -> None:
         listener = self._network.listening.get(self._member)
@@ -43,13 +55,13 @@ class Probe:
         prober, network = self._prober, self._network
         if not network.is_blocked(self._member, prober.node_id) and prober.why_refused(hello) is None:
             back_ns = network.delay_ns(self._member, prober.node_id)
-            self._run_in(prober, back_ns, self._end, {hello.incarnation: self._member})
+            self._run_in(back_ns, self._end, {hello.incarnation: self._member})
 
     def _end(self, answers: Answers) -> None:
         if not self._is_over:
             self._is_over = True
             self._then(answers)
 
-    def _run_in(self, links: SimLinks, delay_ns: int, callback: Callable[..., object], *args: object) -> None:
-        scheduler, loop = self._network.scheduler, links.loop
+    def _run_in(self, delay_ns: int, callback: Callable[..., object], *args: object) -> None:
+        scheduler, loop = self._network.scheduler, self._prober.loop
         scheduler.at(scheduler.now + delay_ns, loop.run, callback, *args, life=loop.life, on_loop=True)
