@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from typing import Any
 
 from raftstore.config import ClusterConfig
@@ -42,6 +42,7 @@ from raftstore.testing.processes import (
     LocalProcesses,
     NodeFailed,
 )
+from raftstore.testing.waiting import until, wait_until
 
 __all__ = [
     "CALL_TIMEOUT_S",
@@ -70,6 +71,8 @@ __all__ = [
     "write_config",
 ]
 
+_ALL_KNOWN = "each node knows that the others have joined"
+
 
 @contextlib.asynccontextmanager
 async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[str, Node]]:
@@ -79,7 +82,8 @@ async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[
             session = await nodes["vpn-1"].create("alice")
 
     `settings` are keys of cluster.conf. A table is a dictionary, as in `timing={"lease_ttl_ms": 2_000}`. All nodes are
-    ready on entry to the block. On exit, the nodes are stopped and their files are removed.
+    ready on entry to the block, and know that the others have joined. On exit, the nodes are stopped and their files
+    are removed.
 
     Instead of a number, `size` may be a list of ids, or a mapping with keys of their [[node]] tables, as in `{"vpn-1":
     {"public_address": "127.0.0.1:4001"}}`. A node without `peer` gets a free port.
@@ -93,6 +97,7 @@ async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[
                 stops.push_async_callback(node.stop)
                 await node.start(wait_ms=None)  # A start that timed out would stop its node concurrently with `stops`.
             await asyncio.gather(*(node.wait_ready(START_TIMEOUT_MS) for node in nodes.values()))
+            await until(lambda: _know_each_other(config, nodes.values()), _ALL_KNOWN)
             yield nodes
 
 
@@ -114,6 +119,7 @@ def blocking_local_cluster(size: Nodes = 3, **settings: Any) -> Iterator[dict[st
                 next(iter(nodes.values())).bootstrap()
             for node in nodes.values():
                 node.wait_ready(START_TIMEOUT_MS)
+            wait_until(lambda: _know_each_other(config, nodes.values()), _ALL_KNOWN)
             yield nodes
         finally:
             for node in nodes.values():
@@ -132,6 +138,11 @@ class LocalNode(Node):
             with contextlib.suppress(Unavailable, ChangeUnknown):  # `Node.wait_ready` says what is missing.
                 await self.bootstrap()
         await super().wait_ready(wait_ms)
+
+
+def _know_each_other(config: ClusterConfig, nodes: Collection[Node | BlockingNode]) -> bool:
+    """Return whether each node has applied all joins. With only its own it is ready, but has no node to drain to."""
+    return config.is_sticky or all(len(node.status()["nodes"]) == len(nodes) for node in nodes)
 
 
 @contextlib.contextmanager

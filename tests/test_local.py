@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import ConfigError, RaftstoreError, blocking_local_cluster, local_cluster
-from raftstore.local import LocalProcesses, NodeFailed
+from raftstore import ConfigError, Node, RaftstoreError, blocking_local_cluster, local_cluster
+from raftstore.local import LocalNode, LocalProcesses, NodeFailed
 from raftstore.protocol import ops
 from raftstore.store.node import runtime
+from raftstore.testing.waiting import until
 
 
 @pytest.fixture
@@ -80,3 +81,32 @@ async def test_no_node_waits_for_a_goodbye_that_has_no_majority(goodbyes: list[s
     with blocking_local_cluster(3):
         pass
     assert set(goodbyes) == {"committed"}
+
+
+async def test_on_entry_each_node_knows_that_the_others_have_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower that joins first, and then lags, is ready. But it would find no node to drain to."""
+    nodes: dict[str, Node] = {}
+
+    class JoinsInTurn(LocalNode):
+        async def start(self, **options) -> None:
+            await super().start(**options)
+            nodes[self.node_id] = self
+            self._runtime.core.lease.withhold("it is not this node's turn")
+
+        async def wait_ready(self, wait_ms: int) -> None:
+            if self.node_id == self.config.founder:
+                await self.bootstrap()
+                await join_in_turn(wait_ms)
+
+    async def join_in_turn(wait_ms: int) -> None:
+        await until(lambda: any(node.status()["role"] == "leader" for node in nodes.values()))
+        follower, *others = sorted(nodes.values(), key=lambda node: node.status()["role"] == "leader")
+        for node in (follower, *others):
+            node._runtime.core.lease.withhold(None)
+            await Node.wait_ready(node, wait_ms)
+            follower.isolate({other.node_id for other in others})
+        follower.isolate(set())
+
+    monkeypatch.setattr("raftstore.local.LocalNode", JoinsInTurn)
+    async with local_cluster(3):
+        assert [len(node.status()["nodes"]) for node in nodes.values()] == [3, 3, 3]

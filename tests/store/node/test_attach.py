@@ -108,7 +108,6 @@ async def test_obstacles_to_a_move_are_found_before_the_release() -> None:
         runtime = nodes["vpn-1"]._runtime
         asked = await nodes["vpn-1"]._bridge.run(hand_over(runtime, "vpn-2", HandOverRequest("s", 5)))
         assert asked.reason == Reason.REPLAY_DETECTED  # The requesting node may not know the newest nonce yet.
-        await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
         await nodes["vpn-2"].drain()
         assert (await refusal(nodes["vpn-2"], nonce=6)).reason is Reason.NODE_NOT_LIVE
         assert not heard and await nodes["vpn-1"].get("s") == session and nodes["vpn-1"].owns("s")

@@ -109,7 +109,6 @@ async def test_a_session_that_is_not_released_stays(
 async def test_a_released_session_that_stays_is_resumed() -> None:
     """The cluster refuses the move. The node acts for the session again, and the program is notified."""
     async with serving(3) as (nodes, node, gateway):
-        await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
         await nodes["vpn-2"].drain()
         with pytest.raises(Rejected) as refused:
             await node.migrate("s", expected_version=1, to="vpn-2")
