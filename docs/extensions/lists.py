@@ -15,6 +15,7 @@ from raftstore.compat import routing
 ROOT = Path(__file__).parents[2]
 
 LIMIT_NAME = re.compile(r"(?!_)([A-Z0-9]+_)*((MAX|MIN|AT_ONCE|TRIES|KEPT|RESERVE|ONE_IN)(_[A-Z0-9]+)*|S|MS|NS)")
+ASSIGNED = re.compile(r"^(\w+) *[:=]", re.MULTILINE)
 SECONDS_OF = {"S": 1, "MS": 1e-3, "NS": 1e-9}
 TIME_UNITS = {"days": 86_400, "s": 1, "ms": 1e-3}
 SIZE_UNITS = {"MiB": 2**20, "KiB": 2**10, "bytes": 1}
@@ -28,14 +29,22 @@ class Constant(NamedTuple):
     file: Path  # from the root of the repository
 
 
-def constants() -> Iterator[Constant]:
-    """Yield the limits and timeouts that the product's modules define and explain in a comment."""
+@functools.cache
+def constants() -> tuple[Constant, ...]:
+    """Return the limits and timeouts that the product's modules define and explain in a comment."""
+    return tuple(find_constants())
+
+
+def find_constants() -> Iterator[Constant]:
     for path in sorted([*(ROOT / "raftstore").rglob("*.py"), *(ROOT / "jepsen_like" / "check").rglob("*.py")]):
         file = path.relative_to(ROOT)
         if {"compat", "demo", "testing"} & set(file.parts):
             continue
+        source = path.read_text()
+        if not any(map(LIMIT_NAME.fullmatch, ASSIGNED.findall(source))):  # Most files need no parsing.
+            continue
         module = ".".join(file.with_suffix("").parts).removesuffix(".__init__")
-        for name, comment in commented_names(path.read_text()):
+        for name, comment in commented_names(source):
             if LIMIT_NAME.fullmatch(name):
                 value = getattr(import_module(module), name)
                 numbers = value if isinstance(value, tuple) else (value,)
@@ -48,12 +57,16 @@ def commented_names(source: str, inside: str | None = None) -> Iterator[tuple[st
 
     With `inside`, yield the members of that class or the keys of that dictionary instead.
     """
+    names = list(defined_names(ast.parse(source).body, inside))
+    last_line = max((line for _, line in names), default=0)
     above, beside = {}, {}
     for token in tokenize.generate_tokens(io.StringIO(source).readline):
+        if token.start[0] > last_line:
+            break
         if token.type == tokenize.COMMENT:
             line, column = token.start
             (beside if token.line[:column].strip() else above)[line] = token.string.lstrip("# ")
-    for name, line in defined_names(ast.parse(source).body, inside):
+    for name, line in names:
         first = line
         while first - 1 in above:
             first -= 1
