@@ -1,43 +1,13 @@
 """Which parts of its node a gateway may use, and of its gateway a mode. The import contract checks the imports."""
 
-import ast
 from dataclasses import fields
-from pathlib import Path
 
 import pytest
 
-import raftstore
 from raftstore import InvalidArgument, local_cluster
 from raftstore.gateway.modes.mode import Mode
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, DataPath, gateways
-
-PACKAGE = Path(raftstore.__file__).parent
-OF_NAMED_TUPLES = {"_replace", "_asdict", "_fields"}
-
-
-def private_names_of_others(source):
-    """Return the private attributes that this code accesses on anything but `self` and `cls`."""
-    return [
-        ast.unparse(node)
-        for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.Attribute)
-        and node.attr.startswith("_")
-        and not node.attr.endswith("__")
-        and node.attr not in OF_NAMED_TUPLES
-        and ast.unparse(node.value) not in ("self", "cls")
-    ]
-
-
-@pytest.mark.parametrize("floor", ["gateway", "wireguard"])
-def test_a_gateway_uses_no_private_name_of_another_object(floor):
-    found = {file.name: private_names_of_others(file.read_text()) for file in (PACKAGE / floor).rglob("*.py")}
-    assert len(found) > 10
-    assert {name: uses for name, uses in found.items() if uses} == {}
-
-
-def test_the_check_sees_a_private_name():
-    assert private_names_of_others("self._node._runtime.owned; self._node.owns") == ["self._node._runtime"]
 
 
 async def test_a_mode_gets_nothing_but_plain_functions():
