@@ -8,6 +8,9 @@ from hypothesis import strategies as st
 
 from raftstore.config import Address
 from raftstore.config.pasted_addresses import ADDRESS_CHARS_MAX, read_address, read_host
+from tests.support.constants import draw_constants_from
+
+draw_constants_from("raftstore/config/pasted_addresses.py")
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,9 @@ from hypothesis import strategies as st
 from jepsen_like.edn import edn, export, line
 from jepsen_like.history import HistoryError, Reader, Writer, binding_of, finals_of, load, pair, validate, write
 from tests.jepsen_like import reference
+from tests.support.constants import draw_constants_from
+
+draw_constants_from("jepsen_like/history.py", "jepsen_like/edn.py")
 
 
 def event(kind: str, process: Any = 1, f: str = "renew", **more: Any) -> dict[str, Any]:

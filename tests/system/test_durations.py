@@ -7,6 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftstore.system.durations import TIME_CHARS_MAX, format_duration, format_exact_duration, parse_duration
+from tests.support.constants import draw_constants_from
+
+draw_constants_from("raftstore/system/durations.py")
 
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=200)
 

@@ -12,7 +12,10 @@ from hypothesis import strategies as st
 from raftstore.service.logs import TextFormatter
 from raftstore.store.ownership.events import time_of
 from raftstore.system.times import ABBREVIATIONS, format_time, format_timestamp, parse_coming_time, parse_time
+from tests.support.constants import draw_constants_from
 from tests.support.zones import local_zone
+
+draw_constants_from("raftstore/system/times.py")
 
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=40)
 

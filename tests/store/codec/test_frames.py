@@ -18,6 +18,9 @@ from raftstore.store.codec import (
     encode_frame,
     frame_header,
 )
+from tests.support.constants import draw_constants_from
+
+draw_constants_from("raftstore/store/codec.py")
 
 FRAMES = st.lists(st.tuples(st.sampled_from([int(t) for t in FrameType]), st.binary(max_size=60)), max_size=12)
 CUTS = st.lists(st.integers(1, 40), max_size=80)

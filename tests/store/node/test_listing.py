@@ -18,6 +18,9 @@ from raftstore.store.ownership import SessionRecord
 from raftstore.store.ownership import sessions as sessions_module
 from raftstore.store.ownership.sessions import Sessions
 from raftstore.types import Reason, Session, SessionState
+from tests.support.constants import draw_constants_from
+
+draw_constants_from("raftstore/store/node/intake/listing.py")
 
 IDS = [f"{number:02d}" for number in range(24)]
 

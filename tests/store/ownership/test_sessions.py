@@ -14,6 +14,9 @@ from hypothesis import strategies as st
 from raftstore.store.ownership import sessions as module
 from raftstore.store.ownership.records import ATTACHED, FROZEN, SessionRecord
 from raftstore.store.ownership.sessions import ReplicaDiverged, Sessions
+from tests.support.constants import draw_constants_from
+
+draw_constants_from("raftstore/store/ownership/sessions.py")
 
 IDS = ("a", "b" * 31, "c" * 32, "d" * 64, "e")
 

@@ -19,8 +19,11 @@ from raftstore.store.ownership.records import SessionRecord, params_of, to_sessi
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.ownership.sweep import SLOT_MS, DueIndex, overdue
+from tests.support.constants import draw_constants_from
 from tests.support.effort import some_of
 from tests.support.machines import check_change, check_state, encode_batch, pack, records_of, state_digest
+
+draw_constants_from("raftstore/store/ownership", "raftstore/protocol")
 
 pytestmark = pytest.mark.slow
 

@@ -26,6 +26,9 @@ from raftstore.store.transport.hello import (
     replaces,
 )
 from raftstore.store.transport.tls import PeerName
+from tests.support.constants import draw_constants_from
+
+draw_constants_from("raftstore/store/transport/hello.py", "raftstore/store/codec.py")
 
 OURS, THEIRS = "ab" * 16, "cd" * 16
 LOCAL = LocalIdentity("test", "vpn-2", 22, 2)
