@@ -2,6 +2,7 @@
 
 import builtins
 import dis
+import functools
 
 import pytest
 
@@ -37,11 +38,15 @@ def test_every_defect_has_either_a_schedule_or_a_stored_seed():
     assert WORDS.keys() <= MUTANTS.keys()
 
 
+@functools.cache
+def global_names(code):
+    instructions = (one for part in defects._code_in(code) for one in dis.get_instructions(part))
+    return {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}
+
+
 def undefined_names(function):
     """An edit that uses such a name would be found by its NameError, and not by a check."""
-    instructions = (one for code in defects._code_in(function.__code__) for one in dis.get_instructions(code))
-    names = {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}
-    return names - function.__globals__.keys() - vars(builtins).keys()
+    return global_names(function.__code__) - function.__globals__.keys() - vars(builtins).keys()
 
 
 @pytest.mark.plain
