@@ -6,6 +6,7 @@
 | `cluster.py`, `probe.py` | The processes of the three nodes with their faults, and the process of one client. |
 | `story.py` | The observations of one client. **Explains why there are no false positives.** |
 | `client.py` | Polls the cluster and the probe about one client. |
+| `resuming.py` | Resumes a paused process with a ping in its queue, and tells whether that came in time. |
 | `run.py`, `schedule.py` | One check from start to verdict, and its seeded schedule of faults and moves. |
 | `outcome.py` | The verdict as text, and the files and pages of a run. |
 """

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from jepsen_like.check.clients import HookClients
 from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.cluster import Nodes
 from jepsen_like.check.nodes.probe import Probe
+from jepsen_like.check.nodes.resuming import ReceiveQueues, resume_with_ping
 from jepsen_like.check.nodes.story import Broken, Pong, Read, Story
+from jepsen_like.check.overdue import CHECK_WAIT_MAX_S
 from jepsen_like.check.user_code import CouldNotCheck
-from raftstore import InvalidArgument, RaftstoreError
+from raftstore import InvalidArgument, RaftstoreError, Session
 
 ROUND_PAUSE_S = 0.05
 READ_WAIT_S = 1.0  # Slower reads are abandoned so that the pings continue.
-SEND_S = 0.03  # how long a probe gets to send its ping to a paused node
 
 
 class ProbedClient:
@@ -53,16 +56,23 @@ class ProbedClient:
                         await self._ping(node)
                 await self._read()
 
-    async def ask_while(self, node: str, wake: Callable[[], Awaitable[None]]) -> None:
-        """Queue a ping at a paused node, then call `wake` to resume the node."""
+    async def ask_former_owner(self, node: str) -> bool:
+        """Ping a node that the session has left. Return whether an answer would have been judged."""
+        async with self._turn:
+            await self._ping(node)
+            return await self._judge_pongs()
 
-        async def wake_soon() -> None:
-            await asyncio.sleep(SEND_S)
-            await wake()
-
+    async def ask_resuming(self, node: str, queues: ReceiveQueues, resume: Callable[[], Awaitable[None]]) -> bool:
+        """Queue a ping at a paused node, and resume it. Return whether an answer would have been seen and judged."""
         async with self._turn:
             await self._read()
-            await asyncio.gather(self._ping(node), wake_soon())
+            was_in_time = await resume_with_ping(queues, partial(self._ping, node), resume)
+            return await self._judge_pongs() and was_in_time
+
+    async def finish(self) -> None:
+        """Leave no pong unjudged."""
+        async with self._turn:
+            await self._judge_pongs()
 
     async def attach(self, node: str) -> bool:
         """Try once to log in or reattach at this node, and return whether it succeeded."""
@@ -98,7 +108,17 @@ class ProbedClient:
         if await self.probe.ping(self._nodes.address(node)):
             self.story.add_pong(Pong(asked_ns, now_ns(), node))
 
-    async def _read(self) -> None:
+    async def _judge_pongs(self) -> bool:
+        """Read until the cluster answers. Return whether the owner is known for the time since the previous read."""
+        before = self.story.session
+        deadline = time.monotonic() + CHECK_WAIT_MAX_S
+        while (session := await self._read()) is None:
+            if time.monotonic() > deadline:
+                raise CouldNotCheck(f"could not read the session of {self.name}. The machine may be too busy.")
+            await asyncio.sleep(ROUND_PAUSE_S)
+        return before is not None and before.epoch == session.epoch
+
+    async def _read(self) -> Session | None:
         asked_ns = now_ns()
         try:
             async with asyncio.timeout(READ_WAIT_S):
@@ -106,10 +126,11 @@ class ProbedClient:
         except InvalidArgument:
             session = None
         except (RaftstoreError, TimeoutError):  # The next read checks the pending pongs.
-            return
+            return None
         if session is None:
             raise CouldNotCheck(
                 f"the probe of {self.name} answered `attach` with {self.session_id!r}, but the cluster has no "
                 "such session. It must answer with the session's id or `no`, and print nothing else."
             )
         self.story.add_read(Read(asked_ns, now_ns(), session))
+        return session

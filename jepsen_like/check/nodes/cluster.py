@@ -12,6 +12,7 @@ from jepsen_like.check.faults import FaultInjector, InjectedFault
 from jepsen_like.check.gateways import SESSIONS, STORAGE, Gateways, UsersProgram, home_of
 from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.commands import Command, NodeSubject
+from jepsen_like.check.nodes.resuming import ReceiveQueues
 from jepsen_like.check.subject import DIRECTORY_VARIABLE, Subject
 from jepsen_like.cluster.hosts import Hosts
 from raftstore.testing.files import CONFIG_NAME, write_cluster
@@ -77,6 +78,13 @@ class NodeFaults(FaultInjector):
         if paused := descendants.pause_descendants(home_of(gateways.directory, node), gateways.processes[node].pid):
             self._paused_workers[node] = paused
             self._begin(WORKER_PAUSE, node)
+
+    def queues_of_paused(self, node: str) -> ReceiveQueues:
+        """Return the sockets at which packets of clients wait for a paused node, or for its paused workers."""
+        gateways = self._gateways
+        pids = self._paused_workers.get(node) or {gateways.processes[node].pid}
+        peers = [find(one) for one in gateways.node_ids for find in (gateways.hosts.peer, gateways.hosts.bind)]
+        return ReceiveQueues(pids, {int(address.rpartition(":")[2]) for address in peers})
 
     async def resume(self, node: str) -> None:
         """Resume a paused node, or its paused workers."""

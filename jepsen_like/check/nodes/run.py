@@ -159,6 +159,7 @@ class NodeCheck:
         watch = self._watches[client]
         watch.cancel()
         await asyncio.wait([watch])
+        await client.finish()
         await client.probe.close()
         del self._watches[client]
 

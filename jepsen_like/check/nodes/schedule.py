@@ -5,15 +5,18 @@ resume serving it on their own. Meanwhile another client's session is terminated
 
 A long pause of workers is the exception. Their node keeps its lease and its sessions, so nobody would take over, and
 that client reattaches at another node instead.
+
+A step can miss its purpose, especially on a busy machine: no node takes over in time, or the one ping that would expose
+a mistake comes too late. The first round repeats such a step. If it misses every time, there is no verdict.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import itertools
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
@@ -27,6 +30,14 @@ from raftstore.testing.waiting import WaitFailed, until
 
 KINDS = (CRASH, PAUSE, CUT_OFF, DRAIN, OUTAGE)
 PAUSES = (PAUSE, WORKER_PAUSE)
+STEP_TRIES = 10  # If a step of `check --node` has had no chance to show a bug so many times, there is no verdict.
+
+NOT_IN_PLACE = "no client reattached at the node that served it"
+NO_TAKEOVER = "the client's session stayed at the faulty node"
+NOT_JUDGED = "the session moved again while its former owner was pinged"
+TOO_LATE = "the resumed process did not read a ping before the probe gave up, so let the probe wait longer"
+
+Step = Callable[[], Awaitable[str | None]]  # returns what kept it from showing a bug, if anything
 
 
 def plan(seed: int, round_number: int) -> list[tuple[str, float]]:
@@ -45,36 +56,61 @@ def plan(seed: int, round_number: int) -> list[tuple[str, float]]:
 
 
 async def carry_out(check: NodeCheck, seed: int, time_limit_s: float, say: Callable[[str], None]) -> None:
-    """Inject each kind of fault once, however long that takes, and then more until the time is up."""
+    """Inject each kind of fault, however long that takes, and then more until the time is up."""
     await check.start()
     for _ in range(FIRST_CLIENTS):
         await check.add()
     await check.settle()
-    if check.subject.pings_previous:
-        await _reattach_in_place(check)
     rng = random.Random(f"{seed}:clients")
     end_s = time.monotonic() + time_limit_s
-    round_number = 0
-    while True:
+
+    first_round: dict[str, Step] = {}
+    if check.subject.pings_previous:
+        first_round["reattach"] = partial(_reattach_in_place, check)
+    for kind, leases in plan(seed, 0):
+        first_round[kind] = partial(_one_fault, check, kind, leases, rng, say)
+    await insist_on(first_round, say)
+
+    for round_number in itertools.count(1):
         for kind, leases in plan(seed, round_number):
-            if round_number and time.monotonic() > end_s:
+            if time.monotonic() > end_s:
                 return
-            if kind != WORKER_PAUSE or check.nodes.have_workers():
-                await _one_fault(check, kind, leases, rng, say)
-        round_number += 1
+            await _one_fault(check, kind, leases, rng, say)
 
 
-async def _reattach_in_place(check: NodeCheck) -> None:
+async def insist_on(steps: Mapping[str, Step], say: Callable[[str], None]) -> None:
+    """Repeat each step until it has had its chance. Raises CouldNotCheck at the end, so that all get their turn."""
+    missed = []
+    for name, step in steps.items():
+        for _ in range(STEP_TRIES):
+            miss = await step()
+            if miss is None:
+                break
+            say(f"          That showed nothing: {miss}.")
+        else:
+            missed.append(f"The {name} showed nothing in {STEP_TRIES} tries. In the last one, {miss}.")
+    if missed:
+        raise CouldNotCheck(" ".join(["a bug could have gone unnoticed.", *missed, "The machine may be too busy."]))
+
+
+async def _reattach_in_place(check: NodeCheck) -> str | None:
     """Reattach each client at the node that serves it. Random roaming might never do that."""
+    epochs = {}
     for client in check.living:
-        assert client.story.served is not None
+        assert client.story.served is not None and client.story.session is not None
+        epochs[client] = client.story.session.epoch
         check.roam(client, to=client.story.served.node)
     await check.settle()
+    has_stayed = any(client.story.session and client.story.session.epoch == epoch for client, epoch in epochs.items())
+    return None if has_stayed else NOT_IN_PLACE
 
 
 async def _one_fault(
     check: NodeCheck, kind: str, leases: float, rng: random.Random, say: Callable[[str], None]
-) -> None:
+) -> str | None:
+    """Inject one fault, and heal it. Return what kept it from showing a bug, if anything."""
+    if kind == WORKER_PAUSE and not check.nodes.have_workers():
+        return None  # The summary says so.
     for client in check.living:
         check.roam(client)
     await check.settle()
@@ -89,12 +125,7 @@ async def _one_fault(
     for client in roaming:
         check.roam(client)
     await asyncio.sleep(leases * check.nodes.lease_ms / 1_000)
-    if leases > 1 and kind == WORKER_PAUSE:
-        check.roam(resting)
-    if leases > 1 and kind != OUTAGE:
-        await _wait_for_takeover(resting, node)
-    if kind in PAUSES:
-        await resting.ask_while(node, partial(check.faults.resume, node))
+    miss = await _expose(check, kind, resting, node, is_long=leases > 1)
     await check.faults.end_all()
     check.asleep.clear()
 
@@ -106,6 +137,7 @@ async def _one_fault(
     if not (await asyncio.wait([end], timeout=CHECK_WAIT_MAX_S))[0]:
         raise CouldNotCheck(f"could not end the session of {ending.name}")
     await check.see_off(ending)
+    return miss
 
 
 async def _inflict(check: NodeCheck, kind: str, node: str) -> None:
@@ -126,12 +158,30 @@ async def _inflict(check: NodeCheck, kind: str, node: str) -> None:
     await inflict[kind](node)
 
 
-async def _wait_for_takeover(client: ProbedClient, node: str) -> None:
-    """On a busy machine a takeover takes longer, and the fault would end before it has shown anything."""
+async def _expose(check: NodeCheck, kind: str, client: ProbedClient, node: str, *, is_long: bool) -> str | None:
+    """End a fault with the ping that a wrong node would answer. Return what kept that from happening, if anything."""
+    if is_long and kind == WORKER_PAUSE:
+        check.roam(client)
+    if is_long and kind != OUTAGE and not await _wait_for_takeover(client, node):
+        return NO_TAKEOVER
+    if is_long and kind == CUT_OFF and not await client.ask_former_owner(node):
+        return NOT_JUDGED
+    if kind in PAUSES:
+        queues = check.faults.queues_of_paused(node)
+        if not await client.ask_resuming(node, queues, partial(check.faults.resume, node)):
+            return TOO_LATE
+    return None
+
+
+async def _wait_for_takeover(client: ProbedClient, node: str) -> bool:
+    """Return whether the session has left this node. On a busy machine that takes longer than the fault was to last."""
 
     def has_left() -> bool:
         session = client.story.session
         return session is None or session.owner != node
 
-    with contextlib.suppress(WaitFailed):
+    try:
         await until(has_left, within_s=GRACE_S, poll_s=POLL_S)
+    except WaitFailed:
+        return False
+    return True

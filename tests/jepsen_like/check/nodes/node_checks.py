@@ -6,6 +6,8 @@ import sys
 from pathlib import Path
 
 from examples.session_vpn.keys import write_keys
+from jepsen_like.check.nodes.schedule import STEP_TRIES, plan
+from jepsen_like.check.schedule import FIRST_CLIENTS
 from raftstore.testing.child import python_environment
 
 PYTHON = shlex.quote(sys.executable)
@@ -15,6 +17,7 @@ NODE = f"{PYTHON} -m examples.session_vpn {ARGUMENTS}"
 WITH_WORKERS = shlex.quote(str(Path(__file__).parents[4] / "examples" / "session_vpn" / "with-workers"))
 NODE_WITH_WORKERS = f"env PYTHON={PYTHON} {WITH_WORKERS} {{config}} {{node}} nodes.keys {{directory}}"
 PROBE = f"{PYTHON} -m examples.session_vpn probe {{client}}.user"
+CLIENTS_MAX = FIRST_CLIENTS + STEP_TRIES * len(plan(0, 0))  # Each fault adds a client.
 
 
 def wrong(name):
@@ -34,7 +37,7 @@ def with_wrong_workers(name, directory):
 
 def check(directory, *more, node=NODE, probe=PROBE):
     """Return the exit status and the output of one round of faults."""
-    write_keys(directory, [f"client-{number}" for number in range(1, 21)])
+    write_keys(directory, [f"client-{number}" for number in range(1, CLIENTS_MAX + 1)])
     words = ["check", "--node", node, "--probe", probe, "--time-limit", "1", *more]
     done = subprocess.run(
         [sys.executable, "-m", "jepsen_like", *words],

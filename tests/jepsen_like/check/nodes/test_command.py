@@ -13,13 +13,20 @@ from jepsen_like.cli import main
 from tests.jepsen_like.check.nodes.node_checks import NODE_WITH_WORKERS, PROBE, check
 
 
+def faults_that_counted(said):
+    """Return the kind of each fault, except those that the check had to repeat."""
+    return sorted(re.findall(r"^ *[\d.]+ s  (.*) of .*\n(?! *That showed nothing)", said, re.MULTILINE))
+
+
 @pytest.mark.slow
 def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
     status, said = check(tmp_path, "--ping-previous")
     assert status == 0, said
     assert "\nVALID: " in said and re.findall("Not checked: .*", said) == [WORKERS_UNCHECKED]
-    assert all(f"1 x {kind}" in said for kind in KINDS)
-    assert "9 added, 5 ended" in said
+    assert faults_that_counted(said) == sorted(KINDS)
+    counts = {kind: said.count(f" s  {kind} of ") for kind in KINDS}
+    assert all(f"{count} x {kind}" in said for kind, count in counts.items())
+    assert f"{4 + sum(counts.values())} added, {sum(counts.values())} ended" in said
     run = tmp_path / "store" / "latest"
     assert json.loads((run / "results.json").read_text())["valid"] is True
     assert "client-9" in (run / "ownership.html").read_text()
@@ -31,7 +38,7 @@ def test_the_example_is_valid_with_two_workers_for_each_node(tmp_path):
     status, said = check(tmp_path, "--ping-previous", node=NODE_WITH_WORKERS)
     assert status == 0, said
     assert "\nVALID: " in said and "Not checked" not in said
-    assert all(f"1 x {kind}" in said for kind in (*KINDS, WORKER_PAUSE))
+    assert faults_that_counted(said) == sorted([*KINDS, WORKER_PAUSE])
     logs = [log.read_text() for log in (tmp_path / "store" / "latest").glob("vpn-?.log")]
     assert max(len(set(re.findall(r"worker (\d+): serving client-", log))) for log in logs) == 2
 

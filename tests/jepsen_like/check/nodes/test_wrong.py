@@ -14,7 +14,6 @@ pytestmark = pytest.mark.slow
 # A drain is the shortest fault, and it leaves each idle client to `on_arrival`.
 DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == DRAIN))
 PAUSE_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == PAUSE))
-RUNS_MAX = 5
 
 
 def test_a_node_that_never_checks_its_handles_is_caught_by_a_probe_with_only_attach_and_ping(tmp_path):
@@ -25,18 +24,14 @@ def test_a_node_that_never_checks_its_handles_is_caught_by_a_probe_with_only_att
     assert "Not checked: two live bindings of one session on one node." in said
 
 
-@pytest.mark.timeout(RUNS_MAX * 120)
 def test_a_worker_that_never_checks_its_handles_is_caught(tmp_path):
-    """One packet per run exposes it, and on a busy machine the probe may send that packet too late."""
-    for run in range(RUNS_MAX):
-        directory = tmp_path / str(run)
-        directory.mkdir()
-        status, said = check(directory, "--seed", PAUSE_FIRST, node=with_wrong_workers("TrustsOnRelease", directory))
-        if status != 0:
-            break
+    """Only a ping that is queued when the worker resumes exposes it. This probe sends late, as on a busy machine."""
+    late = f'while read -r line; do sleep 0.06; echo "$line"; done | {PROBE}'
+    node = with_wrong_workers("TrustsOnRelease", tmp_path)
+    status, said = check(tmp_path, "--seed", PAUSE_FIRST, node=node, probe=f"sh -c {shlex.quote(late)}")
     assert status == 1, said
     assert "Likely mistake: Check the session's handle, or `owns()`, for each packet." in said
-    assert "1 x worker pause" in said
+    assert " x worker pause" in said
 
 
 def test_a_node_that_serves_two_bindings_of_one_session_is_caught(tmp_path):
