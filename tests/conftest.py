@@ -1,7 +1,6 @@
-"""Settings for all tests: which of them run, in how many processes and in what order, skips, and common fixtures.
+"""Settings for all tests: in how many processes and in what order they run, skips, and common fixtures.
 
-Plain `pytest` skips the tests marked `slow`. It runs them if files or folders are named, or if `-m` selects them. So
-`pytest tests` runs all, and `pytest -m slow` runs the rest.
+The plugins in tests/plugins choose the quick tests, measure their cost, and give them a virtual clock.
 """
 
 import functools
@@ -12,7 +11,6 @@ import os
 import re
 import socket
 import sys
-import zlib
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +21,7 @@ from xdist.scheduler import LoadFileScheduling
 from raftstore import IS_COMPILED, calm_collector
 from raftstore.errors import RaftstoreError
 from raftstore.system.log_queue import LOG_QUEUE
+from tests.plugins import tiers
 
 # Some environments forbid Python to cache bytecode. Each node that a test starts would then recompile all of raftstore,
 # which takes longer than the rest of its startup.
@@ -39,11 +38,11 @@ TESTS = Path(__file__).parent
 # These run only if they are named. The tests against released versions take minutes, and the others need
 # tests/systemd/run.
 collect_ignore = ["released", "systemd"]
+PROCESSES_PER_CPU = 2  # More would import more, and make nodes on the real clock miss heartbeats.
 PROCESSES_MAX = 12  # More would not help, because the slowest file then determines the total time.
-# These files and folders are slow, so they run first. Files that mostly wait for real nodes alternate with files that
-# only compute. If all processes waited at the same time, the CPUs would be idle.
+# These files and folders are slow, so they run first. Files that mostly wait on the real clock alternate with files
+# that only compute. If all processes waited at the same time, the CPUs would be idle.
 FIRST = (
-    "gateway/test_clients.py",
     "jepsen_like/sim/test_mutants.py",
     "jepsen_like/runner/test_real.py",
     "store/admin/test_openapi.py",
@@ -70,8 +69,6 @@ QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
 # The tests of one file run in one process, because they may share fixtures. The tests in these files are distributed
 # individually.
 DEALT_OUT = ("sim/test_pinned_seeds.py",)
-TURNS = 3  # With --turn, one in this many of the tests that take turns runs.
-SLOW_AS_A_WHOLE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -80,12 +77,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="REGEX",
         type=re.compile,
         help="Fail a test that is skipped for such a reason. The reason has 'install' in it if a program is missing.",
-    )
-    parser.addoption(
-        "--turn",
-        metavar="NUMBER",
-        type=int,
-        help="Of the tests that replay stored seeds or run older releases, run only the share that this number picks.",
     )
 
 
@@ -105,9 +96,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Run more processes than there are cores, because many tests wait. If files are named, run them in this one."""
     if all(Path(argument.partition("::")[0]).is_file() for argument in config.args):
         return 0
-    # Slow tests start processes of their own. More of them at once would only make their nodes miss heartbeats.
-    per_core = 2 if config.getoption("markexpr") == "slow" else 3
-    return min(per_core * len(os.sched_getaffinity(0)), PROCESSES_MAX)
+    return min(PROCESSES_PER_CPU * len(os.sched_getaffinity(0)), PROCESSES_MAX)
 
 
 class Scheduling(LoadFileScheduling):
@@ -122,29 +111,6 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling |
     return Scheduling(config, log) if config.getoption("dist") == "loadfile" else None
 
 
-def names_nothing(config: pytest.Config) -> bool:
-    return config.args_source is not pytest.Config.ArgsSource.ARGS
-
-
-def leaves_out_slow(config: pytest.Config) -> bool:
-    return names_nothing(config) and not config.getoption("markexpr")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Skip importing a file if none of its tests would run, because every process imports every collected file."""
-    if not (names_nothing(config) and collection_path.match("test_*.py")):
-        return None
-    text = collection_path.read_text()
-    if config.getoption("markexpr") == "slow":
-        return "pytest.mark.slow" not in text or None
-    return bool(leaves_out_slow(config) and SLOW_AS_A_WHOLE.search(text)) or None
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if leaves_out_slow(config):
-        terminalreporter.write_line("Slow tests were left out. `pytest -m slow` runs them, `pytest tests` runs all.")
-
-
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Make each process start importing at a different file, if all files are collected.
 
@@ -154,27 +120,19 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     name, count = os.environ.get("PYTEST_XDIST_WORKER"), os.environ.get("PYTEST_XDIST_WORKER_COUNT")
     if name and count and config.args == config.getini("testpaths"):
         found = (file for file in TESTS.rglob("test_*.py") if file.parent.name not in collect_ignore)
-        files = sorted(str(file) for file in found if not pytest_ignore_collect(file, config))
+        files = sorted(str(file) for file in found if not tiers.pytest_ignore_collect(file, config))
         first = len(files) * int(name.removeprefix("gw")) // int(count)
         config.args = files[first:] + files[:first]
 
 
-def has_turn(item: pytest.Item, turn: int) -> bool:
-    return not item.get_closest_marker("takes_turns") or (zlib.crc32(item.nodeid.encode()) + turn) % TURNS == 0
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the slow tests, run the long files first, and skip tests that patch a compiled class."""
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run the long files first, and skip tests that patch a compiled class."""
 
     @functools.cache
     def place(file: Path) -> tuple[int, bool, Path]:
         turn = next((turn for turn, name in enumerate(FIRST) if file.is_relative_to(TESTS / name)), len(FIRST))
         return turn, file.parent.name in QUICK, file
 
-    if leaves_out_slow(config):
-        items[:] = [item for item in items if not item.get_closest_marker("slow")]
-    if (turn := config.getoption("turn")) is not None:
-        items[:] = [item for item in items if has_turn(item, turn)]
     items.sort(key=lambda item: place(item.path))
     if IS_COMPILED:
         for item in items:
@@ -191,8 +149,8 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
     """Collect each test's garbage before the next test starts, and exempt what outlives a file from collections.
 
-    A collection stops all nodes in this process. If it had to examine what earlier tests have left, it could take a
-    second on a busy machine, and the nodes would start an election in the middle of a test.
+    So a leaked socket or coroutine is reported near the test that leaked it, and no collection is long enough to start
+    an election among nodes on the real clock.
     """
     result = yield
     gc.collect()
@@ -217,13 +175,15 @@ def fast_starts() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="session", autouse=True)
-def steady_leaders() -> Iterator[None]:
-    """Give each `local_cluster` long election timeouts, unless the test sets its own.
+@pytest.fixture(autouse=True)
+def steady_on_the_real_clock(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give a `local_cluster` on the real clock long election timeouts, unless the test sets its own.
 
-    Its nodes share this process with the test, and the CPUs with all other tests. With the default timeouts, a stall of
-    a quarter of a second could start an election.
+    With the default ones, a stall of a quarter of a second could start an election.
     """
+    if not request.node.get_closest_marker("real_clock"):
+        yield
+        return
     from raftstore.testing.files import write_cluster  # not at the top, like those of `fast_starts`
     from tests.support.effort import with_steady_leader
 

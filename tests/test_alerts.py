@@ -17,7 +17,7 @@ from raftstore.store.admin.metrics import ApiMetrics, describe_metrics
 from raftstore.testing.waiting import until
 from tests.support.prometheus import METRICS_IN_RULES, RULES, Recording, promtool
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 NODES = ("vpn-1", "vpn-2", "vpn-3")
 PAGES = 'severity="page"'

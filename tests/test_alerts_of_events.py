@@ -9,7 +9,7 @@ from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.store.event_kinds import SEVERITIES, Severity
 from tests.support.prometheus import RULES, Recording
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 INTERVAL_S = 30
 CLOCK_OFFSET_S = 86_400  # The node's clock is wrong, which must not matter.

@@ -26,7 +26,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize(
     ("typed", "offered"), [("audit o", "owner"), ("cert client alice --role g", "gateway"), ("status --wi", "--wide")]
 )

@@ -45,6 +45,7 @@ async def test_nodes_that_are_never_ready_say_why(temporary: Path, monkeypatch: 
     assert os.listdir(temporary) == []
 
 
+@pytest.mark.real_clock
 async def test_a_node_that_exits_at_startup_is_reported_with_its_log(temporary: Path) -> None:
     """Another program uses the node's port."""
     cluster = LocalProcesses(1)

@@ -12,7 +12,7 @@ from raftstore.system.clock import SystemClock
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import PATIENCE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 GUIDE = Path(__file__).parents[1] / "docs/embed/other-languages.md"
 

@@ -57,7 +57,7 @@ def build(target, source, folder):
     return built
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_wheel_from_the_source_archive_has_every_file(tmp_path):
     if find_spec("hatchling") is None:
         pytest.skip("not installed: hatchling (in the extra `test`)")

@@ -19,7 +19,7 @@ from raftstore.store.ownership.records import ATTACHED
 from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, event, write
 from tests.support.fake_cluster import CONFIG, WAIT_S, cli
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 NODES = ("vpn-1", "vpn-2", "vpn-3")
 OWNER = ("owner", "alice", "--at", "2025-12-17 20:15Z")

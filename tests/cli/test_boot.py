@@ -30,7 +30,7 @@ from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import WaitFailed, wait_until
 from raftstore.wireguard.clients.keys import new_key
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 UNIT = Path(__file__).parents[2] / "deploy" / "raftstore@.service"
 LATE = "192.0.2.1"

@@ -12,7 +12,7 @@ from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 ELSEWHERE = "192.0.2.1:7400"  # No machine has this address, and nothing is sent to it.
 PATIENT = {"election_timeout_min_ms": 1_500, "election_timeout_max_ms": 2_500, "lease_ttl_ms": 10_000}

@@ -28,7 +28,7 @@ from raftstore.store.transport.tls import (
 from tests.support.authorities import authority, holder
 from tests.support.fake_cluster import cli
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 URI = "raftstore://vpn/vpn-1"
 

@@ -38,7 +38,7 @@ def test_pointless_options_are_refused(other: tuple[str, ...], problem: str) -> 
     assert "Starting" not in result.output
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Real gateways and a real client keep all promises."""
     if why := devices.why_no_tunnel() or why_no_namespaces():

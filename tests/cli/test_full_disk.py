@@ -15,7 +15,7 @@ from raftstore.testing.files import CONFIG_NAME
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.processes import LocalProcesses
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a file system")]
+pytestmark = [pytest.mark.real_clock, pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a file system")]
 
 TRY_AGAIN = 75
 WAIT_S = 60

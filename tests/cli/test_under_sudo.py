@@ -308,7 +308,7 @@ def test_the_ca_key_can_come_from_a_pipe(home: Path) -> None:
 # --- advice
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("name", ["data/vpn-1", "data/vpn-1/hard_state", "vpn-1.key"])
 def test_a_node_names_the_owner_and_the_chown(data: Path, name: str) -> None:
     os.chown(name, 0, 0)
@@ -320,7 +320,7 @@ def test_a_node_names_the_owner_and_the_chown(data: Path, name: str) -> None:
     assert Path(name).stat().st_uid == APP
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize(
     ("name", "as_app", "verdict"),
     [("data/vpn-1", True, "problem"), ("vpn-1.key", True, "problem"), ("data/vpn-1/hard_state", False, "warning")],

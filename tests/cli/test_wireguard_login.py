@@ -148,7 +148,7 @@ def test_a_new_key_is_kept_if_it_may_be_in_effect(at_home, terminal, monkeypatch
     assert ("may be in effect" if is_kept else "is not in effect") in screen
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_real_terminal_is_asked_although_sudo_has_dropped_the_variable(at_home):
     """The shell keeps its environment while it waits, as the one that has started `sudo` does."""
     before = table(at_home)

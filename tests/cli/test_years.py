@@ -93,7 +93,7 @@ def test_the_guides_line_for_cron_prints_only_if_there_is_a_problem(tmp_path, st
     assert mail.stdout == (b"the verdict\n" if is_heard else b"")
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has the whole loopback network.")
 def test_a_lost_operators_directory_is_rebuilt_from_a_nodes_files(tmp_path):
     """This follows docs/run/trouble.md. Each node has its own directory, and a TCP port for its API."""

@@ -213,6 +213,7 @@ async def test_surroundings_are_the_environment(tmp_path):
         assert (await node.create()).session_id.endswith("0" * 24)
 
 
+@pytest.mark.real_clock
 def test_run_insecure_needs_no_certificates(tmp_path):
     write_config(tmp_path / "cluster.conf", loopback_nodes(["vpn-1"]), strategy="sticky")
     command = [*dies_with_parent(), sys.executable, "-m", "raftstore", "run", "--node", "vpn-1", "--insecure"]

@@ -18,7 +18,7 @@ from tests.doctor.rig import examined, problems
 from tests.wireguard.conftest import lone  # noqa: F401
 from tests.wireguard.remote import Remote
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 READ_ONLY_SYSCTLS = "mount --bind /proc/sys /proc/sys; mount -o remount,bind,ro /proc/sys"
 

@@ -16,7 +16,7 @@ from raftstore.testing.files import write_cluster, write_config
 from raftstore.testing.namespace import Namespace
 from tests.doctor.rig import STATE, examined, problems, saying
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 ARP_INSPECTION = """table arp switch { chain port {
     type filter hook input priority 0; limit rate over 10/second burst 5 packets counter

@@ -16,7 +16,7 @@ from raftstore.wireguard.clients.keys import new_key
 from tests.doctor.rig import NETWORK, STATE
 from tests.wireguard.documented import UFW
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 KEY = new_key()
 VIRTUAL_IP = "203.0.113.100"

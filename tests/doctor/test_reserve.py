@@ -2,10 +2,14 @@
 
 import os
 
+import pytest
+
 from raftstore.doctor import Verdict, examine
 from raftstore.doctor.reserve import check_reserve
 from raftstore.system import priority
 from raftstore.testing.processes import LocalProcesses
+
+pytestmark = pytest.mark.real_clock
 
 
 async def test_the_node_process_is_checked_and_not_the_doctor_process(monkeypatch):

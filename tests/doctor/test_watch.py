@@ -29,7 +29,7 @@ SHOWN_BY = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_running_gateway_runs_every_check_except_the_listed_ones(host, config, monkeypatch):
     """Every job reports a fault here, so a new job passes only if the gateway runs it too, or if it is listed above."""
     made = []
@@ -61,7 +61,7 @@ def test_a_running_gateway_runs_every_check_except_the_listed_ones(host, config,
     assert all((Path(__file__).parents[2] / test).exists() for test in SHOWN_BY.values())
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_running_gateway_finds_faults_that_would_stop_its_next_start(host, config):
     def problems():
         found = host.inside(lambda: watch.find_objections(config, "vpn-2", (), has_gate=True))
@@ -75,7 +75,7 @@ def test_a_running_gateway_finds_faults_that_would_stop_its_next_start(host, con
     assert problems() == {"node"}
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_running_gateway_starts_programs_only_after_a_change(host, config, monkeypatch):
     kept = watch.NetworkFindings(config.wireguard)
     started = []

@@ -37,7 +37,7 @@ def test_every_example_is_run() -> None:
     assert {path.name for path in EXAMPLES.glob("*.py")} == {*SAID, "tcp_server.py", "web_worker.py"}
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("name", SAID)
 def test_an_example_does_what_it_says(name: str) -> None:
     """It succeeds and prints nothing else."""

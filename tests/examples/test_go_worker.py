@@ -14,7 +14,7 @@ import pytest
 from raftstore.local import ChildProcess, LocalProcesses
 from raftstore.testing.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("go"), reason="install golang-go")]
+pytestmark = [pytest.mark.real_clock, pytest.mark.skipif(not shutil.which("go"), reason="install golang-go")]
 
 SOURCE = Path(__file__).parents[2] / "examples" / "go_worker"
 TIMING = {

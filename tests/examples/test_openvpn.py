@@ -26,7 +26,7 @@ from raftstore.testing.network import PEER_PORT, SIDES, GatewayNetwork, Namespac
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
 GUIDE = Path(__file__).parents[2] / "docs/run/hook.md"

@@ -21,7 +21,7 @@ from raftstore.testing.files import CONFIG_NAME, default_ids, write_cluster
 from raftstore.testing.waiting import PATIENCE_S, until
 from tests.support.effort import BUSY_TIMING, SMALL_STORAGE
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("openssl"), reason="install openssl")]
+pytestmark = [pytest.mark.real_clock, pytest.mark.skipif(not shutil.which("openssl"), reason="install openssl")]
 
 NODES = default_ids(3)
 NO_SERVICE = (ConnectionError, TimeoutError)

@@ -14,6 +14,8 @@ from raftstore.testing.files import CONFIG_NAME, free_ports
 from raftstore.testing.waiting import PATIENCE_S, until
 from tests.support.effort import BUSY_TIMING
 
+pytestmark = pytest.mark.real_clock
+
 
 @pytest.fixture
 def cluster():

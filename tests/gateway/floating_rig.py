@@ -55,5 +55,5 @@ async def move_address(giver, taker):
         version = (await giver.node.get(ADDRESS)).state_version
         return await giver.node.migrate(ADDRESS, expected_version=version, to=taker.node.node_id)
 
-    # A busy machine can cause an election, and the holder may be in the middle of storing its memory.
+    # The holder may be in the middle of storing its memory.
     await until(migrated, "the address is handed over", poll_s=POLL_S, forgiven=REFUSALS)

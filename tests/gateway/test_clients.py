@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from itertools import chain, repeat
 from unittest.mock import DEFAULT, AsyncMock
 
 import pytest
 
-from raftstore import Binding, Reason, SessionState, Unavailable, local_cluster
+from raftstore import Binding, Reason, Session, SessionState, Unavailable, local_cluster
 from raftstore.gateway import ASLEEP, NOWHERE, engine, health, installed, reconciler
 from raftstore.store.node import gateway_api
 from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
-    PATIENCE_S,
     TIMING,
     DataPath,
     carrier,
@@ -221,12 +219,13 @@ async def test_a_client_is_released_even_if_its_node_has_just_lost_it(monkeypatc
         monkeypatch.setattr(reconciler, "GUARD_S", 3_600)  # Keep the gateway from rebinding the session.
         runtime = owner.node._runtime
         owner.node._bridge.call(runtime.owned.fence)
-        async with asyncio.timeout(PATIENCE_S):
-            while not other.kernel:
-                with contextlib.suppress(Unavailable):  # The lease has not been renewed yet.
-                    version = (await owner.node.get("alice")).state_version
-                    await owner.node.migrate("alice", expected_version=version, to=other.node.node_id)
-                    await until(lambda: "alice" in other.kernel)
+
+        async def migrated() -> Session:
+            version = (await owner.node.get("alice")).state_version
+            return await owner.node.migrate("alice", expected_version=version, to=other.node.node_id)
+
+        await until(migrated, "the lease is renewed", forgiven=(Unavailable,))
+        await until(lambda: "alice" in other.kernel)
         assert carrier(paths) is other
 
 

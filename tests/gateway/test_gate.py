@@ -30,6 +30,8 @@ from raftstore.system.programs import CommandError
 from raftstore.testing.child import python_environment
 from tests.gateway.gate_rig import AGENT, FAR, NEAR, OTHER_PORT, PORT, Site, family, is_empty
 
+pytestmark = pytest.mark.real_clock
+
 SOON_S = 0.01
 MINUTE_NS = 60 * 10**9
 now = SystemClock.now_ns

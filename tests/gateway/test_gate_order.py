@@ -18,6 +18,8 @@ from raftstore.testing.child import python_environment
 from tests.gateway.gate_rig import AGENT, FAR, NEAR, PORT, passes
 from tests.support.foreign_programs import DROP, add_tc_filter, add_tcx_program, need_tcx
 
+pytestmark = pytest.mark.real_clock
+
 
 @pytest.fixture(params=["tcx", "tc", "tc without tcx"])
 def add_foreign(request, site, monkeypatch):

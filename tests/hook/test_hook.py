@@ -114,6 +114,7 @@ async def test_nothing_passes_after_a_restart_before_the_reset(tmp_path: Path) -
         assert vpn.wall.deadline_ns == 0 and vpn.calls()[-1] == "reset"
 
 
+@pytest.mark.real_clock
 def test_a_node_does_not_start_if_the_reset_fails() -> None:
     """The program does not even read its input. The event loop is the one that `raftstore run` uses."""
 

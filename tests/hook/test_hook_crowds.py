@@ -82,8 +82,7 @@ def programs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.asynccontextmanager
 async def gateways(size: int = 3, *, has_gate: bool = True, lease_ms: int = 1_200, **more: Any) -> AsyncIterator[Any]:
-    timing = {"lease_ttl_ms": lease_ms, "loop_stall_max_ms": 30_000}  # Many clients can stall a busy machine.
-    async with local_cluster(size, timing=timing, **more) as nodes:
+    async with local_cluster(size, timing={"lease_ttl_ms": lease_ms}, **more) as nodes:
         vpns = [Vpn(node, has_gate) for node in nodes.values()]
         await asyncio.gather(*(vpn.hook.start() for vpn in vpns))
         await until(lambda: all(vpn.node.status()["ready"] for vpn in vpns))

@@ -25,7 +25,7 @@ from raftstore.wireguard.kernel.removal import current_sysctls
 from tests.support.foreign_programs import need_tcx
 from tests.wireguard.conftest import made_site
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 PLAIN = ClusterConfig.from_dict({"cluster": "vpn", "node": [{"id": "vpn-1", "peer": "10.20.0.1:7000"}]})
 TUNSETIFF, IFF_TUN = 0x400454CA, 1  # from <linux/if_tun.h>

@@ -3,9 +3,13 @@
 import asyncio
 import json
 
+import pytest
+
 from raftstore.errors import Rejected
 from raftstore.types import Reason, SessionState
 from tests.integration.real_waiting import binding, created, outcome_of, until
+
+pytestmark = pytest.mark.real_clock
 
 BIND = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 

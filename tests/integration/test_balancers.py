@@ -21,7 +21,7 @@ from raftstore.routing import mint
 from raftstore.testing.files import free_ports
 from tests.integration.real_waiting import showing, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 DOCS = Path(__file__).parents[2] / "docs/embed/routing.md"
 # Not every user has these directories in PATH.

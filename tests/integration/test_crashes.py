@@ -7,7 +7,7 @@ import pytest
 from raftstore.errors import RaftstoreError
 from tests.integration.real_waiting import binding, created, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 LOADERS_PER_NODE = 8
 ACKNOWLEDGED_MIN = 300  # Before each kill.

@@ -13,7 +13,7 @@ from raftstore.system.disk import OsDisk
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import binding, created
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 SESSIONS = 20
 

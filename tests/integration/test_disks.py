@@ -11,7 +11,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.testing.processes import NodeFailed
 from tests.integration.real_waiting import binding, created, outcome_of, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 FILE_BYTES_MAX = 65_536  # A write that would make a file larger than this fails, as on a full disk.
 SHORT_OF_BYTES = 1 << 40

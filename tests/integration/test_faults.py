@@ -9,7 +9,7 @@ import pytest
 from raftstore.types import OpId, SessionState
 from tests.integration.real_waiting import WAIT_S, binding, created, failed_over, outcome_of, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 OP_TIMEOUT_MS = 5_000  # A node that waited for a majority before refusing would take all of this time.
 

@@ -18,7 +18,7 @@ from tests.integration.judged_load import judge_load_during
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import WAIT_S, created, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 import raftstore
 from tests.support.poisoned import POISONED
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 RUN = (
     POISONED

@@ -13,7 +13,7 @@ import pytest
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import WAIT_S, created
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 CALLERS = 10_000
 PENDING_OPS_MAX = 64

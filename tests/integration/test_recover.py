@@ -18,7 +18,7 @@ from raftstore.testing.processes import LocalProcesses
 from tests.integration.real_waiting import WAIT_S, binding, created, until
 from tests.support import prepared
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 SESSIONS = 12
 ABOVE = 10**15  # Versions in the original cluster are small, and those in a restored one start above this.

@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.real_cluster import RealCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 @pytest.fixture

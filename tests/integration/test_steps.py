@@ -13,14 +13,6 @@ from tests.support.fake_cluster import cli
 
 pytestmark = pytest.mark.slow
 
-# All nodes run in this process. When it pauses on a busy machine, no election may come between two commands.
-STEADY = """
-[timing]
-election_timeout_min_ms = 3000
-election_timeout_max_ms = 4000
-lease_ttl_ms = 12000
-"""
-
 
 async def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
     directory = tmp_path / ("deep" * 30)
@@ -29,7 +21,7 @@ async def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
     text = file.read_text()
     for usual, free in zip((7400, 7401, 7402), free_ports(3), strict=True):
         text = text.replace(f':{usual}"', f':{free}"')
-    file.write_text(text + STEADY)
+    file.write_text(text)
     config = ClusterConfig.load(file)
 
     async def typed(command):

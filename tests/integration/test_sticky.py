@@ -14,7 +14,7 @@ from raftstore.types import Reason, Session
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import binding, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 @pytest.fixture(scope="module")

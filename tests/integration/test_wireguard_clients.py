@@ -20,7 +20,7 @@ from raftstore.wireguard.clients.roster import free_addresses
 from tests.integration.real_waiting import WAIT_S, created
 from tests.support import prepared
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 OPERATORS = 9
 GATEWAYS = '\n[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.128/25", "fd00::8:0/112"]\n'

@@ -15,7 +15,7 @@ from raftstore.testing.child import kill_all
 from raftstore.testing.waiting import until
 from tests.integration.recording_worker import now_ns
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 PROGRAM = Path(__file__).with_name("recording_worker.py")
 # A busy machine must not make a worker miss its deadline, which lasts `loop_stall_max_ms`.

@@ -30,10 +30,12 @@ async def test_all_nodes_refuse_a_revoked_holder_even_after_a_restart(running):
         async with site.client("alice", "vpn-2") as connected:
             await connected.status()
             told = await site.type("cert", "revoke", "alice", "--require-cluster")
+
+            async def ask_again():
+                await connected.status()
+
             with pytest.raises(RaftstoreError):
-                async with asyncio.timeout(60):
-                    while True:  # on the open connection
-                        await connected.status()
+                await until(ask_again)  # on the open connection
         assert told.exit_code == 0, told.output
         assert "Confirmed by vpn-1, vpn-2.\nNot confirmed by vpn-3." in told.stdout and "Copy it" not in told.stdout
         assert await site.refusing("alice") == ["vpn-1", "vpn-2"]
@@ -79,7 +81,7 @@ async def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run
         await site.nodes[others[0]].terminate("client", expected_version=session.state_version, operator=True)
         await until(is_gone_without_sessions)
 
-        async def advises_renewal():  # On a busy machine, the two others may be in an election for a moment.
+        async def advises_renewal():  # The two others may be in an election for a moment.
             return (await site.type("status")).stdout.endswith(f"raftstore cert renew {leader}\n")
 
         await until(advises_renewal)
@@ -114,6 +116,8 @@ async def test_without_a_majority_the_file_applies_and_is_committed_later(runnin
             file.write("radius\n")
         told = await site.type("cert", "revoke", "--from-file", "--require-cluster")
         assert told.exit_code == 0 and "Only the file refuses radius" in told.output
+        # The command does not wait for the nodes that it revokes.
+        await until(lambda: all("alice" in node.cluster_map().revoked for node in site.nodes.values()))
         assert await site.refusing("alice") == ["vpn-1", "vpn-2", "vpn-3"]
         assert site.nodes["vpn-2"].cluster_map().revoked.keys() == {"alice", "vpn-2", "vpn-3"}
 

@@ -170,7 +170,7 @@ def add_in_browser(page, label="", times=1):
     page.click("#save", times)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_double_click_adds_one_client_whose_key_is_shown_once(gateways, managed, page, tmp_path):
     page.size(360, 740)
     page.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
@@ -191,7 +191,7 @@ def test_a_double_click_adds_one_client_whose_key_is_shown_once(gateways, manage
     assert page.problems == []
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("action", ["disable", "remove"])
 def test_a_destructive_action_asks_first(gateways, managed, page, action):
     """Neither a double click nor Enter is an answer."""
@@ -214,7 +214,7 @@ def test_a_destructive_action_asks_first(gateways, managed, page, action):
     assert page.problems == []
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_editor_sends_only_what_was_changed_and_reads_dates_in_the_browsers_zone(gateways, managed, page):
     at_s = int(time.time()) + 86_400
     change(managed, "add", expires=f"@{at_s}")
@@ -234,7 +234,7 @@ def test_the_editor_sends_only_what_was_changed_and_reads_dates_in_the_browsers_
     page.call("Emulation.setTimezoneOverride", timezoneId="")
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_refusal_keeps_the_input(managed, page):
     change(managed, "add")
     page.open(managed)
@@ -243,7 +243,7 @@ def test_a_refusal_keeps_the_input(managed, page):
     assert page.ask("[$('edit').open, $('edit-label').value]") == [True, "Reception"]
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("lost_by", ["the node", "the browser"])
 def test_an_unknown_outcome_is_shown_as_that(gateways, managed, page, monkeypatch, lost_by):
     async def lose(*_):

@@ -15,7 +15,7 @@ from tests.page.rig import ENDPOINT, KEY, MARKUP, SEALED, ask, listed, put, with
 from tests.support.fake_node import first_map
 from tests.support.page_events import event
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 FIT = {"clients": {}, "fitness": "healthy", "traffic": {"is_answering": False, "unanswered_clients": 0}}
 HOLDS = {"address": {"state": "announced", "epoch": 1, "problem": None}}

@@ -47,7 +47,7 @@ def commit(address, draft):
     return change(address, "commit-key", ticket=draft["ticket"])
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_command_never_replaces_the_operators_key_before_it_has_delivered_it(gateways):
     gateways.run("wireguard", "add", "alice")
     before = table(gateways)
@@ -136,7 +136,7 @@ def verdict_becomes(page, verdict):
     page.until(f"$('effect').firstElementChild.textContent === '{verdict}'")
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_dialog_says_whether_its_file_is_in_effect(gateways, managed, page):
     change(managed, "add")
     before = table(gateways)
@@ -160,7 +160,7 @@ def test_the_dialog_says_whether_its_file_is_in_effect(gateways, managed, page):
     assert (alice(gateways).key, page.text("#own-key"), page.problems) == (key, "", [])
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_operator_has_the_file_when_the_tunnel_drops(gateways, at_home, page, tmp_path):
     page.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
     page.open(at_home)
@@ -184,7 +184,7 @@ def test_the_operator_has_the_file_when_the_tunnel_drops(gateways, at_home, page
     assert page.problems == []
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_page_warns_before_it_cuts_off_the_operator(gateways, at_home, page):
     gateways.run("wireguard", "add", "bob")
     before = table(gateways)

@@ -22,7 +22,7 @@ from tests.support.fake_cluster import cli
 from tests.support.fake_node import NOW_MS
 from tests.support.page_events import T0, event
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster

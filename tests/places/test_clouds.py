@@ -7,7 +7,7 @@ from tests.places.apis import Ec2, Hetzner
 from tests.places.cloud import API, PUBLIC, Cloud, install_program, recipe_settings
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 def on_aws(stack, tmp_path, heading, gateways=("vpn-1", "vpn-2")):

@@ -20,7 +20,7 @@ from tests.wireguard.documented import ROOT
 from tests.wireguard.example_network import ExampleNetwork
 from tests.wireguard.rig import sh
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="this needs root")]
+pytestmark = [pytest.mark.real_clock, pytest.mark.skipif(os.geteuid() != 0, reason="this needs root")]
 
 PAGE = (ROOT / "docs/run/containers.md").read_text()
 INIT = shlex.split(re.search(r"^raftstore (init .*\\\n.*)", PAGE, re.MULTILINE)[1].replace("\\\n", ""))

@@ -18,7 +18,7 @@ from tests.wireguard.documented import ROOT
 from tests.wireguard.example_network import ExampleNetwork
 from tests.wireguard.rig import sh
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(1_200)]
 
 PAGE = (ROOT / "docs/run/containers.md").read_text()
 BUILD, INIT, SECRETS, WITNESS, GATEWAY, BOOTSTRAP = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)

@@ -8,7 +8,7 @@ from raftstore.wireguard.modes.announce import REPETITION
 from tests.places.apis import Ec2, Hetzner
 from tests.places.cloud import install_program, recipe_settings
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 def runner(host, program, environment):

@@ -171,7 +171,7 @@ async def until_session(path: DataPath, session_id: str, condition: Callable[[Se
         session = await path.node.get(session_id)
         return session if condition(session) else None
 
-    # A busy machine can cause an election.
+    # The fault of the test may have caused an election.
     return await until(fitting, f"{session_id} fulfils {condition}", poll_s=POLL_S, forgiven=(Unavailable,))
 
 

@@ -11,7 +11,7 @@ IS_THOROUGH = bool(os.environ.get("RAFTSTORE_THOROUGH"))
 SMALL_LOG = Limits(segment_bytes=2 << 20)
 SMALL_STORAGE = {"disk_free_min_bytes": 0, "wal_segment_bytes": SMALL_LOG.segment_bytes}  # [storage] in cluster.conf
 
-# For nodes that run as processes. They share the CPUs and the disk with all other tests, so a stall of half a second
+# For nodes on the real clock. They share the CPUs and the disk with all other tests, so a stall of half a second
 # must start no election. The lease is still short, because most of these tests wait for one to expire.
 BUSY_TIMING = {
     "lease_ttl_ms": 2_400,

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
 import uvloop
 
 from raftstore.config import ApiEndpoint, ClusterConfig
@@ -124,7 +125,10 @@ class Pki:
         return TlsContexts(self.files("vpn-1"), "test", "vpn-1")
 
 
-LOOPS = [asyncio.new_event_loop, uvloop.new_event_loop]  # asyncio's loop, and the one that nodes use.
+LOOPS = [
+    pytest.param(asyncio.new_event_loop, id="asyncio"),
+    pytest.param(uvloop.new_event_loop, id="uvloop", marks=pytest.mark.real_clock),  # the one that nodes use
+]
 
 
 def run_on(loop_factory: Callable[[], asyncio.AbstractEventLoop], work: Coroutine[Any, Any, None]) -> None:

@@ -16,8 +16,6 @@ from raftstore.testing.files import free_ports, write_cluster
 from raftstore.testing.waiting import until
 
 HOLDERS = {"operator": ("operator",), "alice": ("operator",), "radius": ("gateway", "vpn-1")}
-# Commands are refused during an election, so a stall of the test's process must not start one.
-TIMING = {"lease_ttl_ms": 4_500, "election_timeout_min_ms": 1_500, "election_timeout_max_ms": 2_000}
 
 
 class Site:
@@ -34,7 +32,7 @@ class Site:
         }
         for node_id, address in public_addresses.items():
             tables[node_id]["public_address"] = address
-        self.config = write_cluster(self.here, tables, timing=TIMING, **settings)
+        self.config = write_cluster(self.here, tables, **settings)
         ca = Issued.read(self.here / "ca.pem", self.here / "ca.key")
         for name, role in HOLDERS.items():
             issue_client(ca, "local", name, *role).write(self.here / f"{name}.pem", self.here / f"{name}.key")

@@ -66,6 +66,7 @@ def test_an_operator_writes_bundles(tmp_path):
     assert (tmp_path / "gw" / "vpn-2.bundle").exists()
 
 
+@pytest.mark.real_clock
 async def test_an_operator_saves_a_snapshot_of_a_node_on_linux(tmp_path):
     async with LocalProcesses(1) as nodes:
         for command in ("session create alice --ttl 1h --node vpn-1", f"snapshot save {tmp_path}/a.snap"):

@@ -8,8 +8,12 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import wait_until
+
+pytestmark = pytest.mark.real_clock
 
 PROCESS = """
 import logging, sys, threading

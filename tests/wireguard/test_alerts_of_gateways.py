@@ -18,7 +18,7 @@ from raftstore.testing.network import Site
 from raftstore.testing.waiting import until
 from tests.support.prometheus import Recording, promtool
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 # A lease that expires because the machine is busy would rightly page.
 TIMING = {"lease_ttl_ms": 5_000, "election_timeout_min_ms": 800, "election_timeout_max_ms": 1_200}

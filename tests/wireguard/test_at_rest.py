@@ -20,7 +20,7 @@ from tests.support.foreign_programs import add_tcx_program
 from tests.wireguard.host_checks import STATE
 from tests.wireguard.remote import some_key
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 NOTIFIED = [
     "cd /proc/sys/net; for v in 1 0; do echo $v | tee ipv4/ip_forward ipv6/conf/all/forwarding; done",

@@ -15,7 +15,7 @@ from raftstore.testing.waiting import until
 from raftstore.wireguard.clients.expiry import expiring, expiry_of
 from tests.support.effort import BUSY_TIMING
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 WAIT_S = 90
 

@@ -17,6 +17,8 @@ from raftstore.wireguard.kernel import next_hops
 from tests.wireguard.remote import Remote
 from tests.wireguard.rig import sh
 
+pytestmark = pytest.mark.real_clock
+
 ROUTERS = {4: "203.0.113.201", 6: "fd01::201"}  # the host `near`
 FAR = {4: "198.51.100.7:1", 6: "[2001:db8::7]:1"}
 
@@ -78,7 +80,6 @@ def test_an_ip_failure_is_not_a_missing_route(lone, monkeypatch):
         checker(lone.first, {"alice": NOWHERE._replace(remote=FAR[4])})()
 
 
-@pytest.mark.slow
 def test_the_counters_show_a_client_whose_responses_an_output_filter_drops(lone):
     gateway, counters = lone.first, CounterWatch()
     gateway.start()

@@ -15,7 +15,7 @@ from raftstore.testing.waiting import until
 from raftstore.wireguard.clients import entry as clients
 from tests.support.effort import BUSY_TIMING
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 async def until_all_say(site, node_ids, condition):

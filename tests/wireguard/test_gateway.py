@@ -16,6 +16,8 @@ from raftstore.wireguard.clients import entry as clients
 from tests.support.effort import BUSY_TIMING
 from tests.wireguard.polling import PATIENCE_S, until_told
 
+pytestmark = pytest.mark.real_clock
+
 # With this drift, more than a second passes between one gateway stopping and the next one starting.
 TIMING = BUSY_TIMING | {"max_clock_drift_ppm": 200_000}
 LOST_IN_A_ROW = 10  # a small fraction of what even a busy machine sends in that time

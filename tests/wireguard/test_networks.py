@@ -17,7 +17,7 @@ from tests.wireguard.example_network import CLIENT, SERVERS, SITE_HOST, VIRTUAL_
 from tests.wireguard.rig import sh
 from tests.wireguard.running_network import RunningNetwork
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 CONNTRACKD_UNIT = Path("/lib/systemd/system/conntrackd.service")
 

@@ -17,7 +17,7 @@ from tests.wireguard.documented import start
 from tests.wireguard.example_network import SERVERS
 from tests.wireguard.running_network import RunningNetwork
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 @pytest.fixture

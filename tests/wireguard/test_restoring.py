@@ -15,7 +15,7 @@ from raftstore.wireguard.kernel.return_path import UNANSWERED_POLLS
 from tests.wireguard.host_checks import STATE
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 DAMAGE = [
     "cd /proc/sys/net; for v in 1 0; do echo $v | tee ipv4/ip_forward ipv6/conf/all/forwarding; done",

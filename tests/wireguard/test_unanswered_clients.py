@@ -15,7 +15,7 @@ from raftstore.testing.network import INSIDE, GatewayNetwork
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 WAIT_S = 90
 ASK_EVERY_S = 0.2

@@ -16,7 +16,7 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.support.effort import BUSY_TIMING
 from tests.wireguard.remote import some_key
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 WAIT_S = 90
 

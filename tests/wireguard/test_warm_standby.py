@@ -23,7 +23,7 @@ from raftstore.wireguard.probe import packets
 from raftstore.wireguard.probe.protocol import Initiator
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 OUTER = {4: "203.0.113.1", 6: "fd01::1"}  # of the gateway
 INNER = {4: "10.20.0.1", 6: "fd02::1"}

@@ -13,12 +13,9 @@ from examples.session_vpn.server import IDLE_S, Server, public_address
 from raftstore import SessionHost, local_cluster
 from raftstore.testing.files import default_ids, free_ports
 from raftstore.testing.waiting import until
-from tests.support.effort import BUSY_TIMING
 
 ALICE = User("alice", os.urandom(32), IPv4Address("10.9.0.2"))
 KEYS = NodeKeys(os.urandom(32), {"alice": ALICE})
-# No lease lapses, and a busy machine causes no election, so only the test changes a binding.
-STEADY = {"lease_ttl_ms": 60_000, "election_timeout_min_ms": 1_000, "election_timeout_max_ms": 1_500}
 
 
 def of_kind(messages, kind):
@@ -79,7 +76,7 @@ class WatchedClient(Client):
         return self.node
 
     async def arrive_at(self, node):
-        """Ask this node until it serves. A busy machine can make a request fail."""
+        """Ask this node until it serves. A request fails while the cluster takes over."""
         former = self.channel
         async with asyncio.timeout(60):
             while self.channel is former or self.node != node:
@@ -99,11 +96,11 @@ async def watched_client(nodes=()):
 
 
 @contextlib.asynccontextmanager
-async def three_servers(idle_s=IDLE_S, timing=BUSY_TIMING, **settings):
+async def three_servers(idle_s=IDLE_S, **settings):
     """Yield the servers, and a client that has logged in at the first one."""
     ports = zip(default_ids(3), free_ports(3), strict=True)
     tables = {node_id: {"public_address": f"127.0.0.1:{port}"} for node_id, port in ports}
-    async with local_cluster(tables, timing=timing, **settings) as nodes:
+    async with local_cluster(tables, **settings) as nodes:
         with contextlib.ExitStack() as stack:
             servers = [EmbeddedServer(node, idle_s) for node in nodes.values()]
             for server in servers:

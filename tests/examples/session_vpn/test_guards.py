@@ -8,7 +8,7 @@ import pytest
 from examples.session_vpn import cookies
 from examples.session_vpn.protocol import BadPacket, Bound, Hello, Login, Reconnect, Refused, encode, prove, sign
 from raftstore.testing.waiting import until
-from tests.examples.session_vpn.rig import ALICE, STEADY, last, of_kind, three_servers, watched_client
+from tests.examples.session_vpn.rig import ALICE, last, of_kind, three_servers, watched_client
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -27,7 +27,7 @@ async def answers_to(client, server, *requests):
 
 async def test_a_request_without_a_valid_mac_gets_no_answer():
     """Not even the refusal that the session has ended, which an attacker could replay in the user's next session."""
-    async with three_servers(timing=STEADY) as (servers, client):
+    async with three_servers() as (servers, client):
         server = servers[0]
         await server.tunnels["alice"].handle.logout()
         cookie = (await client.challenge_from(server.address)).cookie
@@ -41,7 +41,7 @@ async def test_a_request_without_a_valid_mac_gets_no_answer():
 
 
 async def test_a_recorded_refusal_does_not_end_a_later_session():
-    async with three_servers(timing=STEADY) as (servers, client), watched_client() as laptop:
+    async with three_servers() as (servers, client), watched_client() as laptop:
         await servers[0].tunnels["alice"].handle.logout()
         client.ask(servers[0].address)
         await until(lambda: client.end)
@@ -53,7 +53,7 @@ async def test_a_recorded_refusal_does_not_end_a_later_session():
 
 @pytest.mark.parametrize("kind", [Login, Reconnect])
 async def test_a_copy_that_arrives_first_does_not_move_the_session_to_its_address(kind):
-    async with three_servers(timing=STEADY) as (servers, client), watched_client() as copier:
+    async with three_servers() as (servers, client), watched_client() as copier:
         server = servers[1]
         cookie = (await client.challenge_from(server.address)).cookie
         if kind is Login:
@@ -66,7 +66,7 @@ async def test_a_copy_that_arrives_first_does_not_move_the_session_to_its_addres
 
 
 async def test_a_second_login_takes_the_inner_address_from_the_first_and_has_a_new_key():
-    async with three_servers(timing=STEADY) as (servers, client), watched_client() as laptop:
+    async with three_servers() as (servers, client), watched_client() as laptop:
         await laptop.arrive_at(servers[1].address)
         assert await answers_to(client, servers[0], client.channel.encrypt(b"from 10.9.0.2")) == []
         assert laptop._session_key != client._session_key
@@ -76,7 +76,7 @@ async def test_a_second_login_takes_the_inner_address_from_the_first_and_has_a_n
 
 
 async def test_a_replayed_request_gets_no_answer_even_from_its_own_address():
-    async with three_servers(timing=STEADY) as (servers, client):
+    async with three_servers() as (servers, client):
         await client.arrive_at(servers[0].address)
         recorded = [last(client.sent, Login), last(client.sent, Reconnect)]
         handle = servers[0].tunnels["alice"].handle
@@ -86,7 +86,7 @@ async def test_a_replayed_request_gets_no_answer_even_from_its_own_address():
 
 
 async def test_a_superseded_reconnect_evicts_no_client():
-    async with three_servers(timing=STEADY) as (servers, client):
+    async with three_servers() as (servers, client):
         cookie = (await client.challenge_from(servers[2].address)).cookie
         delayed = sign(Reconnect("alice", cookie, 1, prove(client._session_key, cookie)), ALICE.key)
         await client.arrive_at(servers[1].address)
@@ -96,7 +96,7 @@ async def test_a_superseded_reconnect_evicts_no_client():
 
 
 async def test_a_challenge_is_no_larger_than_its_hello():
-    async with three_servers(timing=STEADY) as (servers, client):
+    async with three_servers() as (servers, client):
         challenge = await client.challenge_from(servers[0].address)
         assert len(encode(challenge)) <= len(encode(last(client.sent, Hello)))
         assert await answers_to(client, servers[0], sign(Hello("alice", b""), ALICE.key)) == []

@@ -16,7 +16,7 @@ from raftstore.testing.files import loopback_nodes, write_cluster
 from raftstore.testing.waiting import until
 from tests.examples.session_vpn.rig import WatchedClient
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 STEPS = (
     "alice logs in",

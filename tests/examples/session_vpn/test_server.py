@@ -7,13 +7,13 @@ import pytest
 from examples.session_vpn.protocol import Bound, Data, Login, Reconnect, Refused, Welcome, encode, sign
 from raftstore import SessionState
 from raftstore.testing.waiting import until
-from tests.examples.session_vpn.rig import ALICE, STEADY, last, of_kind, three_servers
+from tests.examples.session_vpn.rig import ALICE, last, of_kind, three_servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 async def test_a_replayed_packet_is_not_passed_under_its_own_binding_or_the_next():
-    async with three_servers(timing=STEADY) as (servers, client):
+    async with three_servers() as (servers, client):
         owner = servers[0]
         client.send(b"once")
         packet = client.sent[-1]
@@ -26,7 +26,7 @@ async def test_a_replayed_packet_is_not_passed_under_its_own_binding_or_the_next
 
 
 async def test_a_drained_node_sends_the_client_to_the_owner():
-    async with three_servers(timing=STEADY) as (servers, client):
+    async with three_servers() as (servers, client):
         drained = servers[0]
         await client.open_socket()  # So it misses the next owner, which contacts its previous address.
         await drained.node.drain()
@@ -38,7 +38,7 @@ async def test_a_drained_node_sends_the_client_to_the_owner():
 
 
 async def test_a_client_whose_earlier_login_commits_last_follows_it():
-    async with three_servers(timing=STEADY) as (servers, client):
+    async with three_servers() as (servers, client):
         first_key = client._session_key
         cookie = (await client.challenge_from(servers[1].address)).cookie
         client.transmit(sign(Login("alice", cookie, client._public_key), ALICE.key), servers[1].address)
@@ -48,7 +48,7 @@ async def test_a_client_whose_earlier_login_commits_last_follows_it():
 
 
 async def test_a_session_that_arrives_for_a_removed_user_is_detached():
-    async with three_servers(timing=STEADY) as (servers, _):
+    async with three_servers() as (servers, _):
         for server in servers[1:]:
             server._users = {}
         await servers[0].node.drain()
@@ -62,7 +62,7 @@ async def test_a_session_that_arrives_for_a_removed_user_is_detached():
 
 
 async def test_the_value_holds_the_key_only_in_sealed_form():
-    async with three_servers(timing=STEADY) as (servers, client):
+    async with three_servers() as (servers, client):
         session = await servers[2].host.get("alice")
         assert servers[2]._seal.open(session.value, "alice") == client._session_key
         assert client._session_key not in session.value
@@ -91,7 +91,7 @@ async def test_an_idle_client_is_served_after_an_outage_and_a_partition_under_ne
 
 async def test_a_session_is_renewed_while_its_client_is_active_and_ends_afterwards():
     sessions = {"ttl_default_ms": 6_000, "reattach_window_ms": 500}
-    async with three_servers(idle_s=3.0, timing=STEADY, sessions=sessions) as (servers, client):
+    async with three_servers(idle_s=3.0, sessions=sessions) as (servers, client):
         node = servers[0].node
         ends = set()
         async with asyncio.timeout(60):

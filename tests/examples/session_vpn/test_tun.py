@@ -16,7 +16,7 @@ from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 NODES = default_ids(3)
 EXAMPLE = [sys.executable, "-m", "examples.session_vpn"]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+import pytest
+
 from raftstore.gateway import NOWHERE
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes import balanced
@@ -142,6 +144,7 @@ async def test_a_client_that_completes_a_handshake_before_it_has_a_session_ends_
         await until(lambda: carrier(paths, name) is second)
 
 
+@pytest.mark.real_clock
 async def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_that_was_never_heard(monkeypatch):
     """The drain polls constantly, so it also sees the client in mid-move, frozen and unbound."""
     monkeypatch.setattr("raftstore.store.node.moves.drain.FETCH_POLL_S", 0)

@@ -27,7 +27,7 @@ def printed(figures):
     return capture.get()
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_handful_of_clients_is_imported_listed_and_taken_over(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)
@@ -43,7 +43,7 @@ def test_a_handful_of_clients_is_imported_listed_and_taken_over(tmp_path):
     assert "clients that moved" in printed(figures)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_cost_of_probes_is_the_difference_of_two_sites(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)
@@ -102,6 +102,7 @@ def test_what_the_machine_lacks_is_named(tmp_path, monkeypatch):
     assert (found.is_met, found.note) == (None, "there is no /dev/net/tun")
 
 
+@pytest.mark.real_clock
 def test_the_gate_is_measured_only_with_packets_that_pass_it(tmp_path, monkeypatch):
     if why := gateways.why_no_tunnel() or gateways.why_no_namespaces():
         pytest.skip(why)

@@ -96,7 +96,7 @@ def test_a_run_is_reported_as_a_table_and_as_json(tmp_path: Path) -> None:
     assert "bench.json" in text
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_run_is_drawn(tmp_path: Path) -> None:
     """If matplotlib is installed, the benchmark writes a PNG."""
     assert plot.write(made_up(), tmp_path / "bench.png") == ""

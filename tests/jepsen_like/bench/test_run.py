@@ -27,7 +27,7 @@ from jepsen_like.cli import main
 from raftstore.testing.child import python_environment
 from raftstore.testing.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 SECONDS = 0.05
 INTERRUPT_WAIT_S = 30

@@ -154,7 +154,7 @@ def test_its_size_is_chosen_by_the_number_of_sessions() -> None:
     assert quick.estimate_seconds < TRIALS["scale"].estimate_seconds
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_trial_at_its_smallest_finds_everything(short_directory: Path) -> None:
     """Runs all phases on real nodes: fill, compare, snapshots, expiry, drain and restarts. Every row has a value."""
     said: list[str] = []

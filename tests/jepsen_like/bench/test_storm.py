@@ -56,7 +56,7 @@ def test_only_the_gateways_have_a_low_limit_on_clients() -> None:
     assert ended.exit_code == 254 and "for the gateways part" in ended.output
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 async def test_a_dropped_client_is_counted_and_comes_back() -> None:
 
     async def is_back() -> dict[str, Any] | None:
@@ -76,7 +76,7 @@ async def test_a_dropped_client_is_counted_and_comes_back() -> None:
     assert counts["own"]["dropped"] == 1 and counts["own"]["drops"] == {"NEW_LOGIN": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize(("death", "survivors"), [("node", 6), ("leader", 6), ("worker", 8), ("embedded", 2)])
 async def test_all_clients_return_after_each_kind_of_death(death: str, survivors: int) -> None:
     trial = storm.Storm(client_counts=(21,), kills=1, deaths=(death,), idle_clients=6, spread_seconds=0.1)
@@ -88,7 +88,7 @@ async def test_all_clients_return_after_each_kind_of_death(death: str, survivors
     assert all(finding.measured is not None for finding in result.findings)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 async def test_the_pause_is_measured_until_the_other_worker_has_every_session() -> None:
     trial = lost_worker.LostWorker(client_counts=(50,), kills=1, idle_clients=5)
     with scratch_directory() as directory:

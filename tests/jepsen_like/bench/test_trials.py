@@ -18,7 +18,7 @@ from jepsen_like.bench.targets import lease_watch
 from jepsen_like.bench.trials import close_calls, idle, minority, numbers, outage, soak
 from jepsen_like.bench.trials.base import Trial, TrialResult
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 @pytest.fixture

@@ -104,7 +104,7 @@ def test_an_import_error_shows_only_the_users_lines(tmp_path):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize(
     ("name", "expected"),
     [("NoDevice", ["in prepare", "there is no wg0"]), ("Whole", ["return int(entry)", "ever served", "--entry"])],
@@ -124,7 +124,7 @@ def test_the_readme_program_passes():
     assert CliRunner().invoke(main, ["analyze", "store/latest"]).exit_code == 254
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_release_that_returns_too_early_is_caught_with_the_command_to_reproduce_it():
     status, said = run(f"{USERS}:ReleasesTooEarly", "--seed", "7", "--entry", "{name} x")
     assert status == 1, said
@@ -132,7 +132,7 @@ def test_a_release_that_returns_too_early_is_caught_with_the_command_to_reproduc
     assert f"check {USERS}:ReleasesTooEarly --entry '{{name}} x' --time-limit 30 --seed 7\n" in said
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_ctrl_c_leaves_no_process():
     with begin(f"{USERS}:Correct") as process:
         next(line for line in process.stdout if " of vpn-" in line)

@@ -14,7 +14,7 @@ from jepsen_like.check import Convicted, CouldNotCheck
 from jepsen_like.check.fixture import check_gateway  # noqa: F401 - a fixture
 from tests.jepsen_like.check import checked_gateways as users
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 HOOK = Path(__file__).with_name("checked_hook")
 

@@ -16,6 +16,8 @@ from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.cluster.proxy import Shape
 from raftstore.system.programs import CommandError
 
+pytestmark = pytest.mark.real_clock
+
 NODES = ["n1", "n2", "n3"]
 ARRIVES_S = 3.0
 QUIET_S = 0.25  # ample time for a packet that is not cut to arrive

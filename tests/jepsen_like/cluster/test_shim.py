@@ -15,6 +15,8 @@ import pytest
 
 from jepsen_like.cluster.shim import Shim, compile_shim
 
+pytestmark = pytest.mark.real_clock
+
 CLOCKS = """
 import json, time
 COARSE = 6  # CLOCK_MONOTONIC_COARSE: a clock that the shim leaves alone

@@ -27,7 +27,7 @@ from jepsen_like.workloads.raftstore_caller import RaftstoreCaller
 NODES = ["n1", "n2", "n3"]
 TAKEOVER_WAIT_S = 30.0
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("light")]
+pytestmark = [pytest.mark.real_clock, pytest.mark.usefixtures("light")]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.jepsen_like.runs_on_disk import history, stopped_simulation, two_owne
 from tests.support import browser as browsers
 from tests.support.browser import Browser
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(browsers.path() is None, reason=browsers.MISSING)]
+pytestmark = [pytest.mark.real_clock, pytest.mark.skipif(browsers.path() is None, reason=browsers.MISSING)]
 
 ON_SCREEN = """
 (() => {

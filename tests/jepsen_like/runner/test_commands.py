@@ -87,6 +87,7 @@ def test_the_verdict_is_the_exit_status(
     assert ("nobody looked" in capsys.readouterr().out) == (valid == "unknown")
 
 
+@pytest.mark.real_clock
 @pytest.mark.usefixtures("light")
 def test_an_unavailable_nemesis_is_reported_and_is_not_a_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With `member` alone, nothing is run and the verdict is unknown. `test-all` lists it as unavailable."""

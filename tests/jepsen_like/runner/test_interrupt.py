@@ -16,7 +16,7 @@ from jepsen_like.commands import UNKNOWN
 from raftstore.testing.child import python_environment
 from raftstore.testing.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 WAIT_S = 60.0
 POLL_S = 0.05

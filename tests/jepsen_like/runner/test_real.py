@@ -18,7 +18,7 @@ from jepsen_like.nemeses.upgrade import NEEDED
 from jepsen_like.runner import Plan, Run
 from raftstore.testing.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 def descendants() -> set[int]:

@@ -50,7 +50,6 @@ SEEDS = {
 }  # fmt: skip
 
 
-@pytest.mark.takes_turns
 @pytest.mark.parametrize(("kind", "seed"), [(kind, seed) for kind, seeds in SEEDS.items() for seed in seeds])
 def test_a_seed_that_has_failed_once_passes(kind, seed):
     """Extras would change the course of a seed that has failed without them."""

@@ -149,7 +149,7 @@ def test_options_that_cannot_work_are_refused(words: str, advice: str) -> None:
     assert (done.exit_code, advice in done.output) == (UNKNOWN, True)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("loss", [0.0, 1.0])
 def test_a_long_link_delays_frames_or_loses_them(loss: float) -> None:
     if why := why_no_laboratory() or ("" if Path("/dev/net/tun").exists() else "there is no /dev/net/tun"):
@@ -166,7 +166,7 @@ def test_a_long_link_delays_frames_or_loses_them(loss: float) -> None:
             received(far)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("masquerades", [False, True], ids=["proxy-arp", "nat"])
 def test_a_power_failure_stops_the_plain_server_and_moves_the_virtual_ip(masquerades: bool, tmp_path: Path) -> None:
     if why := why_no_laboratory():

@@ -15,7 +15,7 @@ from raftstore.testing.devices import uses_kernel
 from raftstore.testing.waiting import wait_until
 from tests.support.effort import BUSY_TIMING
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 @pytest.fixture(autouse=True)

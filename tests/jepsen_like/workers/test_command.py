@@ -12,7 +12,7 @@ from jepsen_like import history
 from jepsen_like.workers.outcome import judge
 from raftstore.testing.child import python_environment
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 def test_real_workers_lose_no_value_through_reloads_kills_and_pauses(tmp_path: Path) -> None:

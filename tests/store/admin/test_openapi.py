@@ -239,7 +239,7 @@ def run_python(*arguments):
     return subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.timeout(900)
 def test_schemathesis_finds_no_response_that_the_document_does_not_allow():
     done = run_python("-m", "tests.store.admin.fuzz_api", "--seed", "1", "--max-examples", "2")
@@ -264,7 +264,7 @@ raise SystemExit(main(["--phases", "coverage", "--seed", "1"], [operations]))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_schemathesis_finds_planted_mismatches():
     """One response has the wrong shape, one request makes the node fail, and one argument is not checked."""
     done = run_python("-c", PLANTED)

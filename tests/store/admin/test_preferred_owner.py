@@ -31,13 +31,12 @@ def id_for(node_id: str, placement: Placement) -> str:
 
 
 def config_in(directory: Path, weights: dict[str, int]) -> ClusterConfig:
-    """A cluster on free loopback ports, which keeps its first leader even if the machine is very busy."""
+    """A cluster on free loopback ports."""
     nodes = [
         {"id": name, "peer": f"127.0.0.1:{port}", "api": f"unix:{directory}/{name}.sock", "weight": weight}
         for (name, weight), port in zip(weights.items(), free_ports(len(weights)), strict=True)
     ]
-    timing = {"election_timeout_min_ms": 3_000, "election_timeout_max_ms": 6_000, "lease_ttl_ms": 12_000}
-    data = {"cluster": "test", "timing": timing, "node": nodes, "storage": SMALL_STORAGE}
+    data = {"cluster": "test", "node": nodes, "storage": SMALL_STORAGE}
     return ClusterConfig.from_dict(data, base_dir=directory)
 
 

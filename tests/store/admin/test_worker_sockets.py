@@ -182,6 +182,7 @@ async def test_a_socket_for_workers_refuses_every_route_of_operators(directory):
             await client.terminate("alice", expected_version=session.state_version, operator=True)
 
 
+@pytest.mark.real_clock
 @as_root
 async def test_a_member_of_the_group_is_a_worker_under_its_own_name(caplog):
     previous_umask = os.umask(0o077)  # as in the unit
@@ -229,6 +230,7 @@ async def test_status_exits_with_6_if_the_group_is_not_admitted(group, prepare, 
         assert f"vpn-1 cannot admit the group of its workers: {why}" in " ".join(status.output.split())
 
 
+@pytest.mark.real_clock
 @as_root
 async def test_a_worker_that_gets_in_refutes_a_closed_directory():
     async with running(worker_group=MEMBER, timing=SHORT_DEADLINE, prepare=lambda base: base.chmod(0o700)) as node:

@@ -18,6 +18,8 @@ from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason, Session
 from tests.store.node.one_node import PATIENCE_S, blocking_node, cancelled_create, config_in
 
+pytestmark = pytest.mark.real_clock
+
 
 def test_a_thread_keeps_a_binding_that_committed_late(tmp_path: Path) -> None:
     """The callback runs in another thread and returns True, so the node owns the session after all."""

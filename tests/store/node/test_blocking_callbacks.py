@@ -20,6 +20,8 @@ from raftstore.types import Reason, Session, SessionState
 from tests.store.node.one_node import PATIENCE_S, blocking_node, config_in
 from tests.support.virtual_cluster import BINDING
 
+pytestmark = pytest.mark.real_clock
+
 T = TypeVar("T")
 
 

@@ -22,7 +22,7 @@ from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
 from raftstore.types import Binding
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 SEGMENT_BYTES = 65_536  # This is so small that the log needs a new segment after about two hundred operations.
 OPS = 400

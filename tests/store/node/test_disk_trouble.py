@@ -20,7 +20,7 @@ from raftstore.store.storage.worker import BACKLOG_BYTES_MAX, BaseStorageWorker
 from raftstore.system.descriptors import RESERVE
 from tests.store.node.one_node import config_in
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 S = 1_000_000_000
 HANGS_AT_S = 10

@@ -18,6 +18,7 @@ from tests.support.node_parts import ME, REQUESTS
 from tests.support.virtual_cluster import BINDING
 
 
+@pytest.mark.real_clock
 async def test_a_drain_distributes_the_sessions_among_the_live_nodes() -> None:
     """The node is marked as draining first, so that no new session arrives."""
     node = SteppedNode()

@@ -22,7 +22,7 @@ from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.store.node.forking_gateway import config_in
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 GATEWAY = Path(__file__).parent / "forking_gateway.py"
 PATIENCE_S = 60

@@ -82,7 +82,7 @@ def output_of(program: str, directory: Path, *, first: str = "") -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @LATE
 @STARTS_LATE_THREADS
 def test_a_blocking_node_starts_after_the_main_thread_has_returned(tmp_path: Path, late: str) -> None:
@@ -90,7 +90,7 @@ def test_a_blocking_node_starts_after_the_main_thread_has_returned(tmp_path: Pat
     assert output_of(f"{late}(lambda: stop_blocking(start_blocking()))", tmp_path) == ["released alice", "stopped"]
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @LATE
 @STARTS_LATE_THREADS
 def test_a_node_starts_after_the_main_thread_has_returned(tmp_path: Path, late: str) -> None:
@@ -107,7 +107,7 @@ def test_a_node_starts_after_the_main_thread_has_returned(tmp_path: Path, late: 
     assert output_of(program, tmp_path) == ["stopped"]
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize(
     "program",
     [
@@ -120,7 +120,7 @@ def test_a_stop_in_atexit_needs_no_new_thread(tmp_path: Path, program: str) -> N
     assert output_of(f"{program}\natexit.register(refuse_threads)", tmp_path)[-1] == "stopped"
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("start", ["start_blocking()", "asyncio.run(start_async())"])
 @pytest.mark.parametrize(
     ("first", "then", "says"),
@@ -145,7 +145,7 @@ def test_a_process_without_threads_is_refused(tmp_path: Path, start: str, first:
     assert says in line
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("end", ["node._bridge.loop.stop", "sys.exit"])
 def test_the_exit_of_the_node_thread_fails_all_waiters(tmp_path: Path, end: str) -> None:
     """Later callers are refused, and a stop returns. Such a node frees nothing, so it gets a process of its own."""

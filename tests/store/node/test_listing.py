@@ -50,7 +50,7 @@ async def all_pages(listings: Listings, limit: int, owner: str | None = None, st
 CHANGE = st.tuples(st.sampled_from(IDS), st.sampled_from(("a", "b", None)))
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @settings(deadline=None, derandomize=True)
 @given(
     begin=st.dictionaries(st.sampled_from(IDS), st.sampled_from("ab")),

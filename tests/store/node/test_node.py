@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from collections.abc import Awaitable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from tests.store.node.one_node import PATIENCE_S, DiskThatFails, blocking_node, 
 from tests.support.virtual_cluster import BINDING
 
 
+@pytest.mark.real_clock
 async def test_the_life_of_a_session_through_the_api(tmp_path: Path) -> None:
     """Each operation adds one to the version, and `owns` follows the state."""
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
@@ -174,12 +176,22 @@ async def test_a_caller_gets_its_binding_before_the_embedder_learns_that_it_is_o
             bound = await node.reattach(session_id, expected_version=1, binding=BINDING)
             news.append(bound.state.name)
 
+        async def together(*calls: Awaitable[object]) -> None:
+            """The node gets all of them before it takes its next step."""
+            may_go_on = threading.Event()
+            if own_thread:
+                node._bridge.inbox.post(may_go_on.wait)
+            answers = asyncio.gather(*calls)
+            await asyncio.sleep(0)
+            may_go_on.set()
+            await answers
+
         await node.create("ended", binding=BINDING)
-        await asyncio.gather(bind("ended"), node.terminate("ended", expected_version=2, operator=True))
+        await together(bind("ended"), node.terminate("ended", expected_version=2, operator=True))
         await until(lambda: len(news) == 2)
         await node.create("left", binding=BINDING)
         with pytest.raises(Rejected):
-            await asyncio.gather(bind("left"), node.detach("left", expected_version=1))
+            await together(bind("left"), node.detach("left", expected_version=1))
         await until(lambda: len(news) == 4)
         assert news == ["ATTACHED", "POLICY", "ATTACHED", "GIVEN_UP"]
 
@@ -211,6 +223,7 @@ async def test_audit_events_are_followed_from_any_number(tmp_path: Path) -> None
             assert numbers == list(range(after + 1, end + 1))
 
 
+@pytest.mark.real_clock
 def test_threads_share_a_blocking_node(tmp_path: Path) -> None:
     """Each method can be called from any thread and returns when it is done."""
     with blocking_node(config_in(tmp_path)) as node:
@@ -355,6 +368,7 @@ async def test_operators_can_change_only_the_level_in_the_map_of_a_sticky_node(t
         assert await node.change_map(wanted) == node.cluster_map() == wanted
 
 
+@pytest.mark.real_clock
 def test_an_embedded_node_serves_the_api_of_cluster_conf(tmp_path: Path) -> None:
     """So the command line can monitor and control it. The API runs on the node's loop, and stops with the node."""
     config = config_in(tmp_path)

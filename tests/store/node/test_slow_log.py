@@ -144,6 +144,7 @@ async def test_a_handler_that_raises_does_not_stop_logging(
     assert handler.messages == ["test"]
 
 
+@pytest.mark.real_clock
 def test_a_forked_child_has_a_log_of_its_own(tmp_path: Path, handler: Gated) -> None:
     """It does not repeat what the parent has queued, and its own node logs."""
 

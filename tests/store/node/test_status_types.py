@@ -14,7 +14,7 @@ from raftstore.status import DrainAnswer, Explanation, GatewayStatus, Status, Tr
 from raftstore.store.admin.metrics import ApiMetrics, describe_metrics
 from raftstore.testing.files import free_ports
 from raftstore.types import Binding, Session, SessionState
-from tests.support.effort import SMALL_STORAGE, with_steady_leader
+from tests.support.effort import SMALL_STORAGE
 
 
 def conforms(value, kind) -> bool:
@@ -39,7 +39,7 @@ def three_nodes(directory: Path, **settings) -> ClusterConfig:
         {"id": f"vpn-{number}", "peer": f"127.0.0.1:{port}", "api": f"unix:{directory}/{number}.sock"}
         for number, port in enumerate(free_ports(3), start=1)
     ]
-    data = {"cluster": "typed", "timing": with_steady_leader({}), "node": nodes, "storage": SMALL_STORAGE, **settings}
+    data = {"cluster": "typed", "node": nodes, "storage": SMALL_STORAGE, **settings}
     return ClusterConfig.from_dict(data, base_dir=directory)
 
 

@@ -2,8 +2,12 @@
 
 import threading
 
+import pytest
+
 from raftstore.store.node.environment import Watchdog
 from tests.support.node_parts import MS, FakeClock
+
+pytestmark = pytest.mark.real_clock
 
 
 def test_the_watchdog_reports_each_stall_once() -> None:

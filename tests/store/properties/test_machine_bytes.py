@@ -32,7 +32,7 @@ from tests.support.machines import (
     state_digest,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 OPS = 10_000
 PARAMS = {"sessions_max": 60, "tombstone_keep_ms": 9_000}

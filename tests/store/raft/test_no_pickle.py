@@ -39,7 +39,7 @@ print("done")
 )
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_cluster_runs_where_unpickling_is_poisoned():
     """Unpickling raises an error here. Three nodes still commit, install a snapshot and restart."""
     run = subprocess.run(

@@ -8,16 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 
 from tests.support.links import Pki
+from tests.support.serving import LOOPS
 
 Main = Callable[[], Awaitable[None]]
 
-LOOPS = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
-
-@pytest.fixture(params=sorted(LOOPS))
+@pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[[Main], None]:
     """Runs a test's coroutine function on a new event loop."""
 
@@ -28,7 +26,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Main], None]:
             asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
             await main()
 
-        with asyncio.Runner(loop_factory=LOOPS[request.param]) as runner:
+        with asyncio.Runner(loop_factory=request.param) as runner:
             runner.run(watched())
         assert not errors
 

@@ -25,7 +25,7 @@ from raftstore.store.transport.sockets import LOOKUPS_MAX, Resolver
 from raftstore.testing.waiting import until
 from tests.support.links import QUICK, Pki, Stranger, linked, make, running
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")

@@ -18,6 +18,8 @@ from tests.wireguard.conftest import made_site
 from tests.wireguard.remote import ADDRESSES, some_key
 from tests.wireguard.rig import sh
 
+pytestmark = pytest.mark.real_clock
+
 NEW_MAC = "02:00:00:00:77:01"
 
 

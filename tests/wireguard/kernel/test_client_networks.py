@@ -16,7 +16,7 @@ from raftstore.wireguard.clients.entry import ClientEntry
 from tests.wireguard.remote import ADDRESSES, Remote, some_key, talk
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 NETWORKS = ("192.168.7.0/24", "fd07::/64", "192.168.9.9/32")
 BEHIND = ("192.168.7.5", "fd07::5", "192.168.9.9")

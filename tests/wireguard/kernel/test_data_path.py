@@ -26,7 +26,7 @@ from raftstore.wireguard.kernel.device import AT_ONCE, Device, Peer
 from raftstore.wireguard.kernel.state import has_link, links
 from tests.wireguard.rig import Site
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 # --- clients that move -----------------------------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ def reconnect(site, client, host):
     client.talk_to(site.net.inside)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @pytest.mark.parametrize("mode", ["shared", "balanced"])
 def test_a_direct_client_is_named_until_it_dials_the_virtual_ip_or_leaves(lone, mode):
     gateway = lone.first
@@ -53,7 +53,7 @@ def test_a_direct_client_is_named_until_it_dials_the_virtual_ip_or_leaves(lone, 
     assert not warnings(gateway)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_clients_that_do_follow_are_not_named(lone, monkeypatch):
     gateway = lone.first
     gateway.start()
@@ -74,14 +74,14 @@ def test_clients_that_do_follow_are_not_named(lone, monkeypatch):
     assert not warnings(gateway)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_behind_a_translating_balancer_each_client_arrives_at_the_gateways_own_address(lone):
     lone.first.start(mode="balanced", address="")
     connect(lone, OWN[4])
     assert not warnings(lone.first)
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_without_ebpf_the_other_ip_version_is_still_noticed(lone, monkeypatch):
     def deny(*_):
         raise BpfDeniedError("this process is not allowed to use BPF")

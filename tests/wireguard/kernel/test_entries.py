@@ -19,7 +19,7 @@ from tests.wireguard.documented import rules_of_the_page
 from tests.wireguard.remote import Remote, some_key, talk
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 RANGES = ("10.8.0.0/24", "fd00:8::/64")  # They are not part of any LAN.
 EVERYTHING = (*RANGES, "172.16.0.0/12", "fd07::/16", "10.20.0.0/16", "fd02::/64")

@@ -20,7 +20,7 @@ from raftstore.wireguard.kernel.firewall.iptables import parse_table
 from raftstore.wireguard.kernel.firewall.model import Packet
 from tests.wireguard.documented import UFW, rules_of_the_page
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 DOCKER = """
     echo 1 > /proc/sys/net/ipv4/ip_forward

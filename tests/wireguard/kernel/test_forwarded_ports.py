@@ -11,7 +11,7 @@ from raftstore.system.programs import which
 from tests.wireguard.documented import FIREWALLS_PAGE, blocks, move, start
 from tests.wireguard.example_network import CLIENT, SERVERS, VIRTUAL_IP, ExampleNetwork
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 ONLY_ANSWERS = """
     iptables -P FORWARD DROP; iptables -A FORWARD -i wg0 -j ACCEPT

@@ -18,7 +18,7 @@ from raftstore.wireguard.kernel import handshake_queue
 from tests.wireguard.messages import INITIATION, forged_data, next_message
 from tests.wireguard.remote import LISTENS, Remote, some_key
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 def fix_window(monkeypatch, size):

@@ -9,7 +9,7 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.wireguard.conftest import made_site
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 PEER = public_key(new_key())
 STATE = """

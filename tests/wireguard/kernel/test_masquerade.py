@@ -19,7 +19,7 @@ from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masq
 from tests.wireguard.documented import ROOT, blocks
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 CHANGED = ["the nftables table inet raftstore-wg0"]
 OWN = {"inner": ("10.20.0.1", "fd02::1"), "outer": ("203.0.113.1", "fd01::1")}

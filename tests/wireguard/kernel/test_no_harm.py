@@ -14,7 +14,7 @@ from raftstore.wireguard.kernel import inspection
 from tests.wireguard.host_checks import NEAR, is_answered
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 PEER = public_key(new_key())
 STATE = """

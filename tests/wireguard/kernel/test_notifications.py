@@ -10,6 +10,8 @@ from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, SWEEP_S, CheckS
 from raftstore.wireguard.kernel.notifications import Notifications, Subject
 from tests.wireguard.rig import sh
 
+pytestmark = pytest.mark.real_clock
+
 SETUP, LEARNED, TUNNEL, FILTERS, FIREWALL, NEIGHBOURS = Subject
 # The first two numbers are route message types, which a filter must not mistake for a device.
 DEVICES = """

@@ -17,7 +17,7 @@ from tests.wireguard.messages import forged_data
 from tests.wireguard.remote import ADDRESSES, LISTENS, Remote, some_key
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 NEAR = {4: "203.0.113.201", 6: "fd01::201"}
 

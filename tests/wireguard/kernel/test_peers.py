@@ -22,7 +22,7 @@ from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key
 from tests.wireguard.remote import ADDRESSES, LISTENS, Remote, some_key, talk
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 NEAR = "203.0.113.201"
 

@@ -13,7 +13,7 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.wireguard.messages import INITIATION, RESPONSE, forged_data, next_message
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 OUTER = {4: ("203.0.113.1", "203.0.113.201"), 6: ("fd01::1", "fd01::201")}  # of the server and of the client
 IN_TUNNEL = ("10.9.0.1", "10.9.0.2")

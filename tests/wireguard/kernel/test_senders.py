@@ -17,6 +17,8 @@ from raftstore.wireguard.kernel import senders
 from raftstore.wireguard.kernel.senders import SenderWatch
 from tests.wireguard.messages import next_message
 
+pytestmark = pytest.mark.real_clock
+
 GATEWAY = {4: "203.0.113.1", 6: "fd01::1"}
 NEAR = {4: "203.0.113.201", 6: "fd01::201"}
 

@@ -22,7 +22,7 @@ from tests.wireguard.host_checks import NEAR, is_answered
 from tests.wireguard.polling import PATIENCE_S
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 ASKER = ip_address("203.0.113.201").packed
 OWN = ("203.0.113.1", "fd01::1")

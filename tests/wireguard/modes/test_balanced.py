@@ -21,7 +21,7 @@ from tests.wireguard.messages import INITIATION, RESPONSE, forged_data, next_mes
 from tests.wireguard.remote import ADDRESSES, LISTENS, Remote, some_key
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 VIRTUAL_IP = dict(zip((4, 6), SHARED, strict=True))
 OUTER = {4: "203.0.113.{}", 6: "fd01::{}"}

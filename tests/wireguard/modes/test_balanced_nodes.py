@@ -15,7 +15,7 @@ from tests.wireguard.polling import PATIENCE_S, until_told
 from tests.wireguard.remote import Remote
 from tests.wireguard.rig import sh
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 HEALTH_PORT = 8080
 

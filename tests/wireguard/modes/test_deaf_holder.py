@@ -15,7 +15,7 @@ from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
 from tests.wireguard.polling import PATIENCE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 async def test_a_holder_that_no_client_answers_passes_the_virtual_ip_on(monkeypatch):

@@ -8,7 +8,6 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-import uvloop
 from click.testing import CliRunner
 
 from raftstore.cli.main import main
@@ -20,12 +19,14 @@ from raftstore.testing.waiting import until, wait_until
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp
 from raftstore.wireguard.modes.announce import run_announce_program
 from raftstore.wireguard.modes.sides import FloatingSide
+from tests.support.serving import LOOPS
 from tests.wireguard.conftest import made_site
 from tests.wireguard.rig import sh
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "announce-route"
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize("address", SHARED)
 def test_lan_hosts_send_only_to_the_holder(tmp_path, address):
     holders = []
@@ -122,7 +123,7 @@ async def test_a_canceled_program_is_killed_with_all_its_children(tmp_path):
     os.close(reader)
 
 
-@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("new_loop", LOOPS)
 def test_so_is_a_program_that_is_canceled_before_asyncio_has_reported_its_start(tmp_path, monkeypatch, new_loop):
     """On a busy machine a program gets far before the next event loop iteration."""
     pipe = tmp_path / "pipe"

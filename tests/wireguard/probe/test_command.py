@@ -13,7 +13,7 @@ from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, new_preshared_key, public_key
 from tests.wireguard.probe.plain_server import OUTER, TUNNEL
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 ALL_PINGS = ("--tunnel-address", ",".join(TUNNEL.values()), "--ping", INSIDE[0], "--ping", INSIDE[1])
 BRIEFLY = ("--timeout", "400ms")  # for probes in which no step can pass

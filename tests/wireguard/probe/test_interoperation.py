@@ -15,7 +15,7 @@ from raftstore.wireguard.probe import packets
 from raftstore.wireguard.probe.protocol import CookieReceived, Established
 from tests.wireguard.probe.plain_server import TUNNEL
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 
 def answer(udp, initiator, datagram):

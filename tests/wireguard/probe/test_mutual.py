@@ -23,7 +23,7 @@ from tests.wireguard.example_network import SERVERS, VIRTUAL_IP
 from tests.wireguard.rig import sh
 from tests.wireguard.running_network import RunningNetwork
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 KEYS = {
     "address": VIRTUAL_IP,

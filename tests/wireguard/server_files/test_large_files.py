@@ -64,7 +64,7 @@ def stripped(text, directory):
     return subprocess.run([*as_root, "wg-quick", "strip", path], capture_output=True, text=True, check=True).stdout
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 @needs_wg_quick
 @pytest.mark.timeout(900)
 def test_wg_quick_reads_an_export_of_10_000_clients(tmp_path):

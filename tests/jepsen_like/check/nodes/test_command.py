@@ -18,7 +18,7 @@ def faults_that_counted(said):
     return sorted(re.findall(r"^ *[\d.]+ s  (.*) of .*\n(?! *That showed nothing)", said, re.MULTILINE))
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
     status, said = check(tmp_path, "--ping-previous")
     assert status == 0, said
@@ -33,7 +33,7 @@ def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
     assert re.search(r"serving client-\d", (run / "vpn-1.log").read_text())
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_the_example_is_valid_with_two_workers_for_each_node(tmp_path):
     status, said = check(tmp_path, "--ping-previous", node=NODE_WITH_WORKERS)
     assert status == 0, said
@@ -43,7 +43,7 @@ def test_the_example_is_valid_with_two_workers_for_each_node(tmp_path):
     assert max(len(set(re.findall(r"worker (\d+): serving client-", log))) for log in logs) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_probes_that_share_a_session_get_no_verdict(tmp_path):
     status, said = check(tmp_path, probe=PROBE.replace("{client}", "client-1"))
     assert status == 2, said

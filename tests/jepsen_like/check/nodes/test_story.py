@@ -69,7 +69,7 @@ async def test_a_probe_that_breaks_its_protocol_is_named(script, said, tmp_path,
         await started.close()
 
 
-@pytest.mark.slow
+@pytest.mark.real_clock
 def test_a_probe_that_never_sees_service_gets_no_verdict(tmp_path):
     status, said = check(tmp_path, probe="sh -c 'while read line; do echo no; done'")
     assert status == 2

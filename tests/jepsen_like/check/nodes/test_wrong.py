@@ -9,7 +9,7 @@ from jepsen_like.check.faults import DRAIN, PAUSE
 from jepsen_like.check.nodes.schedule import plan
 from tests.jepsen_like.check.nodes.node_checks import PROBE, check, with_wrong_workers, wrong
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real_clock
 
 # A drain is the shortest fault, and it leaves each idle client to `on_arrival`.
 DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == DRAIN))

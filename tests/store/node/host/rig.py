@@ -33,7 +33,7 @@ def address():
 
 
 class Server:
-    """A node and its host. Calls get a generous timeout, because the machine may be busy."""
+    """A node and its host. Calls get a timeout that outlasts an election and a lease."""
 
     def __init__(self, node, *, reaches_clients=False, is_worker=False, **options):
         self.node = node

@@ -392,6 +392,7 @@ async def test_a_close_that_the_cluster_cannot_record_is_reported_and_keeps_the_
         assert fenced[0] == "DETACHED"
 
 
+@pytest.mark.real_clock
 def test_threads_get_the_same_handles_and_a_callback_may_call_the_host():
     with blocking_local_cluster(3, timing=CALM) as nodes:
         closed = []

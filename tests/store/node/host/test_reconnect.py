@@ -27,6 +27,7 @@ async def test_a_reconnect_at_the_same_node_ends_the_previous_handle(is_worker):
             assert not new and new.reason == "REPLACED"
 
 
+@pytest.mark.real_clock
 async def test_random_nonces_work_in_any_order_and_a_move_starts_no_new_life():
     async with servers() as all_of_them:
         first = await all_of_them[0].login(value=b"key")

@@ -86,6 +86,7 @@ async def test_a_logout_waits_for_on_release_beyond_its_timeout(is_worker):
         assert (await server.node.get("alice")).state is SessionState.TERMINATED
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize("kind", ["node", "host", "worker", "async worker"])
 def test_a_call_after_a_fork_in_c_names_the_parent(tmp_path, kind):
     """Such a fork skips Python's hooks, as uWSGI does."""

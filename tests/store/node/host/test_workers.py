@@ -53,6 +53,7 @@ async def test_a_stuck_worker_loses_only_its_own_sessions_and_is_notified_before
         assert await worker.ask("deadline") == {"event": "release", "handle": 1, "reason": "WORKER_LOST"}
 
 
+@pytest.mark.real_clock
 async def test_a_session_changes_workers_only_after_its_release():
     may_release = asyncio.Event()
 
@@ -167,6 +168,7 @@ async def test_a_worker_connects_again_after_its_node_has_restarted(tmp_path):
     await host.stop()
 
 
+@pytest.mark.real_clock
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_threads_get_the_same_handles_and_a_forked_child_gets_none(tmp_path):
     with blocking_node(config_in(tmp_path), api=True):

@@ -1,0 +1,78 @@
+"""Decides which tests are quick, and runs only those unless more are asked for.
+
+A test is slow if it has the marker `slow` or `real_clock`, or if tests/expensive.txt lists it. Plain `pytest` leaves
+those out. It runs them if files or folders are named, or if `-m` selects them. So `pytest tests` runs all, and
+`pytest -m slow` runs the rest.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import zlib
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+EXPENSIVE = ROOT / "tests" / "expensive.txt"
+TURNS = 3  # With --turn, one in this many of the tests that take turns runs.
+
+MARKED_AS_A_WHOLE = re.compile(r"^pytestmark = \[?pytest\.mark\.(slow|real_clock)\b", re.MULTILINE)
+
+
+@functools.cache
+def expensive() -> frozenset[str]:
+    """The entries of the list. Each is a file, a test function, or one case of it."""
+    return frozenset(line for line in EXPENSIVE.read_text().splitlines() if line and not line.startswith("#"))
+
+
+def names_of(nodeid: str) -> set[str]:
+    """The entries that would include this test."""
+    return {nodeid.partition("::")[0], nodeid.partition("[")[0], nodeid}
+
+
+def names_nothing(config: pytest.Config) -> bool:
+    return config.args_source is not pytest.Config.ArgsSource.ARGS
+
+
+def leaves_out_slow(config: pytest.Config) -> bool:
+    return names_nothing(config) and not config.getoption("markexpr")
+
+
+def has_turn(item: pytest.Item, turn: int) -> bool:
+    return not item.get_closest_marker("takes_turns") or (zlib.crc32(item.nodeid.encode()) + turn) % TURNS == 0
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--turn",
+        metavar="NUMBER",
+        type=int,
+        help="Of the tests against releases before the last, run only the share that this number picks.",
+    )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Skip importing a file if none of its tests would run, because every process imports every collected file."""
+    if leaves_out_slow(config) and collection_path.match("test_*.py"):
+        is_listed = collection_path.relative_to(ROOT).as_posix() in expensive()
+        return is_listed or bool(MARKED_AS_A_WHOLE.search(collection_path.read_text())) or None
+    return None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("real_clock") or names_of(item.nodeid) & expensive():
+        item.add_marker(pytest.mark.slow)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if leaves_out_slow(config):
+        items[:] = [item for item in items if not item.get_closest_marker("slow")]
+    if (turn := config.getoption("turn")) is not None:
+        items[:] = [item for item in items if has_turn(item, turn)]
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if leaves_out_slow(config):
+        terminalreporter.write_line("Slow tests were left out. `pytest -m slow` runs them, `pytest tests` runs all.")
