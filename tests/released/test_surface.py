@@ -17,11 +17,9 @@ HEADINGS = {
 }
 
 
-def look_at(tree, released):
+@functools.cache
+def surface(tree, released):
     return name_facts(tree, released) | answer_facts(tree, released)
-
-
-surface = functools.cache(look_at)
 
 
 def check(lost, accepted):
@@ -34,11 +32,7 @@ def test_nothing_is_lost(release, tree_of):
     released = tree_of(release)
     offered = surface(released, released)
     assert {fact[0] for fact in offered} == HEADINGS
-    lost, accepted = losses(offered, surface(PRESENT, released)), accepted_losses(release)
-    if lost - accepted:
-        # An election on a busy machine can change which keys a response has. A real loss shows up in every run.
-        lost &= losses(look_at(released, released), look_at(PRESENT, released))
-    check(lost, accepted)
+    check(losses(offered, surface(PRESENT, released)), accepted_losses(release))
 
 
 def test_an_accepted_loss_that_no_longer_applies_fails():
