@@ -28,6 +28,7 @@ def pytest_make_parametrize_id(val):
 
 
 def pytest_itemcollected(item):
+    item.add_marker(pytest.mark.real_clock)
     item.add_marker(pytest.mark.timeout(TEST_TIMEOUT_S))
     if any(release.commit in item.name for release in RELEASES[:-1]):
         item.add_marker(pytest.mark.takes_turns)

@@ -14,6 +14,10 @@ def started_by_the_script():
         pytest.fail("These tests mount file systems and boot containers. Start them with tests/systemd/run.")
 
 
+def pytest_itemcollected(item):
+    item.add_marker(pytest.mark.real_clock)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
     """Show the end of each machine's journal if a test fails."""
