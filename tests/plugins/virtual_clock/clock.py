@@ -18,6 +18,9 @@ REAL_MONOTONIC_NS = time.monotonic_ns
 
 READ_NS = 1_000  # Each reading takes this long, so that no two are equal, as on a real clock.
 RESOLUTION_NS = 1_000_000  # Deadlines are rounded up to this, as epoll does, so that close ones share a jump.
+# Timers fire this late, as real ones do. Work takes no time, so otherwise a call that was never woken could sleep until
+# a fraction of a millisecond before its deadline, and still succeed.
+LATE_NS = 1_000_000
 
 
 class Wait:
@@ -61,7 +64,7 @@ class VirtualClock:
     def deadline_ns(self, timeout_s: float | None) -> float:
         if timeout_s is None or timeout_s >= threading.TIMEOUT_MAX:
             return math.inf
-        return math.ceil((self.now_ns() + timeout_s * 1e9) / RESOLUTION_NS) * RESOLUTION_NS
+        return math.ceil((self.now_ns() + timeout_s * 1e9) / RESOLUTION_NS) * RESOLUTION_NS + LATE_NS
 
     def enter(self, thread: threading.Thread) -> None:
         with self._lock:
