@@ -9,7 +9,11 @@ errors in `raftstore.client`, which describe failures between the client and the
 
 from __future__ import annotations
 
+from errno import EACCES, ELOOP, ENAMETOOLONG, ENOTDIR, ENOTSOCK, EPERM, EPROTOTYPE
+
 from raftstore.types import OpId, Reason, Session
+
+_PERMANENT = (EACCES, EPERM, ENOTDIR, ENOTSOCK, EPROTOTYPE, ELOOP, ENAMETOOLONG)
 
 
 class RaftstoreError(Exception):
@@ -131,13 +135,24 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 class Unavailable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
     """This node refused the operation before proposing it. It did not take effect and never will.
 
-    `reason` is the reason code, and `detail` may add a human-readable explanation.
+    `reason` is the reason code, and `detail` may add a human-readable explanation. If a worker could not open its
+    node's socket, the reason is NODE_STOPPING, and `errno` is the operating system's error. Otherwise that is None.
     """
+
+    errno: int | None = None
 
     def __init__(self, reason: Reason, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else str(reason))
         self.reason = reason
         self.detail = detail
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether waiting will not help, because this worker may not open the socket, or its path cannot be one.
+
+        A missing file and a refused connection are not permanent, because that is how a restarting node looks.
+        """
+        return self.errno in _PERMANENT
 
     def as_dict(self) -> dict[str, object]:
         """Return the error as plain JSON types, as the HTTP API sends it."""

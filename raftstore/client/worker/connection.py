@@ -121,6 +121,7 @@ class Connection:
         except OSError as error:
             cause = error.strerror or str(error) or "no answer"
             problem = Unavailable(Reason.NODE_STOPPING, f"cannot reach the node at {self._endpoint}: {cause}")
+            problem.errno = error.errno
         except RaftstoreError as refusal:
             problem = refusal
         if problem is not None and str(problem) != str(self._problem):

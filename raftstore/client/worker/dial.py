@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import socket
 import stat
@@ -43,6 +44,10 @@ def _connect(connection: socket.socket, path: str) -> None:
             connection.connect(reachable)  # On a Unix socket this succeeds or fails immediately.
     except PermissionError as denial:
         raise PermissionError(denial.errno, f"{denial.strerror}; {_way_in(path)}") from None
+    except ConnectionRefusedError:
+        if not stat.S_ISSOCK(os.stat(path).st_mode):  # Linux reports that like the socket of a node that has died.
+            raise OSError(errno.ENOTSOCK, "that path is not a socket") from None
+        raise
 
 
 def _way_in(path: str) -> str:

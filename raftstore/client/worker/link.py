@@ -66,6 +66,7 @@ class NodeLink(Lines):
         self._now_ns = clock.now_ns
         self._observer = observer
         self._until_ns = 0
+        self.is_node_ready = False  # whether the node took new clients when it last granted a deadline
         self._asked_ns: int | None = None  # when the unanswered request for a deadline was sent
         self._why_unrenewed: str | None = None  # why the last attempt did not extend the deadline, if it did not
         self._last_id = 0
@@ -155,6 +156,8 @@ class NodeLink(Lines):
     def _granted(self, asked_ns: int, answer: Message | None) -> None:
         if answer is None:
             return
+        if answer["valid_ms"]:  # A node also grants nothing while it sends many events, which is no reason to leave it.
+            self.is_node_ready = answer.get("ready") is not False
         previous_ns = self._until_ns
         self._take(self._deadline_ns(asked_ns, answer["valid_ms"]))
         is_extended = self._until_ns - previous_ns > _ROUNDING_NS and self.holds()

@@ -21,7 +21,7 @@ from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import NodeLink
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
-from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, TTL_MS, Verified, checked_proof
+from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, REPLACE, TTL_MS, Verified, checked_proof
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle, MakeHandle
 from raftstore.store.node.intake.bridge import Bridge
@@ -37,6 +37,8 @@ _TIMEOUT_MS = ops.Number("timeout_ms", 1, optional=True)
 _VALUE = ops.Value()
 # After these a handle's life is usually over. It is not if the operation failed, or a renewal was in flight.
 _MAY_END_A_LIFE = (LOGOUT, "NEW_LOGIN", "TTL_EXPIRED")
+# An older node refuses these keys, even if they are null. So each is sent only if the caller has used its option.
+_OPTION_OF_NEW_KEY = {"expected_value": "if_unchanged", "replace": "replace"}
 _LOOP_ENDED = object()
 
 _WORKERS: WeakSet[WorkerClient] = WeakSet()  # all workers in this process, so that a forked child can disable them
@@ -147,6 +149,12 @@ class WorkerClient:
         if self._link is not None:
             self._link.forget_after_fork()
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the worker has a deadline, and its node takes new clients. Thread-safe."""
+        link = self._link
+        return link is not None and link.holds() and link.is_node_ready and self.why_unusable() is None
+
     def why_unusable(self) -> Unavailable | None:
         """Return the error that every further call of the host raises, if any. Thread-safe."""
         if self.is_forked:
@@ -180,14 +188,18 @@ class WorkerClient:
         ttl_ms: int | None,
         policy: str | None,
         timeout_ms: int | None,
+        replace: bool,
     ) -> Any:
         """Start a new life of the session, and return its handle."""
         _MAYBE_SESSION_ID.validate(session_id)
         _POLICY.validate(policy)
+        REPLACE.validate(replace)
         fields = _shared_fields(binding, value, ttl_ms, timeout_ms)
         self._enter()
         request = {"op": "login", "session_id": session_id, "policy": policy, **fields}
-        return await self._awaiting_release(Call(request, session_id))
+        if not replace:
+            request["replace"] = False
+        return await self._bind(Call(request, session_id))
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the live session."""
@@ -217,15 +229,19 @@ class WorkerClient:
         of_life = {"session_id": session_id, "created_at_ms": created_at_ms}
         proof = {"counter": counter, "token": encoded(token)}
         request = {"op": "reconnect", **of_life, **proof, **_shared_fields(binding, value, ttl_ms, timeout_ms)}
-        if expected_value is not None:  # A node of an older release refuses this key, even if it is null.
+        if expected_value is not None:
             request["expected_value"] = encoded(expected_value)
         self._enter()
+        return await self._bind(Call(request, session_id))
+
+    async def _bind(self, call: Call) -> Any:
         try:
-            return await self._awaiting_release(Call(request, session_id))
+            return await self._awaiting_release(call)
         except InvalidArgument as mistake:
-            if mistake.field != "expected_value":
+            if mistake.field not in _OPTION_OF_NEW_KEY:
                 raise
-            raise InvalidArgument("if_unchanged", "needs a node of 0.6.0 or later; upgrade the node first") from None
+            problem = "needs a node of 0.6.0 or later; upgrade the node first"
+            raise InvalidArgument(_OPTION_OF_NEW_KEY[mistake.field], problem) from None
 
     async def _awaiting_release(self, call: Call) -> Any:
         """Make a call that may need `on_release` for its session. The caller may be a blocked callback."""

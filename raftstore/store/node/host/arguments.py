@@ -17,6 +17,7 @@ KEEP_ALIVE = ops.Flag("keep_alive")
 RELEASE_VETO = ops.Flag("release_veto")
 BINDING = ops.Transport("binding")
 MAYBE_VALUE = ops.Value(optional=True)
+REPLACE = ops.Flag("replace")
 _COUNTER = ops.Number("counter", 1)
 _IF_UNCHANGED = ops.Flag("if_unchanged")
 

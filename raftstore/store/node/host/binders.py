@@ -35,6 +35,7 @@ from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import FROZEN, to_binding, why_stale
 from raftstore.store.ownership.sweep import as_swept
+from raftstore.store.ownership.transitions import standing
 from raftstore.types import Binding, Reason, Session
 
 if TYPE_CHECKING:
@@ -292,6 +293,30 @@ class Login(Binder):
         request.is_own_version = True
         async with self._long_wait() if self._bindings.unreleased.must_release(self._session_id) else nullcontext():
             await self._commit(request)
+
+
+class FirstLogin(Login):
+    """A login with `replace=False`, which starts a life only if the id has none.
+
+    **It disturbs nobody,** because each step follows a check of the same record, without an `await` between them. So
+    the steps that fetch or end a life are never reached. A life that is over but not swept is only waited for.
+
+    **Of racing calls at most one wins,** because the machine itself refuses to start a life beside another one. The
+    loser then reads the winner's record, and is rejected here.
+    """
+
+    def _check(self, record: SessionRecord | None) -> None:
+        if record is not None and not self._is_over(record):
+            raise Rejected(Reason.SESSION_EXISTS, to_session(record), detail="the id is in use")
+
+    def _is_over(self, record: SessionRecord) -> bool:
+        return standing(self._runtime.machine, record, self._now_ms()) is not None
+
+    def _why_too_early(self, record: SessionRecord) -> Rejected | None:
+        """This does not read the clock again for a life that is not swept yet, because the answer might differ."""
+        if record.state != TERMINATED:
+            return Rejected(Reason.SESSION_EXPIRED, to_session(record), detail="its previous life is still ending")
+        return super()._why_too_early(record)
 
 
 class Reconnect(Binder):

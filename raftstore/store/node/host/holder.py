@@ -10,8 +10,16 @@ from typing import Any
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, Verified, checked_proof
-from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
+from raftstore.store.node.host.arguments import (
+    BINDING,
+    KEEP_ALIVE,
+    MAYBE_VALUE,
+    REPLACE,
+    TTL_MS,
+    Verified,
+    checked_proof,
+)
+from raftstore.store.node.host.binders import Binder, FirstLogin, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.host.slots import Rank, Slot
@@ -70,6 +78,21 @@ class HandleHolder(ABC):
         finally:
             self.calls_in_line -= 1
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the node would take a new session now. Any thread may read this.
+
+        It follows the lease and not the quorum. Otherwise an election would take all nodes out of a load balancer,
+        although calls wait it out.
+        """
+        runtime = self._runtime
+        if not runtime.is_open or runtime.is_draining or runtime.clock.now_ns() >= runtime.owned.own_until_ns:
+            return False
+        me, cluster_map = runtime.machine.nodes.get(runtime.node_id), runtime.machine.cluster_map
+        if me is None or me.draining or cluster_map is None or cluster_map.level < ops.HANDLES_LEVEL:
+            return False
+        return not runtime.core.is_stopping and runtime.core.why_storage_refuses() is None
+
     async def login(
         self,
         session_id: str | None,
@@ -78,6 +101,7 @@ class HandleHolder(ABC):
         ttl_ms: int | None,
         policy: str | None,
         timeout_ms: int | None,
+        replace: bool,
     ) -> Any:
         """Start a new life of the session, and return its handle."""
         session_id = self._runtime.id_of_new_session(session_id, self._runtime.environment.entropy)
@@ -85,8 +109,10 @@ class HandleHolder(ABC):
         self.requests.make(ops.create, (session_id, binding, ttl_ms, policy))
         BINDING.validate(binding)
         MAYBE_VALUE.validate(value)
+        REPLACE.validate(replace)
         time = self._time(timeout_ms)
-        return await self._bind(Login(self, session_id, binding, ttl_ms, policy, value), session_id, time)
+        kind = Login if replace else FirstLogin
+        return await self._bind(kind(self, session_id, binding, ttl_ms, policy, value), session_id, time)
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the session if it has not ended."""

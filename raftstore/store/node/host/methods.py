@@ -1,4 +1,4 @@
-"""The three methods that all four host classes share. Workers use this module too, so it must not import the node."""
+"""The methods that all four host classes share. Workers use this module too, so it must not import the node."""
 
 from __future__ import annotations
 
@@ -16,6 +16,10 @@ T = TypeVar("T")
 class Calls(Protocol):
     """Carries out a host's calls, either on the node in this process or over a worker's connection."""
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the host can take new clients now."""
+
     async def login(
         self,
         session_id: str | None,
@@ -24,6 +28,7 @@ class Calls(Protocol):
         ttl_ms: int | None,
         policy: str | None,
         timeout_ms: int | None,
+        replace: bool,
     ) -> Any:
         """Start a new life of the session, and return its handle."""
 
@@ -48,6 +53,16 @@ class HostMethods:
 
     _host: Calls
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether this host can take new clients now. It only reads memory, so any thread's health check may use it.
+
+        It is false while the node starts, drains or stops, has no lease, or is short of disk space, and while a worker
+        has no deadline. It ignores load and elections, so a call can still fail. A worker learns of a drain with its
+        next deadline, unless its node is older than 0.6.0.
+        """
+        return self._host.is_ready
+
     async def login(
         self,
         session_id: str | None = None,
@@ -57,6 +72,7 @@ class HostMethods:
         ttl_ms: int | None = None,
         policy: str | None = None,
         timeout_ms: int | None = None,
+        replace: bool = True,
     ) -> SessionHandle:
         """Start a new life of the session for a client that has just authenticated, and return its handle.
 
@@ -68,8 +84,12 @@ class HostMethods:
         An id is 1 to 64 printable ASCII characters without spaces. Choose one that names whatever two clients must not
         share, such as an account or a tunnel address. If you omit it, the node generates one, as the sticky strategy
         requires. `policy` is the same as for `Node.create`.
+
+        With `replace=False`, the call starts a life only if the id has none. Otherwise it raises Rejected with
+        SESSION_EXISTS, and disturbs nobody. Of racing calls at most one wins. A detached session and one of a dead
+        owner count as taken. An id whose life has ended is waited for until its last owner has certainly stopped.
         """
-        handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
+        handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
         return handle
 
     async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
@@ -131,6 +151,11 @@ class BlockingHostMethods(ABC):
     def _run(self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the host's event loop, and block until it finishes."""
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether this host can take new clients now. See `SessionHost.is_ready`."""
+        return self._host.is_ready
+
     def login(
         self,
         session_id: str | None = None,
@@ -140,10 +165,11 @@ class BlockingHostMethods(ABC):
         ttl_ms: int | None = None,
         policy: str | None = None,
         timeout_ms: int | None = None,
+        replace: bool = True,
     ) -> BlockingSessionHandle:
         """Start a new life of the session. See `SessionHost.login`."""
         handle: BlockingSessionHandle = self._run(
-            self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
+            self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
         )
         return handle
 

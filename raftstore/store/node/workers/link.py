@@ -41,7 +41,7 @@ _FIELDS = {
         "hello": ("ttl_ms", "keep_alive", "arrivals"),
         "deadline": (),
         "leave": (),
-        "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms"),
+        "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms", "replace"),
         "get": ("session_id", "timeout_ms"),
         "reconnect": (*Verified._fields, "binding", "counter", "token", "value", "ttl_ms", "timeout_ms"),
         "save": ("handle", "value", "timeout_ms"),
@@ -198,7 +198,10 @@ class WorkerLink(Lines):
         return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}"}
 
     def _deadline(self, _request: Message) -> Message:
-        return {"valid_ms": self._worker.renew()}
+        answer: Message = {"valid_ms": self._worker.renew()}
+        if answer["valid_ms"] and not self._worker.is_ready:
+            answer["ready"] = False
+        return answer
 
     def _leave(self, _request: Message) -> Message:
         self._worker.leave()
@@ -228,7 +231,8 @@ class WorkerLink(Lines):
     # --- calls -----------------------------------------------------------------------------------------------------
     async def _login(self, request: Message) -> Message:
         get = request.get
-        options = (decoded(request, "value"), get("ttl_ms"), get("policy"), get("timeout_ms"))
+        replace = True if get("replace") is None else get("replace")
+        options = (decoded(request, "value"), get("ttl_ms"), get("policy"), get("timeout_ms"), replace)
         return self._worker.hand_out(await self._worker.login(get("session_id"), _binding_of(request), *options))
 
     async def _get(self, request: Message) -> Message:
