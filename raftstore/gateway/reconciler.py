@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -174,12 +174,13 @@ class Reconciler:
             self._health.note_progress()
             return  # The node has not caught up since startup, so its client list may be incomplete.
         self.read_table(self._node.table())
+        known = self._known_entries()  # before the first `await`, during which its own report may change the table
         gate = self._deadline.gate
         try:
             is_gated = gate is None or await self._data_path.is_gated(gate)
             if not is_gated or DATA_PATH in self._loops.last_errors:
                 await self._data_path.prepare()
-            await self._poll()
+            await self._poll(known)
         except Exception as error:
             self._health.note_failed_poll(str(error) or repr(error))
             raise
@@ -251,17 +252,21 @@ class Reconciler:
 
     async def release_all(self) -> None:
         """Release all clients, and return once no packets can pass."""
-        await self._poll()
+        await self._poll(self._known_entries())
         await asyncio.gather(*map(self._installed.release, self._installed.clients))
 
-    async def _poll(self) -> None:
-        # The previous process may have left clients behind. If the table has changed since then, the entries that they
-        # were installed with are unknown, and other gateways may serve them under other names. So they must be removed
-        # first.
+    def _known_entries(self) -> Mapping[str, bytes]:
+        """Return the entries of the clients that the previous process may have left behind.
+
+        If the table has changed since then, those are unknown, and other gateways may serve the clients under other
+        names. So they must be removed first.
+        """
         gate = self._deadline.gate
-        is_same_table = gate is not None and gate.version == self._table.version
+        return self._table.entries if gate is not None and gate.version == self._table.version else {}
+
+    async def _poll(self, known: Mapping[str, bytes]) -> None:
         begun_ns = SystemClock.now_ns()
-        self._agenda.open(await self._installed.poll(self._table.entries if is_same_table else {}))
+        self._agenda.open(await self._installed.poll(known))
         self._health.note_poll(begun_ns)
 
     # --- what is known about one client -------------------------------------------------------------------------------

@@ -138,6 +138,13 @@ async def test_a_new_process_adopts_the_clients_of_the_previous_one(what_changed
         path.wall.version = node.table().version - (what_changed == "table")
         opened: list[bool] = []
         path.wall.open_until = lambda ns, v: opened.append(node.owns("alice"))  # type: ignore[method-assign]
+
+        async def is_gated(_gate: Gate) -> bool:
+            """The gateway's own report changes the table meanwhile."""
+            return await until(lambda: path.engine.table.version > version)
+
+        version = node.table().version
+        path.is_gated = is_gated  # type: ignore[method-assign]
         await path.start()
         await until(lambda: opened and node.owns("alice"))
         assert bool(path.calls) == (what_changed != "nothing")
