@@ -231,9 +231,10 @@ class WorkerLink(Lines):
     # --- calls -----------------------------------------------------------------------------------------------------
     async def _login(self, request: Message) -> Message:
         get = request.get
-        replace = True if get("replace") is None else get("replace")
-        options = (decoded(request, "value"), get("ttl_ms"), get("policy"), get("timeout_ms"), replace)
-        return self._worker.hand_out(await self._worker.login(get("session_id"), _binding_of(request), *options))
+        options = (decoded(request, "value"), get("ttl_ms"), get("policy"), get("timeout_ms"))
+        replace = True if get("replace") is None else request["replace"]
+        handle = await self._worker.login(get("session_id"), _binding_of(request), *options, replace)
+        return self._worker.hand_out(handle)
 
     async def _get(self, request: Message) -> Message:
         return {"session": shown(await self._worker.get(_required(request, "session_id"), request.get("timeout_ms")))}

@@ -14,7 +14,6 @@ from raftstore import (
     SessionHandle,
     SessionState,
 )
-from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.rig import SHORT_LEASE, address, both_hosts, cut_off, is_in_state, servers
 from tests.store.node.one_node import blocking_node, config_in
