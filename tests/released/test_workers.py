@@ -11,7 +11,7 @@ from tests.released.releases import WITH_WORKERS
 from tests.released.trees import PRESENT
 
 NODE = "vpn-1"
-BEFORE_IF_UNCHANGED = WITH_WORKERS[:2]  # 0.4.0 and 0.5.0
+BEFORE_NEW_OPTIONS = WITH_WORKERS[:2]  # 0.4.0 and 0.5.0
 EXPECTED = {
     "login": {"live": True, "reason": None, "value": "key"},
     "read after the save": "saved",
@@ -54,13 +54,14 @@ def test_a_new_worker_works_with_a_released_node(release, tree_of):
     check_together(worker=PRESENT, node=tree_of(release))
 
 
-@pytest.mark.parametrize("release", BEFORE_IF_UNCHANGED)
-def test_a_released_node_refuses_if_unchanged_without_any_effect(release, tree_of):
+@pytest.mark.parametrize("release", BEFORE_NEW_OPTIONS)
+def test_a_released_node_refuses_new_options_without_any_effect(release, tree_of):
     node = tree_of(release)
     with Cluster(node, "--nodes", 1) as cluster:
         cluster.begin(node)
-        assert PRESENT.ask("worker_if_unchanged.py", cwd=cluster.directory) == {
-            "refused argument": "if_unchanged",
-            "with the option": {"changed": False, "value": "key", "previous handle": "live"},
-            "without it": {"changed": True, "value": "next key", "previous handle": "REPLACED"},
+        assert PRESENT.ask("worker_new_options.py", cwd=cluster.directory) == {
+            "refused arguments": ["replace", "if_unchanged"],
+            "ready": True,
+            "with the options": {"changed": False, "value": "key", "previous handle": "live"},
+            "without them": {"changed": True, "value": "next key", "previous handle": "REPLACED"},
         }

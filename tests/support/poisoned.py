@@ -20,6 +20,6 @@ pysyncobj.pickle.loads = pysyncobj.pickle.load = poisoned
 import importlib, pkgutil
 import raftstore
 for module in pkgutil.walk_packages(raftstore.__path__, "raftstore."):
-    if not module.name.endswith("__main__"):
+    if not module.name.endswith(("__main__", ".mypy_plugin")):  # Only mypy loads its plugin.
         importlib.import_module(module.name)
 """

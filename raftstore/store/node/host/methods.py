@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, overload
 
 from raftstore.store.node.host.arguments import Verified, checked_session
 from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
@@ -102,6 +102,36 @@ class HostMethods:
         """
         return await self._host.get(session_id, timeout_ms)
 
+    # The overloads make a call without a proof a type error. They accept two, because a program may pass on two
+    # optional ones. raftstore/testing/mypy_plugin.py can tell the difference.
+    @overload
+    async def reconnect(
+        self,
+        session: Session,
+        *,
+        binding: Binding,
+        counter: int | None,
+        token: bytes | None = None,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        timeout_ms: int | None = None,
+        if_unchanged: bool = False,
+    ) -> SessionHandle: ...
+
+    @overload
+    async def reconnect(
+        self,
+        session: Session,
+        *,
+        binding: Binding,
+        counter: None = None,
+        token: bytes | None,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        timeout_ms: int | None = None,
+        if_unchanged: bool = False,
+    ) -> SessionHandle: ...
+
     async def reconnect(
         self,
         session: Session,
@@ -176,6 +206,34 @@ class BlockingHostMethods(ABC):
     def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
         """Return the session if it has not ended. See `SessionHost.get`."""
         return self._run(self._host.get(session_id, timeout_ms))
+
+    @overload
+    def reconnect(
+        self,
+        session: Session,
+        *,
+        binding: Binding,
+        counter: int | None,
+        token: bytes | None = None,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        timeout_ms: int | None = None,
+        if_unchanged: bool = False,
+    ) -> BlockingSessionHandle: ...
+
+    @overload
+    def reconnect(
+        self,
+        session: Session,
+        *,
+        binding: Binding,
+        counter: None = None,
+        token: bytes | None,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        timeout_ms: int | None = None,
+        if_unchanged: bool = False,
+    ) -> BlockingSessionHandle: ...
 
     def reconnect(
         self,

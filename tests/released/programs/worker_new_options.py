@@ -1,4 +1,4 @@
-"""Reconnects at vpn-1 with `if_unchanged` and then without it, and prints what each call has done."""
+"""Uses `replace=False` and `if_unchanged` at vpn-1, reconnects without them, and prints what each call has done."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ MOBILE = Binding("t2", "udp", "203.0.113.9:4500")
 
 
 async def main():
-    seen = {}
+    seen = {"refused arguments": []}
     async with WorkerHost(SOCKET) as host:
         first = await host.login("alice", binding=WIFI, value=b"key")
         verified = await host.get("alice")
@@ -25,14 +25,19 @@ async def main():
                 "previous handle": "live" if first else first.reason,
             }
 
-        try:
-            await host.reconnect(verified, **call, if_unchanged=True)
-        except InvalidArgument as refusal:
-            seen["refused argument"] = refusal.field
-        seen["with the option"] = await effect()
+        for refused in (
+            host.login("alice", binding=MOBILE, replace=False),
+            host.reconnect(verified, **call, if_unchanged=True),
+        ):
+            try:
+                await refused
+            except InvalidArgument as refusal:
+                seen["refused arguments"].append(refusal.field)
+        seen["with the options"] = await effect()
 
         await host.reconnect(verified, **call)  # The counter is the same, so the refusal has not spent it.
-        seen["without it"] = await effect()
+        seen["without them"] = await effect()
+        seen["ready"] = host.is_ready
     print(json.dumps(seen))
 
 
