@@ -32,12 +32,22 @@ class NoThreadError(ConfigError, RuntimeError):
     """This process cannot start a thread for the node."""
 
 
+def _patcher_of_threads() -> str | None:
+    """Return the name of the library that has replaced this process's threads with greenlets, if one has."""
+    gevent = sys.modules.get("gevent.monkey")
+    if gevent is not None and any(map(gevent.is_module_patched, ("threading", "queue"))):
+        return "gevent"
+    eventlet = sys.modules.get("eventlet.patcher")
+    if eventlet is not None and eventlet.is_monkey_patched("thread"):  # That includes `threading` and `queue`.
+        return "eventlet"
+    return None
+
+
 def start_thread(thread: threading.Thread) -> None:
-    """Start a thread that a node needs. Raises NoThreadError if Python refuses, or if gevent would make a greenlet."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and any(map(monkey.is_module_patched, ("threading", "queue"))):
+    """Start a thread that a node needs. Raises NoThreadError if Python refuses, or if it would be a greenlet."""
+    if patcher := _patcher_of_threads():
         raise NoThreadError(
-            "a node needs real threads, but gevent has monkey-patched this process; "
+            f"a node needs real threads, but {patcher} has monkey-patched this process; "
             "run the node in another process, for example with `raftstore run`, and use its HTTP API"
         )
     try:

@@ -121,19 +121,22 @@ def test_a_stop_in_atexit_needs_no_new_thread(tmp_path: Path, program: str) -> N
 
 
 @pytest.mark.real_clock
-@pytest.mark.parametrize("start", ["start_blocking()", "asyncio.run(start_async())"])
+@pytest.mark.parametrize(
+    "start", ["start_blocking()", "asyncio.run(start_async())", "raftstore.BlockingWorkerHost('run/vpn-1.sock')"]
+)
 @pytest.mark.parametrize(
     ("first", "then", "says"),
     [
         ("from gevent import monkey; monkey.patch_all()", "", "gevent"),
         ("from gevent import monkey; monkey.patch_all(thread=False)", "", "gevent"),
+        ("import eventlet; eventlet.monkey_patch()", "", "eventlet"),
         ("", "refuse_threads()", "interpreter shutdown"),
     ],
 )
 def test_a_process_without_threads_is_refused(tmp_path: Path, start: str, first: str, then: str, says: str) -> None:
     """The error says why, and the start does not hang."""
     if first:
-        pytest.importorskip("greenlet", reason="install gevent")
+        pytest.importorskip("greenlet", reason="install gevent and eventlet")
     program = f"""
         {then}
         try:
@@ -143,6 +146,14 @@ def test_a_process_without_threads_is_refused(tmp_path: Path, start: str, first:
     """
     (line,) = output_of(program, tmp_path, first=first)
     assert says in line
+
+
+@pytest.mark.real_clock
+def test_eventlet_is_no_obstacle_while_threads_are_real(tmp_path: Path) -> None:
+    """A library may import it, or patch something else."""
+    pytest.importorskip("greenlet", reason="install eventlet")
+    first = "import eventlet; eventlet.monkey_patch(builtins=True)"
+    assert output_of("stop_blocking(start_blocking())", tmp_path, first=first)[-1] == "stopped"
 
 
 @pytest.mark.real_clock
