@@ -83,6 +83,13 @@ def test_the_list_of_deprecated_names_has_each_kind_of_warning() -> None:
     assert {*kinds, "limits.frame_bytes_max"} <= set(advice)
 
 
+def test_the_manual_names_every_logger() -> None:
+    """The code spells each name out, so that moving a module breaks nobody's filter."""
+    section = (ROOT / "docs/run/monitor.md").read_text().partition("## Loggers")[2].partition("\n## ")[0]
+    listed = re.findall(r"`(raftstore[\w.]*)`", section)
+    assert {f'"{name}"' for name in listed} == set(re.findall(r"getLogger\(([^)]+)\)", code()))
+
+
 def test_every_planted_defect_names_a_check_that_exists() -> None:
     """The page explains the checks that watch a running cluster. The others have a file each."""
     page = (ROOT / "docs/internals/mutants.md").read_text()
