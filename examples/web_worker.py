@@ -3,6 +3,8 @@
     RAFTSTORE_SOCKET=run/vpn-1.sock uvicorn web_worker:app --workers 2
     curl http://127.0.0.1:8000/alice
 
+`GET /` is the health check for a load balancer.
+
 It believes the name in the path. A real server authenticates its client before the login.
 """
 
@@ -23,6 +25,9 @@ async def app(scope: Message, receive: Receive, send: Send) -> None:
     """Serve the lifespan of this process, or one request."""
     if scope["type"] == "lifespan":
         await lifespan(scope, receive, send)
+    elif scope["path"] == "/":
+        await send({"type": "http.response.start", "status": 200 if scope["state"]["host"].is_ready else 503})
+        await send({"type": "http.response.body"})
     else:
         await serve(scope, receive, send)
 
@@ -40,8 +45,7 @@ async def lifespan(scope: Message, receive: Receive, send: Send) -> None:
 
 async def serve(scope: Message, receive: Receive, send: Send) -> None:
     """Log the user in, which ends that user's previous stream, wherever it is."""
-    address, port = scope["client"]
-    binding = Binding(f"http-{port}", "tcp", f"[{address}]:{port}" if ":" in address else f"{address}:{port}")
+    binding = binding_of(scope)
     try:
         handle = await scope["state"]["host"].login(scope["path"].removeprefix("/"), binding=binding)
     except RaftstoreError as refusal:
@@ -54,6 +58,14 @@ async def serve(scope: Message, receive: Receive, send: Send) -> None:
         finally:
             await handle.close()
     await send({"type": "http.response.body"})
+
+
+def binding_of(scope: Message) -> Binding:
+    """Describe the client's connection. Behind a Unix socket it has no address."""
+    if not scope.get("client"):
+        return Binding("http", "unix", "local")
+    address, port = scope["client"]
+    return Binding(f"http-{port}", "tcp", f"[{address}]:{port}" if ":" in address else f"{address}:{port}")
 
 
 async def stream(handle: SessionHandle, receive: Receive, send: Send) -> None:

@@ -1,0 +1,131 @@
+"""examples/web_worker.py and the recipes of docs/embed/workers.md, under the real uvicorn and gunicorn."""
+
+import asyncio
+import grp
+import os
+import pwd
+import re
+import shutil
+import signal
+import sys
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftstore.local import LocalProcesses
+from raftstore.testing.child import ChildProcess, python_environment
+from raftstore.testing.waiting import until
+from tests.support.ordinary_user import as_user
+from tests.support.sources import ROOT
+
+pytestmark = pytest.mark.real_clock
+
+HERE = Path(__file__).parent
+RECIPES = (ROOT / "docs/embed/workers.md").read_text().partition("## Under gunicorn")[2].partition("\n## ")[0]
+WSGI_RECIPE, ASGI_RECIPE = re.findall(r"```python\n(.*?)```", RECIPES, re.DOTALL)
+IS_ROOT = os.geteuid() == 0
+USER = pwd.getpwnam("nobody") if IS_ROOT else pwd.getpwuid(os.geteuid())  # Only root can change its user.
+GROUP = grp.getgrgid(USER.pw_gid).gr_name
+LONG_LEASE = {"lease_ttl_ms": 10_000}  # No stall of a busy machine ends a handle.
+POLL_S = 0.05
+
+
+@pytest.fixture
+async def cluster(monkeypatch):
+    """A cluster of one node. Its directory is the working directory, and has the example."""
+    cluster = LocalProcesses(1, timing=LONG_LEASE, worker_group=GROUP)
+    cluster.directory.chmod(0o755)
+    async with cluster:
+        monkeypatch.chdir(cluster.directory)
+        shutil.copy(ROOT / "examples/web_worker.py", ".")
+        yield cluster
+
+
+@pytest.fixture
+async def web(cluster):
+    """A client of the web server, which listens on a Unix socket."""
+    connector = aiohttp.UnixConnector(str(cluster.directory / "web.sock"), force_close=True)
+    async with aiohttp.ClientSession("http://localhost", connector=connector) as client:
+        yield client
+
+
+@contextmanager
+def web_server(cluster, *words):
+    """Run a module as the server. Root stays root, but the user that it changes to can read the code."""
+    home = str(cluster.directory)  # gunicorn creates a control socket there.
+    socket = str(cluster.config.node("vpn-1").worker_socket)
+    environment = python_environment() | {"RAFTSTORE_SOCKET": socket, "HOME": home, "XDG_RUNTIME_DIR": home}
+    command = [*(as_user(0) if IS_ROOT else ()), sys.executable, "-m", *words]
+    server = ChildProcess(command, log=cluster.log_path("web"), env=environment)
+    try:
+        yield server
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+        sys.stderr.write(cluster.log("web"))
+
+
+async def until_health_is(web, status):
+    async def has_status():
+        async with web.get("/") as response:
+            return response.status == status
+
+    await until(has_status, f"GET / answers {status}", poll_s=POLL_S, forgiven=(aiohttp.ClientConnectionError,))
+
+
+@asynccontextmanager
+async def served(web, user):
+    """Yield the id of the process that serves this user, and keep the response open."""
+    await until_health_is(web, 200)
+    async with web.get(f"/{user}") as response:
+        assert response.status == 200
+        _, pid, *rest = (await response.content.readline()).decode().split()
+        assert rest == ["serves", user]
+        yield int(pid)
+
+
+async def test_the_example_serves_behind_a_unix_socket_and_reports_its_health(cluster, web):
+    node = cluster.clients["vpn-1"]
+    with web_server(cluster, "uvicorn", "web_worker:app", "--uds", "web.sock"):
+        async with served(web, "alice"):
+            assert (await node.get("alice")).binding.remote == "local"
+        cluster.kill("vpn-1")
+        await until_health_is(web, 503)
+        cluster.start("vpn-1")
+        await until_health_is(web, 200)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "service", "options"),
+    [
+        pytest.param(WSGI_RECIPE, "wsgi_service.py", [], id="sync"),
+        pytest.param(WSGI_RECIPE, "wsgi_service.py", ["--worker-class=gthread", "--threads=2"], id="gthread"),
+        pytest.param(ASGI_RECIPE, "asgi_service.py", [], id="uvicorn"),
+    ],
+)
+async def test_gunicorn_keeps_last_values_and_never_connects_as_root(cluster, web, recipe, service, options):
+    """It is reloaded once, and then stopped."""
+    node = cluster.clients["vpn-1"]
+    await asyncio.to_thread(Path("gunicorn.conf.py").write_text, recipe)
+    shutil.copy(HERE / service, "service.py")
+    options = [*options, "--bind=unix:web.sock", f"--user={USER.pw_name}", f"--group={GROUP}"]
+
+    async def has_last_value(user):
+        return (await node.get(user)).value == b"last"
+
+    with web_server(cluster, "gunicorn", *options, "service:app") as server:
+        for user, order in (("alice", signal.SIGHUP), ("bob", signal.SIGTERM)):
+            async with served(web, user) as pid:
+                assert not await has_last_value(user)
+                server.send_signal(order)
+                await until(lambda pid=pid: not Path(f"/proc/{pid}").exists(), "the worker exits", poll_s=POLL_S)
+            await until(lambda user=user: has_last_value(user), f"{user} has its last value", poll_s=POLL_S)
+        assert await asyncio.to_thread(server.wait) == 0
+
+    events = [event async for event in node.events(follow=False)]
+    for user in ("alice", "bob"):
+        login = next(event for event in events if event.get("session_id") == user)
+        assert login["asked_by"] in (f"local:{USER.pw_name}", f"local:{USER.pw_uid}")
