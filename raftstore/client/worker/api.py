@@ -96,7 +96,7 @@ class WorkerHost(HostMethods):
     A call without `timeout_ms` waits for as long as the node answers the requests for a deadline. Renewals do not
     update `handle.session`, so it is the node that ends a handle when its TTL expires. If the node is paused then, the
     handle lasts until the deadline. A move, a `detach` and a `terminate` through the HTTP API wait for the worker's
-    release, and an `attach` or a `reattach` is refused with NOT_RELEASED. Under gevent, use the HTTP API instead.
+    release, and an `attach` or a `reattach` is refused with NOT_RELEASED. Under gevent or eventlet, use the HTTP API.
     """
 
     def __init__(

@@ -148,8 +148,8 @@ class Node(Caller):
         The same timeout covers waiting for a data directory that another process still holds. With `wait_ms=None` it
         waits for neither.
 
-        Raises StorageError, TransportError or ConfigError if the node cannot start at all, for example under gevent. A
-        node can be started only once.
+        Raises StorageError, TransportError or ConfigError if the node cannot start at all, for example under gevent or
+        eventlet. A node can be started only once.
         """
         runtime = self._runtime
         caller_loop = asyncio.get_running_loop()
