@@ -6,6 +6,7 @@ restored cluster has forgotten what the lost one did last.
     host_call    the `call` (login, reconnect, or an operator's migrate), its `outcome` and `until` when it ran. A login
                  has a `binding` of its own and a `value`. A reconnect has a `binding`, a `counter` or a `token`, and
                  the `cluster` and `state_version` of the session that was `verified`. `got_value` is that of a handle.
+                 A claim is a login whose `replace` is false. A call that raised has the `reason`.
     transition   an audit event, as soon as it is committed. It has the session's `value` too, unless the same log entry
                  has changed the session again. The `detail` of a binding transition is the binding.
 
@@ -18,6 +19,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import pairwise
 from typing import Any
 
 from jepsen_like.checkers.handles import Handle, handles_of
@@ -29,9 +31,13 @@ PROOF_TWICE = "a proof of freshness counted twice in one life"
 OTHER_LIFE = "a reconnect continued another life than the verified one"
 WRONG_LOGIN = "a login did not begin exactly one life"
 EVICTED = "a replayed or stale request evicted a live handle"
+CLAIM_EVICTED = "a login with replace=False ended, moved or bound another life"
+TWO_WINNERS = "two logins with replace=False won one vacancy"
+NOT_TAKEN = "a login with replace=False was refused an id that had no life"
 
 BIRTHS = ("SessionCreated", "Revived")
 EVICTIONS = ("MOVED", "REPLACED", "NEW_LOGIN")  # reasons for a handle to end because of another call
+UNASKED_MOVES = ("DRAIN", "AUTOMATIC_FAILOVER")  # reasons for a session to move without any call
 AFTERMATH_NS = (
     5_000_000_000  # For this long, a call with an unknown outcome may still make an owner release the session.
 )
@@ -57,6 +63,16 @@ class SessionHistory:
         """Return the life that a reconnect names. One that was read from another cluster can only be inherited."""
         verified = call["value"]["verified"]
         return self.life_at(verified["state_version"]) if verified["cluster"] == call["value"]["cluster"] else 0
+
+    @cached_property
+    def claims(self) -> list[Event]:
+        """The logins with `replace=False`."""
+        return [call for call in self.calls if _is_claim(call)]
+
+    @cached_property
+    def births(self) -> dict[str, Event]:
+        """The transitions that began a life, by binding and in the order of the log."""
+        return {one["value"]["detail"]: one for one in self.transitions if one["value"]["event"] in BIRTHS}
 
     @cached_property
     def reconnects(self) -> list[tuple[Event, int, list[Event]]]:
@@ -89,10 +105,10 @@ def stories_of(history: Sequence[Event]) -> list[SessionHistory]:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded calls of hosts. "not checked" if there are none."""
-    errors = Errors(PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED)
+    errors = Errors(PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED, CLAIM_EVICTED, TWO_WINNERS, NOT_TAKEN)
     stories = stories_of(history)
     for story in stories:
-        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story)):
+        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story), *_claims(story)):
             errors.add(kind, what)
     calls = sum(len(story.calls) for story in stories)
     return errors.verdict(NAME, {"calls": calls}, not_checked="" if calls else "no call of a host was recorded")
@@ -100,6 +116,10 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
 def _words(call: Event) -> str:
     return f"{call['value']['call']} of {call['key']} at {call['node']} (event {call['index']})"
+
+
+def _is_claim(call: Event) -> bool:
+    return not call["value"].get("replace", True)
 
 
 def _spends(earlier: Event, later: Event) -> bool:
@@ -149,7 +169,7 @@ def _logins(story: SessionHistory) -> Iterator[Finding]:
 def _evictions(story: SessionHistory) -> Iterator[Finding]:
     """If a call ends a handle, there must be a drain, or a call that was fresh when it began."""
     stale = [call for call in story.calls if _is_stale(story, call)]
-    fresh = [call for call in story.calls if call not in stale]
+    fresh = [call for call in story.calls if call not in stale and not _is_claim(call)]
     for handle in story.handles:
         end = handle.turned_false if handle.was_live else handle.ended_at_node
         if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
@@ -185,12 +205,100 @@ def _is_stale(story: SessionHistory, call: Event) -> bool:
     )
 
 
+def _claims(story: SessionHistory) -> Iterator[Finding]:
+    """A claim disturbs nobody, wins alone, and is refused only an id that is taken."""
+    if story.claims:
+        for rule in (_winners, _claimed_lives, _claimed_handles, _refused_claims):
+            yield from rule(story)
+
+
+def _winners(story: SessionHistory) -> Iterator[Finding]:
+    """If two claims begin consecutive lives, something other than a claim has ended the first."""
+    claims = {call["value"]["binding"]: call for call in story.claims}
+    ends = [one for one in story.transitions if one["value"]["to_state"] == "TERMINATED"]
+    for (first, born), (second, reborn) in pairwise(story.births.items()):
+        if first in claims and second in claims:
+            between = (end for end in ends if born["index"] < end["index"] < reborn["index"])
+            if all(_claim_behind(story, end) for end in between):
+                yield TWO_WINNERS, f"{_words(claims[first])} and {_words(claims[second])} both won one vacancy"
+
+
+def _claimed_lives(story: SessionHistory) -> Iterator[Finding]:
+    """The only transition of a claim is the birth of its own life."""
+    for transition in story.transitions:
+        if claim := _claim_behind(story, transition):
+            fields = transition["value"]
+            what = f"made version {fields['state_version']} ({fields['event']})"
+            yield CLAIM_EVICTED, f"{_words(claim)} {what}, although it may replace nothing"
+
+
+def _claim_behind(story: SessionHistory, transition: Event) -> Event | None:
+    """Return the claim that bound, moved or ended an existing life with this transition, if no other call can have."""
+    fields = transition["value"]
+    for claim in story.claims:
+        if claim["value"]["binding"] == fields["detail"]:
+            birth = story.births.get(fields["detail"])
+            return claim if birth is None or transition["index"] < birth["index"] else None
+    if fields["to_state"] == "TERMINATED" and fields["reason"] == "NEW_LOGIN":
+        able = [call for call in story.calls if call["value"]["call"] == "login" and call["node"] == transition["node"]]
+    elif fields["op"] in ("freeze", "failover") and fields["reason"] not in UNASKED_MOVES:
+        able = story.calls
+    else:
+        return None
+    return _only_claims_explain(story, able, transition)
+
+
+def _only_claims_explain(story: SessionHistory, calls: Sequence[Event], event: Event) -> Event | None:
+    """Return the last of these calls that may have caused the event, if all that may have are claims.
+
+    A step with an unknown outcome may commit at any time, but only on the version that it expects.
+
+    Allowed by docs/embed/embed.md, "Results and errors": "`OutcomeUnknown` | Maybe, or in part."
+    """
+    unchanged_since = max((one["time"] for one in story.transitions if one["index"] < event["index"]), default=0)
+    late_ns = event["time"] - unchanged_since + AFTERMATH_NS
+    suspects = [call for call in calls if _was_in_flight(call, event, late_ns if _is_unknown(call) else 0)]
+    return suspects[-1] if suspects and all(map(_is_claim, suspects)) else None
+
+
+def _claimed_handles(story: SessionHistory) -> Iterator[Finding]:
+    """A claim ends no handle, even if the session then stays as it is."""
+    for handle in story.handles:
+        end = handle.ended_at_node
+        if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
+            continue
+        if claim := _only_claims_explain(story, story.calls, end):
+            what = f"{handle} ended with {handle.reason} for {_words(claim)}"
+            yield CLAIM_EVICTED, f"{what}, although it may replace nothing"
+
+
+def _refused_claims(story: SessionHistory) -> Iterator[Finding]:
+    """A claim gets SESSION_EXISTS only if the id had a life at some time during the call."""
+    for claim in story.claims:
+        if claim["value"].get("reason") != "SESSION_EXISTS" or not _was_vacant(story, claim):
+            continue
+        if not any(_was_in_flight(claim, birth, 0) for birth in story.births.values()):
+            yield NOT_TAKEN, f"{_words(claim)} got SESSION_EXISTS, although the id had no life during the call"
+
+
+def _was_vacant(story: SessionHistory, call: Event) -> bool:
+    """Whether the id is known to have had no life when the call began. A restored cluster may have inherited one."""
+    before = [one["value"] for one in story.transitions if one["index"] < call["index"]]
+    if before:
+        return bool(before[-1]["to_state"] == "TERMINATED")
+    return bool(story.transitions) and story.transitions[0]["value"]["event"] in BIRTHS
+
+
+def _is_unknown(call: Event) -> bool:
+    return bool(call["value"]["outcome"] == "info")
+
+
 def _may_evict(call: Event, event: Event) -> bool:
     """Whether a fresh call explains this event. Only one with an unknown outcome does so after it has returned.
 
     Allowed by docs/embed/embed.md, "Results and errors": "`OutcomeUnknown` | Maybe, or in part."
     """
-    return _was_in_flight(call, event, AFTERMATH_NS if call["value"]["outcome"] == "info" else 0)
+    return _was_in_flight(call, event, AFTERMATH_NS if _is_unknown(call) else 0)
 
 
 def _was_in_flight(call: Event, event: Event, within_ns: int) -> bool:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.defects import Defect, attribute, replaced, several
+from jepsen_like.sim.defects import Defect, attribute, edit, replaced, several
 from raftstore.protocol import ops
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.node.host import binders
-from raftstore.store.node.host.binders import Binder, Login, Reconnect
+from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconnect
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.unreleased import Unreleased
@@ -81,6 +81,15 @@ async def _releases_nothing(self: Any, request: Any) -> bool:
     return False
 
 
+def _checks_once(original: Any) -> Any:
+    def check(self: Any, record: Any) -> None:
+        if not hasattr(self, "was_free"):
+            original(self, record)
+            self.was_free = True
+
+    return check
+
+
 HOST_MUTANTS: dict[str, Defect] = {
     "replaced-handle-stays-live": Defect(
         "A reconnect on the same node leaves the previous handle live.",
@@ -141,5 +150,28 @@ HOST_MUTANTS: dict[str, Defect] = {
         "`on_arrival` gets no handle for a session that has arrived or returned.",
         "arrivals",
         attribute(Bindings, "offer", lambda _: lambda self, session_id: None),
+    ),
+}
+
+_CLAIM_DOES_NOT_WAIT = attribute(FirstLogin, "_why_too_early", lambda _: Login._why_too_early)
+
+CLAIM_MUTANTS: dict[str, Defect] = {
+    "claim-evicts": Defect(
+        "A login with `replace=False` takes a detached session for a free id, and ends it.",
+        "host_rules",
+        several(
+            edit(FirstLogin._check, "record is not None", "record is not None and record.state == ATTACHED"),
+            _CLAIM_DOES_NOT_WAIT,
+        ),
+    ),
+    "claim-checks-once": Defect(
+        "A login with `replace=False` checks the id only at its first read, so it replaces a faster rival.",
+        "host_rules",
+        several(attribute(FirstLogin, "_check", _checks_once), _CLAIM_DOES_NOT_WAIT),
+    ),
+    "claim-refuses-an-ended-id": Defect(
+        "A login with `replace=False` takes a tombstone for a life.",
+        "host_rules",
+        attribute(FirstLogin, "_is_over", lambda _: lambda self, record: False),
     ),
 }

@@ -7,7 +7,18 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from jepsen_like.sim.scenes import Scene, ailing, busy_servers, busy_writers, callers, calm, races, under, usual
+from jepsen_like.sim.scenes import (
+    Scene,
+    ailing,
+    busy_claimants,
+    busy_servers,
+    busy_writers,
+    callers,
+    calm,
+    races,
+    under,
+    usual,
+)
 from jepsen_like.sim.script import SESSIONS
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.protocol.ops import BULK_ENTRY_BYTES_MIN
@@ -96,6 +107,9 @@ FINDINGS: dict[str, Finding] = {
     "login-begins-two-lives": Finding(busy_servers, 0),
     "last-value-dropped": Finding(busy_servers, 0),
     "arrival-not-offered": Finding(busy_servers, 0),
+    "claim-evicts": Finding(busy_claimants, 0),
+    "claim-checks-once": Finding(busy_claimants, 0),
+    "claim-refuses-an-ended-id": Finding(busy_claimants, 0),
     # Workers under overload
     "arrivals-not-paced": Finding(usual(15, "overload"), 10),
     "worker-lost-in-one-step": Finding(usual(10, "overload"), 24),
@@ -236,6 +250,9 @@ WORDS: dict[str, str] = {
     "login-begins-two-lives": "began 2 lives",
     "last-value-dropped": "on_release returned",
     "arrival-not-offered": "is not offered",
+    "claim-evicts": "although it may replace nothing",
+    "claim-checks-once": "both won",
+    "claim-refuses-an-ended-id": "had no life during the call",
     "deadline-counts-from-the-answer": "are both live",
     "deadline-beyond-the-lease": "are both live",
     "deadline-trusts-the-nodes-clock": "are both live",

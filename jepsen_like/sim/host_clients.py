@@ -16,6 +16,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from jepsen_like.sim.arrival_watch import ArrivalWatch
+from jepsen_like.sim.claim_traffic import ClaimTraffic
 from jepsen_like.sim.host_program import HostProgram, Server, text_of
 from jepsen_like.sim.host_steps import Transitions, record_operations
 from jepsen_like.sim.host_watch import HostWatch
@@ -111,6 +112,8 @@ class HostLoad(SimLoad):
         self._is_write_heavy = self.plan.host.is_write_heavy
         if self._is_write_heavy:
             self.traffic.start()
+        if self.plan.host.has_claims:
+            ClaimTraffic(world, self._begin_anywhere).start()
 
     def started(self, process: Process) -> None:
         super().started(process)
@@ -209,6 +212,8 @@ class HostLoad(SimLoad):
             self._send(process, client, lambda at: self._login(at, client, rng), rng, then)
             if way == "two logins":
                 self._send_soon(client, lambda at: self._login(at, client, rng), rng)
+        elif way == "claim":
+            self._send(process, client, lambda at: self._login(at, client, rng, replace=False), rng, then)
         elif way in ("replay", "stale") and client.served:
             request, verified = rng.choice(client.served)
             if way == "stale":
@@ -283,11 +288,14 @@ class HostLoad(SimLoad):
         process.loop.run(process.loop.create_task, run())
 
     # --- server calls ----------------------------------------------------------------------------------------
-    async def _login(self, server: Server, client: HostClient, rng: Random) -> None:
+    async def _login(self, server: Server, client: HostClient, rng: Random, *, replace: bool = True) -> None:
         binding, value, options = self.new_binding(rng), f"key-{rng.getrandbits(48):x}", self._call_options(rng)
         host, policy = server.host, rng.choice((None, None, "deny", "terminate"))
-        call = host.login(client.key, binding=binding, value=value.encode(), policy=policy, **options)
-        await self._bind("login", server, client, call, {"binding": binding.transport_id, "value": value})
+        call = host.login(client.key, binding=binding, value=value.encode(), policy=policy, replace=replace, **options)
+        asked: dict[str, Any] = {"binding": binding.transport_id, "value": value}
+        if not replace:
+            asked["replace"] = False
+        await self._bind("login", server, client, call, asked)
         client.counter = 0
 
     async def _come_back(self, server: Server, client: HostClient, request: ReconnectRequest, rng: Random) -> None:
@@ -356,7 +364,8 @@ class HostLoad(SimLoad):
             return result
         finally:
             entry["until"] = self.world.scheduler.now + (self._lingers_ms() * MS if entry["outcome"] == "info" else 0)
-            self.world.reached[f"{kind} {entry.get('reason', entry['outcome'])}"] += 1
+            name = kind if asked.get("replace", True) else "claim"
+            self.world.reached[f"{name} {entry.get('reason', entry['outcome'])}"] += 1
 
     def _use_handle(self, way: str, client: HostClient, rng: Random, then: Then) -> None:
         """Have the client's server save a value, close the connection, or log the client out."""

@@ -124,6 +124,7 @@ class HostSettings(NamedTuple):
     is_varied: bool = False  # whether each server draws its own options, and overlaps and repeats its calls
     costs: Costs | None = None  # set in a run of `overload.py`; otherwise work takes no time
     is_write_heavy: bool = False  # whether the run has `value_traffic.py`, and reconnects with `if_unchanged`
+    has_claims: bool = False  # whether the run has `claim_traffic.py`
 
 
 @dataclass(frozen=True)

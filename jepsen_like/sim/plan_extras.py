@@ -23,6 +23,7 @@ WORKERS_DRAINED = 0.4  # the share of seeds with workers that also get WORKER_DR
 WORKER_DRAINS = 3
 FIRST_FAULT_MS = 2_000
 OVERLOAD = "overload"
+CLAIMS = "claims"
 CLONE = "clone"
 CLONE_EVERY_MS = 5_000
 
@@ -79,6 +80,12 @@ def _with_workers(plan: Plan, rng: Random) -> Plan:
     return _with_faults(plan, WORKER_FAULT, plan.time_limit_ms // WORKER_FAULT_EVERY_MS, plan.time_limit_ms - 500, rng)
 
 
+def _with_claims(plan: Plan, rng: Random) -> Plan:
+    """Clients also log in with `replace=False`."""
+    assert plan.host is not None
+    return replace(plan, host=plan.host._replace(has_claims=True))
+
+
 def _with_clones(plan: Plan, rng: Random) -> Plan:
     """Copies of members' machines start. A copy of a sole node meets no peer, so the cluster has at least three."""
     plan = replace(plan, size=max(plan.size, 3))
@@ -99,6 +106,7 @@ EXTRAS = {
     "host": Extra(0.3, _can_host, _with_host),
     "workers": Extra(0.12, _can_host, _with_workers),
     OVERLOAD: Extra(0.15, lambda plan: plan.host is not None and plan.host.workers > 0, with_overload),
+    CLAIMS: Extra(0.4, lambda plan: plan.host is not None and not plan.host.costs, _with_claims),
     CLONE: Extra(0.0, lambda plan: not plan.is_sticky, _with_clones),
 }
 
@@ -107,6 +115,8 @@ def with_extras(plan: Plan, names: Collection[str] | None) -> Plan:
     """Add the named extras, or the seed's choice if `names` is None. Extras that do not fit the plan are skipped."""
     if names is not None and OVERLOAD in names:
         names = {*names, "workers"}
+    if names is not None and CLAIMS in names and "workers" not in names:
+        names = {*names, "host"}
     for name, extra in EXTRAS.items():
         rng = Random(f"extra:{name}:{plan.seed}")
         is_drawn = rng.random() < extra.share

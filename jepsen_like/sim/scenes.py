@@ -61,6 +61,12 @@ def busy_writers(seed: int) -> Plan:
     return replace(busy_servers(seed), host=HostSettings(keep_alive=True, is_write_heavy=True))
 
 
+def busy_claimants(seed: int) -> Plan:
+    """As `busy_servers`, but most calls are logins with `replace=False`."""
+    plan = busy_servers(seed)
+    return replace(plan, ops=plan.ops[::10], host=HostSettings(keep_alive=True, has_claims=True))
+
+
 def calm(
     names: str, mode: str = SHARED, *, seconds: int = 12, clients: int = 12, change_ms: int = 20, hooks: bool = False
 ) -> Scene:

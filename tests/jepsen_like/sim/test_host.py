@@ -8,7 +8,7 @@ from jepsen_like.sim.bounds import BACKLOG_WORKERS, HOST_BOUNDS
 from jepsen_like.sim.host_program import Server, draw_options
 from jepsen_like.sim.plan import UPGRADE
 from jepsen_like.sim.run import Options, plan_of, run_plan
-from jepsen_like.sim.scenes import busy_servers
+from jepsen_like.sim.scenes import busy_claimants, busy_servers
 from raftstore.protocol.ops import HANDLES_LEVEL
 
 
@@ -19,6 +19,20 @@ def test_clients_reach_each_outcome():
     reached = {what for result in results for what in result.stats["reached"]}
     assert reached >= {"login ok", "reconnect ok", "reconnect REPLAY_DETECTED", "reconnect SESSION_TERMINATED"}
     assert reached >= {"host arrival", "handle MOVED", "handle REPLACED", "handle NEW_LOGIN", "handle DETACHED"}
+
+
+@pytest.mark.slow
+def test_claims_win_and_lose():
+    result = run_plan(busy_claimants(0))
+    assert result.valid is True, result.line()
+    assert result.stats["reached"].keys() >= {"claim ok", "claim SESSION_EXISTS"}
+
+
+def test_some_hosts_and_workers_draw_claims_unless_the_extras_are_named():
+    hosts = [plan_of(seed, Options(10)).host for seed in range(100)]
+    assert {host.workers > 0 for host in hosts if host is not None and host.has_claims} == {False, True}
+    assert not any(plan_of(seed, Options(10, extras=("workers",))).host.has_claims for seed in range(20))
+    assert plan_of(0, Options(10, extras=("claims",))).host.has_claims
 
 
 @pytest.mark.parametrize(("lasts_s", "is_due"), [(2.99, True), (3.0, False)])
