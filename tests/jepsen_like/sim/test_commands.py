@@ -117,6 +117,7 @@ def test_an_unknown_mutant_is_refused() -> None:
 
 
 @pytest.mark.plain
+@pytest.mark.real_clock
 def test_a_stale_seed_fails_the_replay_and_the_search_finds_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """In this scene, only the run of seed 2 has callers."""
     name = "version-not-raised"
