@@ -3,6 +3,7 @@
 **This is a teaching example. Its protocol has had no security review, so do not protect real traffic with it.**
 
     python -m examples.session_vpn demo
+    python -m examples.session_vpn download  # as root
 
 | file | job |
 |---|---|
@@ -11,6 +12,7 @@
 | `client.py` | Logs in, and keeps its session when its node or its own address changes. |
 | `protocol.py`, `channel.py` | The messages, and the traffic keys and counters of one binding. |
 | `cookies.py` | Proves that a request is fresh, and that its sender receives packets at its source address. |
-| `keys.py`, `tun.py` | The key files, and the TUN device. |
+| `keys.py`, `tun.py`, `arp.py` | The key files, the TUN device with its pool of addresses, and the return path. |
 | `__main__.py`, `demo.py`, `probe.py` | The commands, the demo, and the probe for `python -m jepsen_like check`. |
+| `download/` | Takes a real download through five faults. It tests the VPN, and is no part of it. |
 """

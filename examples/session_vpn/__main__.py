@@ -13,11 +13,12 @@ import click
 
 import raftstore
 
-from .client import Client
-from .keys import GATEWAY, NODES_FILE, NodeKeys, User, read_node_keys, read_user, write_keys
+from .arp import Arp
+from .client import POOL_IS_FULL, Client
+from .keys import NODES_FILE, NodeKeys, User, read_node_keys, read_user, write_keys
 from .probe import answer_the_check
 from .protocol import parse_address
-from .tun import Tun
+from .tun import GATEWAY, Tun
 
 ECHO_EVERY_S = 1.0
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -39,6 +40,18 @@ def demo() -> None:
 
 
 @commands.command()
+def download() -> None:
+    """Take a TCP download through a roam, a kill, a pause, a partition and a drain, in namespaces. Needs root."""
+    from .download.faults import show
+    from .download.wiretap import RunFailed
+
+    try:
+        asyncio.run(show())
+    except RunFailed as problem:
+        raise click.ClickException(str(problem)) from None
+
+
+@commands.command()
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @click.argument("users", nargs=-1, required=True)
 def keys(directory: Path, users: Sequence[str]) -> None:
@@ -52,18 +65,24 @@ def keys(directory: Path, users: Sequence[str]) -> None:
 @click.argument("node_id")
 @click.argument("keys_file", type=FILE)
 @tun_option
-def node(config: Path, node_id: str, keys_file: Path, tun: str | None) -> None:
+@click.option("--inner", metavar="DEVICE", help="With --tun, answer ARP for this node's clients on that device.")
+def node(config: Path, node_id: str, keys_file: Path, tun: str | None, inner: str | None) -> None:
     """Run one node at its public_address in CONFIG. Without --tun it echoes each packet. SIGTERM drains it."""
+    if inner is not None and tun is None:
+        raise click.UsageError("--inner needs --tun")
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
     embedded = raftstore.Node(raftstore.ClusterConfig.load(config), node_id, api=True)
-    asyncio.run(run_node(embedded, read_node_keys(keys_file), tun))
+    asyncio.run(run_node(embedded, read_node_keys(keys_file), tun, inner))
 
 
-async def run_node(node: "raftstore.Node", keys: NodeKeys, tun: str | None) -> None:
+async def run_node(node: "raftstore.Node", keys: NodeKeys, tun_name: str | None, inner: str | None) -> None:
     from .server import Server, public_address
 
     address = public_address(node.config, node.node_id)
-    server = Server(partial(raftstore.SessionHost, node), address, keys, None if tun is None else Tun(tun, GATEWAY.ip))
+    tun = None if tun_name is None else Tun(tun_name)
+    if tun is not None:
+        tun.add_address(str(GATEWAY.ip))
+    server = Server(partial(raftstore.SessionHost, node), address, keys, tun, None if inner is None else Arp(inner))
     await server.listen()
     await node.start(wait_ms=None)  # A new cluster waits for its bootstrap, however long that takes.
     failure = asyncio.create_task(node.wait_failed())
@@ -99,12 +118,14 @@ def client(user_file: Path, nodes: Sequence[str], tun: str | None) -> None:
         parse_address(address)
     user = read_user(user_file)
     click.echo(f"Logging in as {user.name}. A node that does not know the key will not respond.")
-    reason = asyncio.run(run_echo(user, nodes) if tun is None else run_tunnel(user, nodes, Tun(tun, user.address)))
+    reason = asyncio.run(run_echo(user, nodes) if tun is None else run_tunnel(user, nodes, Tun(tun)))
+    if reason == POOL_IS_FULL:
+        raise click.ClickException("all inner addresses are taken; try again later")
     raise click.ClickException(f"the session has ended ({reason}); start the client again to log in")
 
 
 async def run_tunnel(user: User, nodes: Sequence[str], tun: Tun) -> str:
-    client = Client(user, nodes, tun.write)
+    client = Client(user, nodes, tun.write, tun.add_address)
     tun.on_packet(client.send)
     return await client.run()
 

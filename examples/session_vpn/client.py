@@ -40,19 +40,31 @@ SILENCE_S = 0.5  # A client that hears nothing for this long tries the next node
 SILENCE_MAX_S = 4.0  # It backs off, so that a slow cluster can finish one request before the next comes.
 BACKOFF = 1.5
 ENDED = ("SESSION_TERMINATED", "SESSION_EXPIRED", "SESSION_NOT_FOUND")
+POOL_IS_FULL = "SESSION_EXISTS"
 
 log = logging.getLogger("vpn")
 
 
 class Client(asyncio.DatagramProtocol):
-    """Keeps one session. `nodes` are public addresses, and `deliver` receives each packet from the tunnel."""
+    """Keeps one session. `nodes` are public addresses, and `deliver` receives each packet from the tunnel.
 
-    def __init__(self, user: User, nodes: Sequence[str], deliver: Callable[[bytes], None]) -> None:
+    `on_address` is called once, if a node gives the client an inner address.
+    """
+
+    def __init__(
+        self,
+        user: User,
+        nodes: Sequence[str],
+        deliver: Callable[[bytes], None],
+        on_address: Callable[[str], None] = lambda address: None,
+    ) -> None:
+        self.inner_address = ""
         self.channel: Channel | None = None
         self.end = ""  # why the session has ended
         self._user = user
         self._nodes = itertools.cycle(nodes)
         self._deliver = deliver
+        self._on_address = on_address
         self._udp: asyncio.DatagramTransport | None = None
         self._session_key = b""
         self._login_epoch = 0
@@ -98,6 +110,10 @@ class Client(asyncio.DatagramProtocol):
     def node(self) -> str:
         """The public address of the node that last bound the session."""
         return "" if self.channel is None else self.channel.bound.node
+
+    @property
+    def session_id(self) -> str:
+        return self.inner_address or self._user.name
 
     @property
     def is_asking(self) -> bool:
@@ -159,7 +175,8 @@ class Client(asyncio.DatagramProtocol):
         name, cookie = self._user.name, challenge.cookie
         if self._session_key:
             self._counter += 1
-            self._send_request(Reconnect(name, cookie, self._counter, prove(self._session_key, cookie)))
+            proof = prove(self._session_key, cookie)
+            self._send_request(Reconnect(name, cookie, self._counter, proof, self.inner_address))
         else:
             self._send_request(Login(name, cookie, self._public_key))
 
@@ -168,6 +185,11 @@ class Client(asyncio.DatagramProtocol):
         verify(welcome, self._user.key)
         if welcome.client_public_key != self._public_key or welcome.epoch <= self._login_epoch:
             raise BadPacket("it answers another login")
+        if self._session_key and welcome.inner_address != self.inner_address:
+            raise BadPacket("it offers a second address")  # That session stays idle, so its node gives it up.
+        if welcome.inner_address != self.inner_address:
+            self.inner_address = welcome.inner_address
+            self._on_address(self.inner_address)
         self._session_key = agree(self._user.key, self._private_key, welcome.public_key, self._user.name)
         self._login_epoch = welcome.epoch
         self._request = None
@@ -177,15 +199,15 @@ class Client(asyncio.DatagramProtocol):
         last = None if self.channel is None else self.channel.bound
         if last is not None and (bound.epoch, bound.version, bound.serial) <= (last.epoch, last.version, last.serial):
             raise BadPacket("it is a replay")  # A new channel would reuse its counters under the same keys.
-        self.channel = Channel(self._user.name, self._session_key, bound, is_client=True)
+        self.channel = Channel(self.session_id, self._session_key, bound, is_client=True)
         self._asked = bound.node
         self._request = None
         self._note_heard()
-        log.info("%s serves %s, epoch %d", bound.node, self._user.name, bound.epoch)
+        log.info("%s serves %s, epoch %d", bound.node, self.session_id, bound.epoch)
 
     def on_refused(self, refused: Refused) -> None:
         self._accept_answer(refused)
-        if refused.reason in ENDED and self._session_key:
+        if refused.reason in (ENDED if self._session_key else (POOL_IS_FULL,)):
             self.end = refused.reason
         elif refused.go_to and refused.go_to != self._asked:
             self.ask(refused.go_to)

@@ -2,7 +2,7 @@
 
 A signature does not prove that a request is fresh, or where it came from. That matters twice:
 
-- `login` always replaces the live session, so a replayed login would disconnect the user.
+- A login replaces the user's live session, so a replayed login would disconnect the user.
 - The node sends the session's traffic to the address of the request, and a copy can come from any address.
 
 So each request carries a cookie that this process has just sent to that address. An attacker who relays all packets in

@@ -5,22 +5,18 @@ import os
 import re
 import secrets
 from collections.abc import Mapping, Sequence
-from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from .protocol import KEY_BYTES
 
 NODES_FILE = "nodes.keys"
-GATEWAY = IPv4Interface("10.9.0.1/24")  # the address of each node inside the tunnel. The users' addresses follow it.
-USERS_MAX = 253
 USER_NAME = re.compile(r"[a-z0-9-]{1,32}")
 
 
 class User(NamedTuple):
     name: str
     key: bytes
-    address: IPv4Address  # inside the tunnel
 
 
 class NodeKeys(NamedTuple):
@@ -30,12 +26,9 @@ class NodeKeys(NamedTuple):
 
 def write_keys(directory: Path, names: Sequence[str]) -> None:
     """Generate keys for the nodes and for these users. Raises ValueError, or OSError if the nodes already have keys."""
-    if len(names) > USERS_MAX or not all(USER_NAME.fullmatch(name) for name in names):
-        raise ValueError(f"name at most {USERS_MAX} users, each with up to 32 lower-case letters, digits and hyphens")
-    users = [
-        {"name": name, "key": secrets.token_hex(KEY_BYTES), "address": str(GATEWAY.ip + number)}
-        for number, name in enumerate(dict.fromkeys(names), start=1)
-    ]
+    if not all(USER_NAME.fullmatch(name) for name in names):
+        raise ValueError("name each user with up to 32 lower-case letters, digits and hyphens")
+    users = [{"name": name, "key": secrets.token_hex(KEY_BYTES)} for name in dict.fromkeys(names)]
     directory.mkdir(parents=True, exist_ok=True)
     _write_secret(directory / NODES_FILE, {"sealing_key": secrets.token_hex(KEY_BYTES), "users": users})
     for user in users:
@@ -64,4 +57,4 @@ def read_user(path: Path) -> User:
 
 
 def _user(fields: Mapping[str, Any]) -> User:
-    return User(fields["name"], bytes.fromhex(fields["key"]), IPv4Address(fields["address"]))
+    return User(fields["name"], bytes.fromhex(fields["key"]))

@@ -35,7 +35,7 @@ class Probe(Client):
         if self.channel is previous:
             return "no"
         self._previous = previous
-        return self._user.name
+        return self.session_id
 
     async def ping(self, node: str) -> str:
         """Return whether this node echoes a packet."""

@@ -4,7 +4,7 @@
     Hello             ->                 at any node, from any address
                       <-   Challenge     a cookie, valid once and only from that address
     Login             ->
-                      <-   Welcome       Both now have a new session key.
+                      <-   Welcome       Both now have a new session key, and the client has its inner address.
                       <-   Bound         Both now have new traffic keys.
     Data             <->   Data
 
@@ -74,6 +74,7 @@ class Welcome(Signed):
     client_public_key: bytes
     public_key: bytes
     epoch: int
+    inner_address: str  # "" if the node has no TUN device
 
 
 @dataclass(frozen=True)
@@ -81,6 +82,7 @@ class Reconnect(Request):
     cookie: bytes
     counter: int  # greater than in any earlier request
     proof: bytes  # of the session key; see `prove`
+    inner_address: str = ""  # from the `Welcome`
 
 
 @dataclass(frozen=True)
@@ -145,13 +147,13 @@ def verify(message: Signed, key: bytes) -> None:
         raise BadPacket("it was not signed with the right key")
 
 
-def agree(user_key: bytes, mine: X25519PrivateKey, theirs: bytes, session_id: str) -> bytes:
+def agree(user_key: bytes, mine: X25519PrivateKey, theirs: bytes, user: str) -> bytes:
     """Return the key of a new session. The client and the node compute the same key."""
     try:
         shared = mine.exchange(X25519PublicKey.from_public_bytes(theirs))
     except ValueError:
         raise BadPacket("it has no valid public key") from None
-    return derive(shared + user_key, "session", session_id)
+    return derive(shared + user_key, "session", user)
 
 
 def prove(session_key: bytes, cookie: bytes) -> bytes:

@@ -3,19 +3,29 @@
 import asyncio
 import contextlib
 import os
+import subprocess
+import sys
 from functools import partial
-from ipaddress import IPv4Address
+from unittest.mock import Mock
 
+from examples.session_vpn.arp import Arp
 from examples.session_vpn.client import Client
 from examples.session_vpn.keys import NodeKeys, User
 from examples.session_vpn.protocol import HELLO_NONCE_BYTES, Challenge, Hello, decode, sign
 from examples.session_vpn.server import IDLE_S, Server, public_address
+from examples.session_vpn.tun import Tun
 from raftstore import SessionHost, local_cluster
+from raftstore.testing.child import python_environment
 from raftstore.testing.files import default_ids, free_ports
 from raftstore.testing.waiting import until
 
-ALICE = User("alice", os.urandom(32), IPv4Address("10.9.0.2"))
-KEYS = NodeKeys(os.urandom(32), {"alice": ALICE})
+ALICE, BOB, CAROL = (User(name, os.urandom(32)) for name in ("alice", "bob", "carol"))
+KEYS = NodeKeys(os.urandom(32), {user.name: user for user in (ALICE, BOB, CAROL)})
+
+
+def run(*words, cwd=None):
+    command = [sys.executable, "-m", "examples.session_vpn", *words]
+    return subprocess.run(command, capture_output=True, text=True, check=False, env=python_environment(), cwd=cwd)
 
 
 def of_kind(messages, kind):
@@ -29,8 +39,10 @@ def last(messages, kind):
 class EmbeddedServer(Server):
     """Keeps its node, so that a test can disturb it."""
 
-    def __init__(self, node, idle_s):
-        super().__init__(partial(SessionHost, node), public_address(node.config, node.node_id), KEYS, idle_s=idle_s)
+    def __init__(self, node, idle_s, devices):
+        self.tun, self.arp = (Mock(Tun), Mock(Arp)) if devices else (None, None)
+        address = public_address(node.config, node.node_id)
+        super().__init__(partial(SessionHost, node), address, KEYS, self.tun, self.arp, idle_s)
         self.node = node
 
 
@@ -39,6 +51,7 @@ class WatchedClient(Client):
 
     def __init__(self, user, nodes=()):
         self.sent, self.heard, self.echoes = [], [], []
+        self.heard_channel = None
         super().__init__(user, nodes, self.echoes.append)
 
     def transmit(self, message, node):
@@ -48,6 +61,10 @@ class WatchedClient(Client):
     def datagram_received(self, datagram, remote):
         self.heard.append(decode(datagram))
         super().datagram_received(datagram, remote)
+
+    def on_data(self, data):
+        super().on_data(data)
+        self.heard_channel = self.channel
 
     @property
     def address(self):
@@ -63,14 +80,15 @@ class WatchedClient(Client):
         return challenge
 
     async def wait_echo(self, away_from=None):
-        """Return the address of the node that echoes a new packet."""
-        packet = os.urandom(8)
+        """Return the address of the node that echoes a new packet. One with a TUN device echoes only keepalives."""
+        packet = b"" if self.inner_address else os.urandom(8)
+        self.heard_channel = None
 
         def is_echoed():
             assert not self.end
             if self.node != away_from:
                 self.send(packet)
-            return packet in self.echoes
+            return packet in self.echoes if packet else self.heard_channel is self.channel
 
         await until(is_echoed, "an echo")
         return self.node
@@ -88,21 +106,21 @@ class WatchedClient(Client):
 
 
 @contextlib.asynccontextmanager
-async def watched_client(nodes=()):
-    client = WatchedClient(ALICE, nodes)
+async def watched_client(nodes=(), user=ALICE):
+    client = WatchedClient(user, nodes)
     await client.open_socket()
     with contextlib.closing(client):
         yield client
 
 
 @contextlib.asynccontextmanager
-async def three_servers(idle_s=IDLE_S, **settings):
-    """Yield the servers, and a client that has logged in at the first one."""
+async def three_servers(idle_s=IDLE_S, devices=False, **settings):
+    """Yield the servers, and a client that has logged in at the first one. `devices` mocks --tun and --inner."""
     ports = zip(default_ids(3), free_ports(3), strict=True)
     tables = {node_id: {"public_address": f"127.0.0.1:{port}"} for node_id, port in ports}
     async with local_cluster(tables, **settings) as nodes:
         with contextlib.ExitStack() as stack:
-            servers = [EmbeddedServer(node, idle_s) for node in nodes.values()]
+            servers = [EmbeddedServer(node, idle_s, devices) for node in nodes.values()]
             for server in servers:
                 await server.listen()
                 stack.callback(server.close)

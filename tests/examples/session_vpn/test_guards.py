@@ -34,7 +34,7 @@ async def test_a_request_without_a_valid_mac_gets_no_answer():
         reconnect = Reconnect("alice", cookie, 1, prove(client._session_key, cookie))
         requests = [last(client.sent, Hello), Login("alice", cookie, client._public_key), reconnect]
         forged = [sign(request, os.urandom(32)) for request in requests]
-        unknown_user = [sign(replace(request, user="bob"), ALICE.key) for request in requests]
+        unknown_user = [sign(replace(request, user="nobody"), ALICE.key) for request in requests]
         assert await answers_to(client, server, *forged, *unknown_user) == []
         [refusal] = await answers_to(client, server, sign(reconnect, ALICE.key))
         assert refusal.reason == "SESSION_TERMINATED"

@@ -2,8 +2,6 @@
 
 import asyncio
 import re
-import subprocess
-import sys
 
 import pytest
 
@@ -11,10 +9,9 @@ from examples.session_vpn.demo import LocalVpn
 from examples.session_vpn.keys import write_keys
 from examples.session_vpn.protocol import Challenge, Refused
 from raftstore import SessionState
-from raftstore.testing.child import python_environment
 from raftstore.testing.files import loopback_nodes, write_cluster
 from raftstore.testing.waiting import until
-from tests.examples.session_vpn.rig import WatchedClient
+from tests.examples.session_vpn.rig import WatchedClient, run
 
 pytestmark = pytest.mark.real_clock
 
@@ -25,11 +22,6 @@ STEPS = (
     r"vpn-\d is frozen by SIGSTOP",
     r"vpn-\d is killed by SIGKILL",
 )
-
-
-def run(*words, cwd=None):
-    command = [sys.executable, "-m", "examples.session_vpn", *words]
-    return subprocess.run(command, capture_output=True, text=True, check=False, env=python_environment(), cwd=cwd)
 
 
 def test_the_demo_keeps_one_session_through_a_new_address_a_drain_a_pause_and_a_kill():

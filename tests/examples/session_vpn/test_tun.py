@@ -1,17 +1,21 @@
 """The example VPN with TUN devices. Each node and the client has its own network namespace."""
 
 import asyncio
-import os
+import contextlib
 import shutil
+import socket
 import subprocess
 import sys
 
 import pytest
 
-from examples.session_vpn.keys import GATEWAY, write_keys
-from jepsen_like.cluster.namespaces import Network, why_no_namespaces
+from examples.session_vpn.arp import Arp
+from examples.session_vpn.keys import write_keys
+from examples.session_vpn.tun import GATEWAY
+from jepsen_like.cluster.namespaces import Network
 from raftstore.testing.child import ChildProcess, python_environment
 from raftstore.testing.files import default_ids
+from raftstore.testing.network import GatewayNetwork
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
@@ -48,11 +52,7 @@ class NodesWithTun(LocalProcesses):
 
 
 @pytest.fixture
-def network():
-    if why := why_no_namespaces():
-        pytest.skip(why)
-    if not os.access("/dev/net/tun", os.W_OK):
-        pytest.skip("this machine has no /dev/net/tun")
+def network(tun_devices):
     if not (shutil.which("ping") and shutil.which("nft")):
         pytest.skip("install iputils-ping and nftables")
     made = Network(NODES, bridged=True)
@@ -80,3 +80,26 @@ async def test_a_ping_passes_through_the_tunnel_before_and_after_a_kill(network)
         vpn.kill(owner)
         await wait_for_ping(network.switch)
         assert vpn.log("alice").splitlines()[-1].split()[0] != address
+
+
+@pytest.mark.usefixtures("tun_devices")
+async def test_a_kernel_learns_an_address_from_an_answer_and_its_move_from_an_announcement():
+    here, elsewhere = "10.20.9.1", "10.20.9.2"
+    with contextlib.closing(GatewayNetwork()) as net:
+        first, second = (host.inside(lambda: Arp("inner")) for host in net.gateways)
+
+        def mac_of(address):
+            command = [*net.inside.enter, "ip", "-brief", "neighbor", "show", address, "dev", "inner"]
+            return subprocess.check_output(command, text=True).split()[1:]
+
+        first.answer_for(lambda address: address == here)
+        with net.inside.inside(lambda: socket.socket(type=socket.SOCK_DGRAM)) as udp:
+            for address in (elsewhere, here):
+                udp.sendto(b"", (address, 9))
+        await until(lambda: mac_of(here) == [first._mac.hex(":")], "the answer", poll_s=0.05)
+        assert mac_of(elsewhere) == []
+        second.announce(here)
+        await until(lambda: mac_of(here) == [second._mac.hex(":")], "the announcement", poll_s=0.05)
+        asyncio.get_running_loop().remove_reader(first._socket)
+        for arp in (first, second):
+            arp._socket.close()

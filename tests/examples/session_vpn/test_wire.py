@@ -1,7 +1,6 @@
 """The messages and channels of the example VPN, without a cluster."""
 
 from dataclasses import replace
-from ipaddress import IPv4Address
 
 import msgpack
 import pytest
@@ -74,7 +73,7 @@ def test_a_forged_counter_does_not_move_the_window(counter):
 
 
 def test_a_client_makes_no_second_channel_from_one_bound():
-    client = Client(User("alice", KEY, IPv4Address("10.9.0.2")), [], print)
+    client = Client(User("alice", KEY), [], print)
     client._session_key = KEY
     later = sign(replace(BOUND, serial=1), KEY)
     forged = replace(later, version=9)
