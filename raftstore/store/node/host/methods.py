@@ -87,7 +87,8 @@ class HostMethods:
 
         With `replace=False`, the call starts a life only if the id has none. Otherwise it raises Rejected with
         SESSION_EXISTS, and disturbs nobody. Of racing calls at most one wins. A detached session and one of a dead
-        owner count as taken. An id whose life has ended is waited for until its last owner has certainly stopped.
+        owner count as taken. An id whose life has ended is waited for until its last owner has certainly stopped. In a
+        worker, the error's `session` has no value, so use `get` to see who has the id.
         """
         handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
         return handle
