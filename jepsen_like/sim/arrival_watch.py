@@ -18,6 +18,7 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore import SessionState
 from raftstore.protocol.ops import HANDLES_LEVEL
+from raftstore.store.core import replica
 from raftstore.store.node.host import backlog
 from raftstore.store.ownership import SessionRecord
 from raftstore.store.ownership.transitions import standing
@@ -50,6 +51,11 @@ class NodeArrivals:
         # Allowed by `BACKLOG_WORKERS_MAX`: "The others are queued, at most once each."
         offered = self._arrivals._offered
         if session_id in offered._waiting and len(offered._workers) >= backlog.BACKLOG_WORKERS_MAX:
+            return True
+        # Allowed by `TRIES_AT_ONCE_MAX`: "The others are queued, and `on_arrival` gets such a session only after its
+        # turn."
+        late = self._process.core.replica.late
+        if len(late) > replica.TRIES_AT_ONCE_MAX and any(record.session_id == session_id for record, _ in late):
             return True
         # Allowed by docs/reference/reasons.md, "Reason codes": "The node refused before proposing anything, so the
         # operation has no effect and never will."

@@ -56,7 +56,9 @@ LATE_COMMIT = "LATE_COMMIT"  # The binding was committed after its caller had gi
 SNAPSHOT_INSTALLED = "SNAPSHOT_INSTALLED"  # A snapshot shows that the session was lost, but not why.
 
 LATE_BINDINGS_MAX = 65_536  # Beyond this, the oldest one is never detached. No node acts for its session either way.
-TRIES_AT_ONCE_MAX = 256  # how many late bindings one tick detaches, so that callers' operations still have room
+# How many unserved bindings one tick detaches, so that callers' operations still have room. The others are queued, and
+# `on_arrival` gets such a session only after its turn.
+TRIES_AT_ONCE_MAX = 256
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _BUCKETS_NS = [int(s * 1e9) for s in BUCKETS_S]

@@ -17,6 +17,7 @@ OPTIONS = {
     "write-heavy-host": Options(extras=("host",)),
     "write-heavy-workers": Options(extras=("workers",)),
     "workers-and-clones": Options(extras=("workers", "clone")),
+    "workers-and-claims": Options(extras=("workers", "claims")),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -38,6 +39,7 @@ SEEDS = {
     "write-heavy-host": (732000073, 732000140, 733000368),
     "write-heavy-workers": (730000000, 730000008, 732000212),
     "workers-and-clones": (733000008,),
+    "workers-and-claims": (760000071,),
     "old-level": (920028,),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,
