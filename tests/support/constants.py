@@ -5,10 +5,13 @@ the code under test drown among thousands. It has no setting for this, so we nar
 later version ignores that, the tests are only slower.
 """
 
+from pathlib import Path
+
 from hypothesis.internal.conjecture import providers
 
-from tests.support.sources import ROOT
+import raftstore
 
+ROOT = Path(raftstore.__file__).parents[1]  # The compiled build is tested where it is installed.
 _chosen: list[str] = []
 
 
