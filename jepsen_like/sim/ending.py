@@ -128,6 +128,7 @@ class Ending:
                     machine.wipe()
         # A membership change that is still in progress may need every node.
         world.scheduler.run_until(world.scheduler.now + CHANGE_MAX_MS * MS, lambda: not world.members_may_change)
+        self._decide_who_is_wrong()
         self._minority = BrokenMinority(world)
         self._start_others()
         if self._minority.machines:
@@ -139,6 +140,30 @@ class Ending:
             self._minority.repair()
         if self._converges() and self._hand_over() and self._are_clients_served():
             self._finals()
+
+    def _decide_who_is_wrong(self) -> None:
+        """Act as the operator if a node has received a copy of a state since another one was corrupted.
+
+        Allowed by docs/reference/never-two.md, "State divergence": "Where no majority can decide, an operator gives the
+        faulty node an empty data directory."
+        """
+        world = self.world
+
+        def stuck_with(wrong: SimMachine) -> bool:
+            cores = [process.core for process in world.serving() if process.machine is not wrong]
+            copies = [core for core in cores if core.replica.machine.origin != core.store_id]
+            return any(wrong.node_id in core.agreement._differing for core in copies)
+
+        def is_decided() -> bool:
+            return not any(process.core.agreement._differing for process in world.serving())
+
+        for machine in world.machine_list:
+            if machine.disk.is_wrong and stuck_with(machine):
+                world.kill(machine)
+                machine.wipe()
+                world.start(machine)
+                until = world.scheduler.now + self._recovery_bound_ms() * MS
+                world.scheduler.run_until(until, is_decided)
 
     def _serves_without_repair(self) -> bool:
         """Whether all clients of a calm run are served promptly, even if a disk stays low on space."""
