@@ -1,4 +1,4 @@
-"""A server with a crowd of clients that reconnect whenever they lose their handles. It uses only the public API.
+"""A server with a crowd of clients that reconnect whenever they lose their handles. They use only the public API.
 
 The server is a worker, or embeds its node. Its clients are tasks in the same process, without sockets or handshakes,
 because they share the CPUs with the nodes. Times are nanoseconds of CLOCK_BOOTTIME, which all processes share.
@@ -13,6 +13,8 @@ from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from jepsen_like.bench.targets.base import state_of
+from jepsen_like.bench.targets.pauses import PauseWatch
 from jepsen_like.bench.targets.raftstore_embedded import BINDING
 from raftstore import (
     ClusterConfig,
@@ -28,7 +30,8 @@ from raftstore import (
 from raftstore.local import LocalNode
 from raftstore.system.clock import SystemClock
 
-LOGINS_AT_ONCE = 64  # Filling a server must not be a storm itself.
+LOGINS_AT_ONCE = 256  # enough for large batches, but filling a server must not be a storm itself
+VALUE = state_of(0)  # stands for a client's sealed key
 BACK_OFF_FIRST_S = 0.25  # It doubles after each refusal, and a client waits for 50 to 100 % of it.
 BACK_OFF_MAX_S = 8.0
 START_TICK_S = 0.01  # Clients that are due within one tick start together, which saves a timer for each.
@@ -92,6 +95,20 @@ class Crowd:
         await self._server.stop()
 
     # ---- requests
+    async def leader(self) -> str | None:
+        """Return the leader, if this server embeds a node that knows it."""
+        return self._server.status()["leader"] if isinstance(self._server, LocalNode) else None
+
+    async def watch(self) -> dict[str, Any]:
+        """Start measuring the pauses of the loop that keeps the handles alive: the node's, or the connection's."""
+        renewer = self._server if isinstance(self._server, LocalNode) else self._server._worker
+        self._pauses = PauseWatch(renewer._bridge.loop)
+        return {}
+
+    async def watched(self) -> dict[str, Any]:
+        """Return the longest pauses since `watch`."""
+        return self._pauses.end()
+
     async def log_in(self, prefix: str, count: int) -> dict[str, Any]:
         """Log in this many clients, whose names are the prefix and a number, and return when each has had a handle."""
         names = (f"{prefix}{number}" for number in range(count))
@@ -165,7 +182,7 @@ class Crowd:
         while True:
             try:
                 if not has_session:
-                    return await self._host.login(name, binding=BINDING)
+                    return await self._host.login(name, binding=BINDING, value=VALUE)
                 session = await self._host.get(name)
                 return await self._host.reconnect(session, binding=BINDING, counter=SystemClock.now_ns() // 1_000)
             except (Rejected, Unavailable, OutcomeUnknown) as refusal:

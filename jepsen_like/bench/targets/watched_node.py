@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Mapping
 from typing import Any
 
+from jepsen_like.bench.targets.pauses import PauseWatch
 from raftstore import ClusterConfig, calm_collector
 from raftstore.local import LocalNode
-
-TICK_S = 0.002
+from raftstore.service import configure_logging
+from raftstore.service.resumer import Resumer
+from raftstore.store.node.service_api import resume_arrivals_with
 
 
 class WatchedNode:
-    """A pause is the time between two ticks of a timer on the node's loop.
-
-    It is also measured in the CPU time of the loop's thread, which other load on the machine does not stretch.
-    """
+    """The node runs on the main thread's loop."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._node = LocalNode(ClusterConfig.load(given["config"]), given["node"], own_thread=False, api=True)
-        self._longest_s = 0.0
-        self._longest_cpu_s = 0.0
 
     async def open(self) -> None:
+        configure_logging(self._node.node_id, "info", "text")
+        resume_arrivals_with(self._node, Resumer(self._node))
         await self._node.start()
         calm_collector()
 
@@ -35,20 +33,13 @@ class WatchedNode:
         return self._node.status()["leader"]
 
     async def watch(self) -> dict[str, Any]:
-        """Start measuring, until the process ends."""
-        self._tick(time.monotonic(), time.thread_time())
+        """Start measuring pauses."""
+        self._pauses = PauseWatch(asyncio.get_running_loop())
         return {}
 
     async def watched(self) -> dict[str, Any]:
-        """Return the longest pause since `watch`."""
-        return {"pause_ms": self._longest_s * 1_000, "pause_cpu_ms": self._longest_cpu_s * 1_000}
-
-    def _tick(self, previous_s: float, previous_cpu_s: float) -> None:
-        now_s = time.monotonic()
-        now_cpu_s = time.thread_time()
-        self._longest_s = max(self._longest_s, now_s - previous_s)
-        self._longest_cpu_s = max(self._longest_cpu_s, now_cpu_s - previous_cpu_s)
-        asyncio.get_running_loop().call_later(TICK_S, self._tick, now_s, now_cpu_s)
+        """Return the longest pauses since `watch`."""
+        return self._pauses.end()
 
 
 def target(given: Mapping[str, Any]) -> WatchedNode:

@@ -1,16 +1,18 @@
 """Measures a reconnect storm: a node or a worker dies, and all its clients reconnect at the survivors.
 
 Each storm has a new cluster of three nodes. The survivors have idle clients of their own, which the storm should not
-disturb. Every client that is refused or dropped retries with a back-off, as `targets/crowd.py` describes.
+disturb. Every client that is refused or dropped retries with a back-off, as `targets/crowd.py` describes. Each
+surviving process measures its own longest pause, which shows how close it came to dropping its clients.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import shutil
 import statistics
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,14 +20,12 @@ from typing import Any
 from jepsen_like.bench import processes
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, BenchCluster, starting
-from jepsen_like.bench.peers.raftstore import STORAGE
+from jepsen_like.bench.peers.raftstore import RaftstoreEmbedded
 from jepsen_like.bench.run import Say
 from jepsen_like.bench.trials import crowds
 from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.crowds import Counts
 from raftstore.system.clock import SystemClock
-from raftstore.testing.files import CONFIG_NAME
-from raftstore.testing.processes import LocalProcesses
 
 TARGET = "4"
 WORKERS_PER_NODE = 2
@@ -77,35 +77,51 @@ class Storm:
                 home = directory / f"{name}-{clients}-{number}"
                 home.mkdir()
                 storms.append(await self._one(home, DEATHS[name], clients, say))
+                shutil.rmtree(home)
                 say(f"  {summary(storms[-1])}")
             result.figures[f"{name}/{clients}"] = storms
             result.findings += findings(what, storms, self.idle_clients)
         return result
 
     async def _one(self, directory: Path, death: Death, clients: int, say: Say) -> dict[str, Any]:
-        nodes = LocalProcesses(NODES, directory=directory, storage=STORAGE, timing=self.timing or {})
-        with closing(nodes), closing(await _start(nodes, has_workers=death.has_workers)) as cluster:
-            leader = await nodes.leader(among=NODES)
-            node = leader if death.hits_leader else next(node for node in NODES if node != leader)
-            of_node = _workers_of(node) if death.has_workers else [node]
-            doomed = crowds.shares(clients, of_node if death.kills_node else of_node[:1])
-            survivors = [server for server in cluster.callers.node_ids if server not in doomed]
-            await crowds.log_in(cluster, doomed | crowds.shares(self.idle_clients, survivors))
+        target = "watched_node" if death.has_workers else "crowd"
+        peer = RaftstoreEmbedded(target=target, settings={"timing": self.timing or {}})
+        with ExitStack() as running:
+            nodes = running.enter_context(closing(await peer.start(directory)))
+            servers = running.enter_context(closing(await _start_workers(nodes))) if death.has_workers else nodes
+            return await self._storm(nodes, servers, death, clients, say)
 
-            leader = await nodes.leader(among=NODES)  # The logins may have caused an election.
-            victims = [cluster.callers.processes[server] for server in doomed]
-            if death.has_workers and death.kills_node:
-                victims.append(nodes.processes[node])
-            everyone = nodes.processes | cluster.callers.processes
-            meter = CpuMeter({name: process.pid for name, process in everyone.items() if process not in victims})
-            say(f"  {leader} leads. The survivors' process ids: {meter.pids}")
-            killed_ns = SystemClock.now_ns()
-            for victim in victims:
-                victim.begin_kill()
+    async def _storm(
+        self, nodes: BenchCluster, servers: BenchCluster, death: Death, clients: int, say: Say
+    ) -> dict[str, Any]:
+        leader = await nodes.leader()
+        node = leader if death.hits_leader else next(node for node in NODES if node != leader)
+        of_node = _workers_of(node) if death.has_workers else [node]
+        doomed = crowds.shares(clients, of_node if death.kills_node else of_node[:1])
+        survivors = [server for server in servers.callers.node_ids if server not in doomed]
+        await crowds.log_in(servers, doomed | crowds.shares(self.idle_clients, survivors))
 
-            await self._send_back(cluster, doomed, survivors)
-            counts = await crowds.settled(cluster, survivors, clients, meter.read_when_back)
-            return {**figures(counts, killed_ns), "cpu_seconds": meter.used, "killed": node, "leader": leader}
+        leader = await nodes.leader()  # The logins may have caused an election.
+        victims = {*doomed, node} if death.kills_node else set(doomed)
+        everyone = nodes.callers.processes | servers.callers.processes
+        watched = {name: nodes if name in NODES else servers for name in everyone if name not in victims}
+        await asyncio.gather(*(cluster.ask(name, "watch") for name, cluster in watched.items()))
+        meter = CpuMeter({name: everyone[name].pid for name in watched})
+        say(f"  {leader} leads. The survivors' process ids: {meter.pids}")
+        killed_ns = SystemClock.now_ns()
+        for victim in victims:
+            everyone[victim].begin_kill()
+
+        await self._send_back(servers, doomed, survivors)
+        counts = await crowds.settled(servers, survivors, clients, meter.read_when_back)
+        pauses = {name: await cluster.ask(name, "watched") for name, cluster in watched.items()}
+        return {
+            **figures(counts, killed_ns, clients),
+            "cpu_seconds": meter.used,
+            "pauses": pauses,
+            "killed": node,
+            "leader": leader,
+        }
 
     async def _send_back(self, cluster: BenchCluster, doomed: Mapping[str, int], survivors: Sequence[str]) -> None:
         async def send_to(place: int, server: str) -> None:
@@ -120,19 +136,14 @@ def _workers_of(node: str) -> list[str]:
     return [f"{node}-worker-{number}" for number in range(1, WORKERS_PER_NODE + 1)]
 
 
-async def _start(nodes: LocalProcesses, *, has_workers: bool) -> BenchCluster:
-    """Start the servers: workers beside `raftstore run`, or processes that embed the nodes."""
-    if has_workers:
-        given = {worker: {"endpoint": nodes.endpoint(node)} for node in NODES for worker in _workers_of(node)}
-    else:
-        given = {node: {"config": str(nodes.directory / CONFIG_NAME), "node": node} for node in NODES}
-    cluster = BenchCluster(nodes.directory, {server: {"target": "crowd", **given[server]} for server in given})
-    async with starting(cluster):
-        if has_workers:
-            nodes.start(*NODES)
-            await nodes.bootstrap()
-            await nodes.wait_ready(*NODES)
-    return cluster
+async def _start_workers(nodes: BenchCluster) -> BenchCluster:
+    given = {
+        worker: {"target": "crowd", "endpoint": nodes.callers.endpoint(node)}
+        for node in NODES
+        for worker in _workers_of(node)
+    }
+    async with starting(BenchCluster(nodes.callers.directory, given)) as workers:
+        return workers
 
 
 class CpuMeter:
@@ -161,19 +172,21 @@ class CpuMeter:
         return found
 
 
-def figures(counts: Counts, killed_ns: int) -> dict[str, Any]:
+def figures(counts: Counts, killed_ns: int, clients: int) -> dict[str, Any]:
     """Return the results of one storm. The last client that is back may be an idle one that the storm has dropped."""
     own = [one["own"] for one in counts]
     returning = [one["returning"] for one in counts]
     away = crowds.away(counts)
     last_back_ns = max(group["last_back_ns"] for group in own + returning)
+    refusals = crowds.summed(one["refusals"] for one in counts)
     return {
         "back_after_s": None if away else (last_back_ns - killed_ns) / 1e9,
         "never_back": away,
         "others_dropped": sum(group["dropped"] for group in own),
         "dropped_again": sum(group["dropped"] for group in returning),
         "drops": crowds.summed(group["drops"] for group in own + returning),
-        "refusals": crowds.summed(one["refusals"] for one in counts),
+        "refusals": refusals,
+        "refusals_per_client": sum(refusals.values()) / clients,
     }
 
 
@@ -181,18 +194,40 @@ def _cpu_seconds(storm: Mapping[str, Any], *, of_nodes: bool) -> float:
     return float(sum(used for name, used in storm["cpu_seconds"].items() if (name in NODES) == of_nodes))
 
 
-def summary(storm: Mapping[str, Any]) -> str:
-    """Return one storm's results in a line."""
-    back = f"{storm['never_back']:,} not back" if storm["never_back"] else f"back after {storm['back_after_s']:.1f} s"
-    return (
-        f"{back}; dropped {storm['others_dropped']:,} others and {storm['dropped_again']:,} again; "
-        f"nodes' CPU time {_cpu_seconds(storm, of_nodes=True):.1f} s; refusals: "
-        f"{crowds.listed(storm['refusals']) or 'none'}"
+def _longest_ms(storms: Sequence[Mapping[str, Any]], key: str, *, of_nodes: bool) -> float | None:
+    """Return the worst such pause of any node, or of any worker. None means that there was no such process."""
+    return max(
+        (pauses[key] for storm in storms for name, pauses in storm["pauses"].items() if (name in NODES) == of_nodes),
+        default=None,
     )
 
 
+def _pauses(storms: Sequence[Mapping[str, Any]]) -> list[tuple[str, float, str]]:
+    """Return the longest pause of the nodes and that of the workers, each as (whose, milliseconds, note)."""
+    found = []
+    for whose, of_nodes in (("a node", True), ("a worker", False)):
+        pause_ms = _longest_ms(storms, "pause_ms", of_nodes=of_nodes)
+        collection_ms = _longest_ms(storms, "collection_ms", of_nodes=of_nodes)
+        if pause_ms is not None:
+            found.append((whose, pause_ms, f"longest garbage collection {collection_ms:,.0f} ms"))
+    return found
+
+
+def summary(storm: Mapping[str, Any]) -> str:
+    """Return one storm's results in a line."""
+    back = f"{storm['never_back']:,} not back" if storm["never_back"] else f"back after {storm['back_after_s']:.1f} s"
+    parts = [
+        back,
+        f"dropped {storm['others_dropped']:,} others and {storm['dropped_again']:,} again",
+        f"{storm['refusals_per_client']:.3f} refusals per client ({crowds.listed(storm['refusals']) or 'none'})",
+        *(f"{whose} paused for {pause_ms:,.0f} ms ({note})" for whose, pause_ms, note in _pauses([storm])),
+        f"nodes' CPU time {_cpu_seconds(storm, of_nodes=True):.1f} s",
+    ]
+    return "; ".join(parts)
+
+
 def findings(what: str, storms: Sequence[Mapping[str, Any]], idle_clients: int) -> list[Figure]:
-    """Return the rows for storms of one kind. A storm that never ended leaves the time unmeasured."""
+    """Return the rows for storms of one kind, and one for each. A storm that never ended leaves the time unmeasured."""
     of_all = f"{len(storms)} storm(s)"
     times_s = [storm["back_after_s"] for storm in storms]
     never_back = sum(storm["never_back"] for storm in storms)
@@ -215,10 +250,20 @@ def findings(what: str, storms: Sequence[Mapping[str, Any]], idle_clients: int) 
     about_clients = f"the workers with their clients {workers_s:.1f} s" if workers_s else "with their clients"
     about_others = f"of {idle_clients * len(storms):,} in {of_all}"
     about_drops = f"all drops: {crowds.listed(drops) or 'none'}"
+    per_client = max(storm["refusals_per_client"] for storm in storms)
     return [
         Figure(TARGET, f"{what}: all are back after", worst_s, "s", note=about_time),
         Figure(TARGET, f"{what}: other clients dropped", total("others_dropped"), "", note=about_others),
         Figure(TARGET, f"{what}: returned clients dropped again", total("dropped_again"), "", note=about_drops),
         Figure(TARGET, f"{what}: refusals", sum(refusals.values()), "", note=crowds.listed(refusals)),
         Figure(TARGET, f"{what}: nodes' CPU time", median_cpu_s(of_nodes=True), "s", note=f"median; {about_clients}"),
+        Figure(TARGET, f"{what}: refusals per client", per_client, "", note=f"worst of {of_all}"),
+        *(
+            Figure(TARGET, f"{what}: longest pause of {whose}", pause_ms, "ms", note=f"worst of {of_all}; {note}")
+            for whose, pause_ms, note in _pauses(storms)
+        ),
+        *(
+            Figure(TARGET, f"{what}: storm {number}", storm["back_after_s"], "s", note=summary(storm))
+            for number, storm in enumerate(storms, 1)
+        ),
     ]

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import json
+import time
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
 from jepsen_like.bench.targets.crowd import Crowd
+from jepsen_like.bench.targets.pauses import PauseWatch
 from jepsen_like.bench.targets.raftstore_embedded import BINDING
 from jepsen_like.bench.trials import crowds, lost_worker, storm
 from jepsen_like.cli import main
@@ -24,8 +28,16 @@ def group(last_back_s: int, *, away: int = 0, dropped: int = 0, **drops: int) ->
     return {"away": away, "dropped": dropped, "drops": drops, "last_back_ns": last_back_s * SECOND_NS}
 
 
+def paused(pause_ms: float, collection_ms: float) -> dict[str, float]:
+    return {"pause_ms": pause_ms, "collection_ms": collection_ms}
+
+
 def measured(*counts: dict[str, Any]) -> dict[str, Any]:
-    return {**storm.figures(counts, 10 * SECOND_NS), "cpu_seconds": {"n1": 2.0, "n3": 1.0, "n1-worker-1": 0.5}}
+    return {
+        **storm.figures(counts, 10 * SECOND_NS, 70),
+        "cpu_seconds": {"n1": 2.0, "n3": 1.0, "n1-worker-1": 0.5},
+        "pauses": {"n1": paused(40, 30), "n3": paused(60, 10), "n1-worker-1": paused(90, 80)},
+    }
 
 
 def test_clients_are_shared_without_a_remainder() -> None:
@@ -38,8 +50,40 @@ def test_a_storm_lasts_until_the_dropped_bystanders_are_back_too() -> None:
         {"own": group(1), "returning": group(15, dropped=2, LEASE_LAPSED=2), "refusals": {"OVERLOADED": 4}},
     )
     found = storm.findings("a node dies", [one], 200)
-    assert [finding.measured for finding in found] == [7.0, 5, 2, 7, 3.0]
+    assert [finding.measured for finding in found] == [7.0, 5, 2, 7, 3.0, 0.1, 60, 90, 7.0]
     assert "8 x LEASE_LAPSED" in found[2].note and found[3].note == "7 x OVERLOADED"
+
+
+def test_each_storm_has_a_row_and_the_worst_process_of_any_counts() -> None:
+    calm = measured({"own": group(1), "returning": group(14), "refusals": {}})
+    close = measured({"own": group(1), "returning": group(19), "refusals": {"OVERLOADED": 140}})
+    close["pauses"]["n3-worker-2"] = paused(600, 500)
+    found = {row.what.removeprefix("x: "): row for row in storm.findings("x", [calm, close, calm], 200)}
+    assert [found[f"storm {number}"].measured for number in (1, 2, 3)] == [4.0, 9.0, 4.0]
+    assert "a worker paused for 600 ms" in found["storm 2"].note and "600" not in found["storm 3"].note
+    assert found["refusals per client"].measured == 2
+    node, worker = found["longest pause of a node"], found["longest pause of a worker"]
+    assert node.measured == 60 and node.note.endswith("collection 30 ms")
+    assert worker.measured == 600 and worker.note.endswith("collection 500 ms")
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("has_ended", [True, False])
+async def test_a_slow_collection_shows_as_a_pause(has_ended: bool) -> None:
+    class SlowGarbage:
+        def __init__(self) -> None:
+            self.cycle = self
+
+        def __del__(self) -> None:
+            time.sleep(0.05)
+
+    watch = PauseWatch(asyncio.get_running_loop())
+    SlowGarbage()
+    gc.collect()
+    if has_ended:
+        await asyncio.sleep(0)
+    found = watch.end()
+    assert found["pause_ms"] >= found["collection_ms"] >= 50
 
 
 def test_a_storm_that_never_ends_has_no_time() -> None:
@@ -85,6 +129,8 @@ async def test_all_clients_return_after_each_kind_of_death(death: str, survivors
     (one,) = json.loads(json.dumps(result.figures))[f"{death}/21"]
     assert one["never_back"] == 0 and one["back_after_s"] > 0
     assert len(one["cpu_seconds"]) == survivors and min(one["cpu_seconds"].values()) > 0
+    assert one["pauses"].keys() == one["cpu_seconds"].keys()
+    assert all(pauses["pause_cpu_ms"] > 0 for pauses in one["pauses"].values())  # Each loop has run the timer.
     assert all(finding.measured is not None for finding in result.findings)
 
 
