@@ -93,6 +93,9 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "limits.pending_ops_max": (4, 16),
     "limits.batch_ops_max": (1, 3),
     "raftstore.store.node.host.slots.CALL_WAKES_MAX": (1, 2),
+    "raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": (1, 2),
+    "raftstore.client.worker.calls.WORKER_READS_SENT_MAX": (1,),
+    "raftstore.client.worker.calls.WORKER_WAITING_MAX": (1, 4),
 }
 # Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
 KEPT_COPIES = ("raftstore.store.node.serving.comeback.LATE_BINDINGS_MAX",)

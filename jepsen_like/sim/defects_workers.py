@@ -10,6 +10,7 @@ from typing import Any
 
 from jepsen_like.sim.defects import Defect, attribute, edit, several
 from jepsen_like.sim.virtual_time import MS
+from raftstore.client.worker.connection import Connection
 from raftstore.client.worker.link import NodeLink
 from raftstore.store.core.lease import GIVEN_UP, LEASE_LAPSED
 from raftstore.store.core.replica import LATE_COMMIT, Replica
@@ -212,6 +213,16 @@ OVERLOAD_MUTANTS: dict[str, Defect] = {
         "A node goes through all handles of a lost worker in one step of its event loop.",
         "overload",
         attribute(worker, "run_in_slices", lambda _: _in_one_step),
+    ),
+    "refused-call-is-sent": Defect(
+        "A call stays in its worker's line after it has raised `Unavailable`, and is sent when its turn comes.",
+        "host_rules",
+        edit(Connection._miss_turn, "self._discard(call)", "pass"),
+    ),
+    "waiting-calls-forgotten": Defect(
+        "A worker does not send its waiting calls when the node has answered earlier ones.",
+        "overload",
+        edit(Connection._answered, "self._send_waiting()", "pass"),
     ),
     "deadline-amid-the-slices": Defect(
         "Rule 2: a node grants a deadline while it is still ending the worker's handles in slices.",

@@ -12,6 +12,7 @@ from jepsen_like.sim.scenes import (
     ailing,
     busy_claimants,
     busy_servers,
+    busy_workers,
     busy_writers,
     callers,
     calm,
@@ -113,6 +114,8 @@ FINDINGS: dict[str, Finding] = {
     # Workers under overload
     "arrivals-not-paced": Finding(usual(15, "overload"), 10),
     "worker-lost-in-one-step": Finding(usual(10, "overload"), 24),
+    "refused-call-is-sent": Finding(busy_workers, 0),
+    "waiting-calls-forgotten": Finding(usual(50, "overload"), 0),
     "deadline-amid-the-slices": Finding(usual(10, "overload"), 30),
     # Gateways
     "served-under-two-names": Finding(usual(15, workload="gateway", mode=SHARED), 2),

@@ -26,6 +26,9 @@ SCALED_BOUNDS = {
     "raftstore.store.node.workers.queues.WORKER_STARTS_MAX": (1,),
     "raftstore.store.node.workers.worker.WORKER_EVENTS_MAX": (4, 16),
     "raftstore.store.core.peer_exchange.HAND_OVERS_MAX": (4,),
+    "raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": (4, 8),
+    "raftstore.client.worker.calls.WORKER_READS_SENT_MAX": (1, 2),
+    "raftstore.client.worker.calls.WORKER_WAITING_MAX": (16, 32),  # A wave exceeds both.
 }
 
 

@@ -67,6 +67,12 @@ def busy_claimants(seed: int) -> Plan:
     return replace(plan, ops=plan.ops[::10], host=HostSettings(keep_alive=True, has_claims=True))
 
 
+def busy_workers(seed: int) -> Plan:
+    """As `busy_servers`, but the servers are workers that send only one login or reconnect at a time."""
+    bounds = {"raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": 1}
+    return replace(busy_servers(seed), host=HostSettings(keep_alive=True, workers=1), bounds=bounds)
+
+
 def calm(
     names: str, mode: str = SHARED, *, seconds: int = 12, clients: int = 12, change_ms: int = 20, hooks: bool = False
 ) -> Scene:

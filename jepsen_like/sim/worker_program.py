@@ -20,6 +20,7 @@ from jepsen_like.sim.virtual_time import MS, Life, SimClock, SimLoop
 from jepsen_like.sim.worker_socket import SocketEnd, join
 from jepsen_like.sim.world import World
 from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
+from raftstore.client.worker.calls import Call, WaitingCalls
 from raftstore.client.worker.worker import WorkerClient
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.intake.bridge import Bridge
@@ -131,6 +132,18 @@ class WorkerProgram(Server):
         arguments = Options(**self._host_arguments())
         self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, arguments, lambda: bridge)
         loop.run(self._worker.begin)
+        self._count_waits(self._worker._connection.waiting)
+
+    def _count_waits(self, waiting: WaitingCalls) -> None:
+        add, reached = waiting.add, self._world.reached
+
+        def add_and_count(call: Call, now_ns: int) -> None:
+            add(call, now_ns)
+            reached["call waits in a worker"] += 1
+            if waiting.is_full(call.request["op"]):
+                reached["worker's line is full"] += 1
+
+        waiting.add = add_and_count  # type: ignore[method-assign]
 
     @property
     def host(self) -> WorkerHost:

@@ -93,10 +93,14 @@ class WorkerHost(HostMethods):
     so check your handles and send your packets there. If it has not run for three seconds, the host stops renewing,
     and all handles end.
 
-    A call without `timeout_ms` waits for as long as the node answers the requests for a deadline. Renewals do not
-    update `handle.session`, so it is the node that ends a handle when its TTL expires. If the node is paused then, the
-    handle lasts until the deadline. A move, a `detach` and a `terminate` through the HTTP API wait for the worker's
-    release, and an `attach` or a `reattach` is refused with NOT_RELEASED. Under gevent or eventlet, use the HTTP API.
+    Logins, reconnects and reads that the node cannot start yet wait in the worker, and raise `Unavailable` if their
+    turn does not come in time. Once it is sent, a call without `timeout_ms` waits for as long as the node answers the
+    requests for a deadline.
+
+    Renewals do not update `handle.session`, so it is the node that ends a handle when its TTL expires. If the node is
+    paused then, the handle lasts until the deadline. A move, a `detach` and a `terminate` through the HTTP API wait for
+    the worker's release, and an `attach` or a `reattach` is refused with NOT_RELEASED. Under gevent or eventlet, use
+    the HTTP API.
     """
 
     def __init__(

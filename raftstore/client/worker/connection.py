@@ -12,11 +12,11 @@ import copy
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 
 from raftstore.client.reading import raise_outcome, session_from
 from raftstore.client.worker.application import WORKER_STUCK_MS, Application
+from raftstore.client.worker.calls import BINDS, Call, Result, WaitingCalls, too_many_waiting, waited_too_long
 from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import WORKER_SILENCE_MAX_S, NodeLink
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Unavailable
@@ -34,35 +34,9 @@ log = logging.getLogger("raftstore.worker")
 WORKER_CONNECT_AGAIN_S = 0.1  # the delay between connection attempts
 
 _POLL_S = 0.01
-_BINDS = ("login", "reconnect")
 _LEAVES = ("close", "logout")  # Their handle is already false, so they are never refused for overload.
 
 Connect = Callable[[asyncio.Protocol], Awaitable[None]]  # gives the protocol a transport to the node, or raises OSError
-Result = Message | BaseHandle | RaftstoreError
-
-
-@dataclass(eq=False, slots=True)
-class Call:
-    """One request, from its caller to the node and back. `handle` is set if the request is for one."""
-
-    request: Message
-    session_id: str | None
-    handle: BaseHandle | None = None
-    may_wait_for_release: bool = False
-    deliver: Callable[[Result], object] | None = None  # None once the caller has its result, or has gone
-    link: NodeLink | None = None  # set when it is sent
-    timer: asyncio.TimerHandle | None = None
-    result: Result | None = None
-
-    def finish(self, result: Result | None) -> None:
-        """Give the caller its result, unless it has one. None means that it has gone."""
-        deliver, self.deliver = self.deliver, None
-        if self.timer is not None:
-            self.timer.cancel()
-            self.timer = None
-        if deliver is not None and result is not None:
-            self.result = result
-            deliver(result)
 
 
 def stopped() -> Unavailable:
@@ -86,8 +60,8 @@ class Connection:
         self._is_greeted = False  # whether the node has accepted it
         self._is_stopping = False
         self._problem: RaftstoreError | None = None  # why the last attempt to connect failed
-        self._unsent: dict[Call, int] = {}  # calls that wait for the next attempt, and since when
         self.in_flight = CallCount()
+        self.waiting = WaitingCalls(self.in_flight)  # They wait for the next attempt to connect, or for their turn.
 
     # --- the connection --------------------------------------------------------------------------------------------
     async def run(self) -> None:
@@ -98,7 +72,7 @@ class Connection:
                 await asyncio.sleep(WORKER_CONNECT_AGAIN_S)
         finally:
             self._is_stopping = True
-            self._send_unsent()
+            self._refuse_waiting()
 
     async def _serve_one(self, link: NodeLink) -> None:
         self.link = link
@@ -128,7 +102,10 @@ class Connection:
             log.warning("this worker is not connected, and keeps trying: %s", problem)
         self._problem = problem
         self._is_greeted = problem is None
-        self._send_unsent()
+        if self._is_greeted:
+            self._send_waiting()
+        else:
+            self._refuse_waiting()
         return problem is None
 
     async def _greet(self, link: NodeLink) -> None:
@@ -167,7 +144,7 @@ class Connection:
     async def leave(self) -> None:
         """Release all handles, so that their sessions need not wait for the deadline. Further calls are refused."""
         self._is_stopping = True
-        self._send_unsent()
+        self._refuse_waiting()
         link = self._usable_link()
         left = None if link is None else _ask(link, {"op": "leave"})
         self._held.stop()
@@ -182,52 +159,76 @@ class Connection:
 
     # --- calls -----------------------------------------------------------------------------------------------------
     def submit(self, call: Call, deliver: Callable[[Result], object]) -> None:
-        """Send a call, now or after the next attempt to connect. `deliver` is called at most once."""
+        """Send a call, now or when its turn comes. `deliver` is called at most once."""
         call.deliver = deliver
+        link = self._usable_link() if call.handle is None else call.handle._remote.link
         if (refusal := self._why_refused(call)) is not None:
             call.finish(refusal)
-            return
-        link = self._usable_link() if call.handle is None else call.handle._remote.link
-        if (timeout_ms := call.request.get("timeout_ms")) is not None:
-            self._set_timer(call, timeout_ms, timeout_ms if link is None else timeout_ms + ANSWER_GRACE_MS)
-        if link is None:
-            self._unsent[call] = self._clock.now_ns()
+        elif link is None or (self._takes_turns(call) and self.waiting.must_wait(call.request["op"])):
+            self._hold(call, is_connected=link is not None)
+        elif call.request["op"] not in _LEAVES and self.in_flight.is_full(call.request["op"]):
+            call.finish(too_many_calls())
         else:
             self._send(link, call)
 
     def abandon(self, call: Call) -> None:
         """Handle a caller that was cancelled. If its call yields a handle, that is closed."""
         call.finish(None)
-        self._unsent.pop(call, None)
+        self._discard(call)
         if isinstance(call.result, BaseHandle):
             self._held.drop(call.result)
 
     def _why_refused(self, call: Call) -> RaftstoreError | None:
-        op = call.request["op"]
         if call.handle is not None and not call.handle._remote.link.is_connected:
             return Unavailable(Reason.NODE_STOPPING, f"the connection to the node at {self._endpoint} has ended")
         if call.handle is None and self._is_stopping:
             return stopped()
-        if op not in _LEAVES and self.in_flight.is_full(op, len(self._unsent)):
-            return too_many_calls()
-        if op in _BINDS and self._application.is_stuck():
+        if call.request["op"] in BINDS and self._application.is_stuck():
             return Unavailable(Reason.OVERLOADED, "this host's event loop is blocked or has stopped")
         return None
 
-    def _send_unsent(self) -> None:
-        unsent, self._unsent = self._unsent, {}
-        link = None if self._is_stopping else self._usable_link()
-        for call, since_ns in unsent.items():
-            if link is None:
-                call.finish(self._why_unconnected())
-                continue
-            if (timeout_ms := call.request["timeout_ms"]) is not None:
-                left_ms = max(1, timeout_ms - (self._clock.now_ns() - since_ns) // 1_000_000)
-                call.request["timeout_ms"] = left_ms
-                self._set_timer(call, timeout_ms, left_ms + ANSWER_GRACE_MS)
-            self._send(link, call)
+    def _takes_turns(self, call: Call) -> bool:
+        """A read of a session that is being released may come from `on_release`, for which earlier calls wait."""
+        if call.handle is not None or call.is_urgent:
+            return False
+        return call.request["op"] in BINDS or not self._held.is_being_released(call.session_id)
 
-    def _send(self, link: NodeLink, call: Call) -> None:
+    def _hold(self, call: Call, *, is_connected: bool) -> None:
+        if self.waiting.is_full(call.request["op"]):
+            call.finish(too_many_waiting())
+            return
+        self.waiting.add(call, self._clock.now_ns())
+        if not is_connected and (timeout_ms := call.request["timeout_ms"]) is not None:
+            self._set_timer(call, timeout_ms, timeout_ms)
+        else:
+            call.timer = asyncio.get_running_loop().call_later(call.may_wait_ms / 1_000, self._miss_turn, call)
+
+    def _miss_turn(self, call: Call) -> None:
+        call.finish(waited_too_long(call.may_wait_ms))
+        self._discard(call)
+
+    def _discard(self, call: Call) -> None:
+        self.waiting.discard(call)
+        self._send_waiting()  # Reads may have waited only for this call.
+
+    def _refuse_waiting(self) -> None:
+        for call in self.waiting.pop_all():
+            call.finish(self._why_unconnected())
+
+    def _send_waiting(self) -> None:
+        if not self.waiting or (link := self._usable_link()) is None:
+            return
+        for call, since_ns in self.waiting.pop_due():
+            call.cancel_timer()
+            if (refusal := self._why_refused(call)) is not None:
+                call.finish(refusal)
+            else:
+                self._send(link, call, waited_ms=(self._clock.now_ns() - since_ns) // 1_000_000)
+
+    def _send(self, link: NodeLink, call: Call, waited_ms: int = 0) -> None:
+        if (timeout_ms := call.request.get("timeout_ms")) is not None:
+            left_ms = call.request["timeout_ms"] = max(1, timeout_ms - waited_ms)
+            self._set_timer(call, timeout_ms, left_ms + ANSWER_GRACE_MS)
         call.link = link
         self.in_flight.add(call.request["op"])
         link.request(call.request, partial(self._answered, link, call))
@@ -236,13 +237,14 @@ class Connection:
         """A handle is created before the next line is read, because that may be the event that ends it."""
         if answer is None:
             call.finish(self._no_answer(call, Reason.NODE_STOPPING, "has closed the connection"))
-        elif "error" not in answer and call.request["op"] in _BINDS:
+        elif "error" not in answer and call.request["op"] in BINDS:
             self._held.open(link, answer, partial(self._bound, call))
         else:
             if call.handle is not None and "session" in answer:  # Here the responses are still in order.
                 call.handle.session = session_from(answer["session"])
             call.finish(answer)
         self.in_flight.remove(call.request["op"])
+        self._send_waiting()
 
     def _bound(self, call: Call, handle: BaseHandle | None) -> None:
         assert call.link is not None
@@ -256,8 +258,6 @@ class Connection:
             call.finish(handle)
 
     def _set_timer(self, call: Call, timeout_ms: int, after_ms: int) -> None:
-        if call.timer is not None:
-            call.timer.cancel()
         call.timer = asyncio.get_running_loop().call_later(after_ms / 1_000, self._time_out, call, timeout_ms)
 
     def _time_out(self, call: Call, timeout_ms: int) -> None:
@@ -266,8 +266,8 @@ class Connection:
             call.may_wait_for_release = False
             self._set_timer(call, timeout_ms, int(dispatch.RELEASE_MAX_S * 1_000))
             return
-        self._unsent.pop(call, None)
         call.finish(self._no_answer(call, Reason.DEADLINE_PASSED, f"has not answered within {timeout_ms} ms"))
+        self._discard(call)
 
     def why_unanswered(self, call: Call) -> RaftstoreError:
         """Return the error for a call that was open when the connection's loop ended. Any thread may call this then."""

@@ -74,6 +74,10 @@ class HeldHandles:
         """Whether a release is running or pending."""
         return bool(self._releasing)
 
+    def is_being_released(self, session_id: str | None) -> bool:
+        """Return whether a release of this session is running or pending."""
+        return session_id in self._releasing
+
     def is_stuck(self) -> bool:
         return self._application.is_stuck()
 

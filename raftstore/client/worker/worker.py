@@ -16,7 +16,8 @@ from weakref import WeakSet
 
 from raftstore.client.reading import raise_outcome, session_from
 from raftstore.client.worker.application import Application
-from raftstore.client.worker.connection import Call, Connect, Connection, stopped
+from raftstore.client.worker.calls import Call, too_many_waiting
+from raftstore.client.worker.connection import Connect, Connection, stopped
 from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import NodeLink
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
@@ -26,7 +27,7 @@ from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle, MakeHandle
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving import dispatch
-from raftstore.store.node.workers.wire import Message, encoded, too_many_calls
+from raftstore.store.node.workers.wire import Message, encoded
 from raftstore.system.clock import Clock
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.types import POLICIES, Binding, Reason, Session
@@ -206,10 +207,14 @@ class WorkerClient:
         ops.SESSION_ID.validate(session_id)
         _TIMEOUT_MS.validate(timeout_ms)
         self._enter()
-        if self._connection.in_flight.is_full("get"):  # A storm's retries would keep the connection's thread busy.
+        if self._connection.waiting.is_full("get"):  # A storm's retries would keep the connection's thread busy.
             await asyncio.sleep(0)
-            raise too_many_calls()
-        answer = await self._call(Call({"op": "get", "session_id": session_id, "timeout_ms": timeout_ms}, session_id))
+            raise too_many_waiting()
+        return await self._read(session_id, timeout_ms)
+
+    async def _read(self, session_id: str, timeout_ms: int | None, *, is_urgent: bool = False) -> Session:
+        request = {"op": "get", "session_id": session_id, "timeout_ms": timeout_ms}
+        answer = await self._call(Call(request, session_id, is_urgent=is_urgent))
         return session_from(answer["session"])
 
     async def reconnect(
@@ -324,7 +329,7 @@ class WorkerClient:
 
     async def _is_life_over(self, handle: BaseHandle, timeout_ms: int | None) -> bool:
         try:
-            session = await self.get(handle.session_id, timeout_ms)
+            session = await self._read(handle.session_id, timeout_ms, is_urgent=True)
         except Rejected as refusal:
             return refusal.reason in (Reason.SESSION_TERMINATED, Reason.SESSION_NOT_FOUND)
         except RaftstoreError:

@@ -28,6 +28,13 @@ def test_arrivals_settle_only_if_they_are_paced():
     assert sound.stats["reached"]["overload settled"] > 0
 
 
+@pytest.mark.slow
+def test_a_wave_fills_a_workers_line():
+    result = run(0, 15)
+    assert result.valid is True, result.line()
+    assert result.stats["reached"]["worker's line is full"] > 0
+
+
 def test_only_some_seeds_with_workers_are_overloaded():
     hosts = [plan_of(seed, Options(10)).host for seed in range(300)]
     overloaded = [host for host in hosts if host is not None and host.costs is not None]

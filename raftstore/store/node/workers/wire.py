@@ -6,6 +6,7 @@ import asyncio
 import json
 from abc import ABC, abstractmethod
 from base64 import b64decode, b64encode
+from collections import Counter
 from typing import Any, cast
 
 import orjson
@@ -19,7 +20,7 @@ WORKER_PROTOCOL = "raftstore-worker/1"  # the value of the Upgrade header
 WORKER_LINE_BYTES_MAX = 16_384  # A longer request of a worker is refused.
 WORKER_SKIPPED_BYTES_MAX = 1 << 20  # A longer line closes a worker's connection.
 WORKER_UNSENT_BYTES_MAX = 32 << 20  # It is also closed if this much data is queued for a peer that does not read.
-WORKER_CALLS_MAX = 4_096  # Concurrent calls of one worker, and as many reads. Further ones get OVERLOADED.
+WORKER_CALLS_MAX = 4_096  # Calls of one worker at its node, and as many reads. Further ones get OVERLOADED.
 
 Message = dict[str, Any]
 
@@ -29,26 +30,34 @@ class ProtocolError(Exception):
 
 
 class CallCount:
-    """Counts a worker's calls in flight. Any thread may call `is_full`.
+    """Counts a worker's calls in flight.
 
-    Reads count separately. In a storm they would otherwise take all places, and each reconnect that follows one of them
-    would be refused.
+    Reads have a limit of their own. In a storm they would otherwise take all places, and each reconnect that follows
+    one of them would be refused.
     """
 
     def __init__(self) -> None:
-        self._by_is_read = {False: 0, True: 0}
+        self._all = 0
+        self._by_op: Counter[str] = Counter()
 
     def add(self, op: str) -> None:
         """Count a call."""
-        self._by_is_read[op == "get"] += 1
+        self._all += 1
+        self._by_op[op] += 1
 
     def remove(self, op: str) -> None:
         """Stop counting a call."""
-        self._by_is_read[op == "get"] -= 1
+        self._all -= 1
+        self._by_op[op] -= 1
 
-    def is_full(self, op: str, unsent: int = 0) -> bool:
+    def of(self, op: str) -> int:
+        """Return how many calls with this `op` are in flight."""
+        return self._by_op[op]
+
+    def is_full(self, op: str) -> bool:
         """Return whether one more call like this would exceed the limit."""
-        return self._by_is_read[op == "get"] + unsent >= WORKER_CALLS_MAX
+        reads = self._by_op["get"]
+        return (reads if op == "get" else self._all - reads) >= WORKER_CALLS_MAX
 
 
 def too_many_calls() -> Unavailable:

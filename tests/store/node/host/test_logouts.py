@@ -31,7 +31,7 @@ async def log_out_in_a_stall(server, handle):
         logout = asyncio.create_task(handle.logout(timeout_ms=PATIENCE_MS))
         await asyncio.sleep(0)
         connection = getattr(server.host._host, "_connection", None)
-        await until(lambda: connection is None or connection.in_flight._by_is_read[False])
+        await until(lambda: connection is None or connection.in_flight.of("logout"))
     await logout
 
 

@@ -1,0 +1,140 @@
+"""A worker's calls, and the lines in which new ones wait until the node can start them.
+
+Waiting in the worker costs nothing. Waiting at the node ends in a refusal after a few seconds, and each refusal costs
+both sides CPU time, and leaves garbage whose collection pauses the thread that renews the deadline. So the node gets
+only as many logins, reconnects and reads as it can finish soon. The writes of handles never wait here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from raftstore.client.worker.link import NodeLink
+from raftstore.errors import RaftstoreError, Unavailable
+from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.slots import may_queue_ms
+from raftstore.store.node.workers.wire import CallCount, Message
+from raftstore.types import Reason
+
+# How many logins and reconnects a `WorkerHost` sends to its node at once. The others wait in the worker. It is several
+# times what the node runs at once, because some wait there for a lease or a release, and must not hold up the others.
+WORKER_BINDS_SENT_MAX = 1_024
+WORKER_READS_SENT_MAX = 128  # How many reads it sends at once. A node runs no more, so others would only queue there.
+# How many logins and reconnects may wait in a `WorkerHost`, and as many reads. Further ones get OVERLOADED.
+WORKER_WAITING_MAX = 65_536
+WORKER_READ_WAIT_MS = 60_000  # How long a `get` without a timeout may wait in a `WorkerHost`. It then gets OVERLOADED.
+# How long a login or a reconnect without a timeout may wait in a `WorkerHost`. That is short, because a late one could
+# disconnect a client that has given up and connected elsewhere.
+WORKER_BIND_WAIT_MS = 6_000
+
+BINDS = ("login", "reconnect")
+
+Result = Message | BaseHandle | RaftstoreError
+
+
+@dataclass(eq=False, slots=True)
+class Call:
+    """One request, from its caller to the node and back. `handle` is set if the request is for one."""
+
+    request: Message
+    session_id: str | None
+    handle: BaseHandle | None = None
+    is_urgent: bool = False  # whether a write or a release depends on it, so that it must not wait for its turn
+    may_wait_for_release: bool = False
+    deliver: Callable[[Result], object] | None = None  # None once the caller has its result, or has gone
+    link: NodeLink | None = None  # set when it is sent
+    timer: asyncio.TimerHandle | None = None
+    result: Result | None = None
+
+    def finish(self, result: Result | None) -> None:
+        """Give the caller its result, unless it has one. None means that it has gone."""
+        deliver, self.deliver = self.deliver, None
+        self.cancel_timer()
+        if deliver is not None and result is not None:
+            self.result = result
+            deliver(result)
+
+    def cancel_timer(self) -> None:
+        """Cancel the timer that would end the call, if it has one."""
+        if self.timer is not None:
+            self.timer.cancel()
+            self.timer = None
+
+    @property
+    def may_wait_ms(self) -> int:
+        """How long it may wait for its turn. The node would refuse a call that had less of its timeout left."""
+        if (timeout_ms := self.request["timeout_ms"]) is not None:
+            return may_queue_ms(timeout_ms)
+        return WORKER_READ_WAIT_MS if self.request["op"] == "get" else WORKER_BIND_WAIT_MS
+
+
+class WaitingCalls:
+    """The logins, reconnects and reads that have not been sent. `in_flight` counts the calls that have.
+
+    Reads go last, because a reconnect starts with one, and work that has begun should finish first. Any thread may call
+    `is_full`. The rest is for the connection's loop.
+    """
+
+    def __init__(self, in_flight: CallCount) -> None:
+        self._in_flight = in_flight
+        self._binds: OrderedDict[Call, int] = OrderedDict()  # Each has the time at which it began to wait.
+        self._reads: OrderedDict[Call, int] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._binds) + len(self._reads)
+
+    def _line_of(self, op: str) -> OrderedDict[Call, int]:
+        return self._reads if op == "get" else self._binds
+
+    def is_full(self, op: str) -> bool:
+        """Return whether no more calls like this may wait."""
+        return len(self._line_of(op)) >= WORKER_WAITING_MAX
+
+    def must_wait(self, op: str) -> bool:
+        """Return whether a new call like this has to join its line."""
+        return bool(self._line_of(op)) or not self._has_room(op)
+
+    def _has_room(self, op: str) -> bool:
+        in_flight = self._in_flight
+        if in_flight.is_full(op):
+            return False
+        if op == "get":
+            return not self._binds and in_flight.of("get") < WORKER_READS_SENT_MAX
+        return in_flight.of("login") + in_flight.of("reconnect") < WORKER_BINDS_SENT_MAX
+
+    def add(self, call: Call, now_ns: int) -> None:
+        """Put a call at the end of its line."""
+        self._line_of(call.request["op"])[call] = now_ns
+
+    def discard(self, call: Call) -> None:
+        """Remove a call if it is waiting."""
+        self._line_of(call.request["op"]).pop(call, None)
+
+    def pop_due(self) -> Iterator[tuple[Call, int]]:
+        """Remove and yield each call whose turn has come, and since when it has waited. Send it before the next."""
+        while self._binds and self._has_room("login"):
+            yield self._binds.popitem(last=False)
+        while self._reads and self._has_room("get"):
+            yield self._reads.popitem(last=False)
+
+    def pop_all(self) -> list[Call]:
+        """Remove and return all calls."""
+        calls = [*self._binds, *self._reads]
+        self._binds.clear()
+        self._reads.clear()
+        return calls
+
+
+def too_many_waiting() -> Unavailable:
+    """Return the error for a call whose line is full."""
+    detail = f"{WORKER_WAITING_MAX} such calls are waiting in this worker; let the client back off"
+    return Unavailable(Reason.OVERLOADED, detail)
+
+
+def waited_too_long(waited_ms: int) -> Unavailable:
+    """Return the error for a call whose turn has not come in time."""
+    detail = f"the call has waited {waited_ms} ms in this worker, behind other calls; let the client back off"
+    return Unavailable(Reason.OVERLOADED, detail)
