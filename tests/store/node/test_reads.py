@@ -95,6 +95,9 @@ async def test_pending_calls_fail_when_the_loop_of_the_node_stops(tmp_path: Path
 
     callers = [asyncio.create_task(node.get("s")), asyncio.create_task(node._bridge.run(never()))]
     await asyncio.sleep(0)
+    del node._bridge.inbox.post
+    callers.append(asyncio.create_task(node._bridge.run(never())))
+    await asyncio.sleep(0)
     await node.stop()
     for caller in callers:
         with pytest.raises(Unavailable) as refused:

@@ -181,6 +181,7 @@ async def test_an_op_posted_as_the_loop_ends_is_answered(tmp_path: Path) -> None
     node._bridge.inbox.post = lambda task: None  # type: ignore[method-assign]  # posted, but never run
     caller = asyncio.create_task(node.create("s"))
     await asyncio.sleep(0)
+    del node._bridge.inbox.post
     await node.stop()
     with pytest.raises(OutcomeUnknown):
         await caller

@@ -207,4 +207,5 @@ class HandleHolder(ABC):
             ):
                 self.bindings.arrivals.offer_later(session_id)
             return
+        self._runtime.answers_ready()  # A caller must get its handle before `on_arrival` gets the next one.
         self.announce(handle)

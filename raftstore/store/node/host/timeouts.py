@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
+from raftstore.store.node.intake.bridge import Errand
 from raftstore.store.node.moves.caller import Caller
 from raftstore.types import Reason
 
@@ -30,7 +31,9 @@ class CallTime:
     Raises InvalidArgument for a wrong timeout, and Unavailable if the node is not running.
     """
 
-    __slots__ = ("_clock", "_node", "_until_ns")
+    __slots__ = ("_clock", "_node", "_timer", "_until_ns")
+
+    _timer: asyncio.TimerHandle  # on the caller's loop, while it waits for another thread
 
     def __init__(self, node: Caller, timeout_ms: int | None, default_ms: Callable[[], int]) -> None:
         node._requests.timeout_ms.validate(timeout_ms)
@@ -68,20 +71,16 @@ class CallTime:
         node, loop = self._node, asyncio.get_running_loop()
         if loop is node._bridge.loop:
             return await work
-        timer: asyncio.TimerHandle
-
-        def check() -> None:
-            nonlocal timer
-            if self._clock.now_ns() - node._runtime.core.last_tick_ns >= ANSWER_GRACE_MS * _NS_PER_MS:
-                silence.reschedule(loop.time())
-            else:
-                timer = loop.call_later(ANSWER_GRACE_MS / 1_000, check)
-
-        timer = loop.call_later((self.left_ms + ANSWER_GRACE_MS) / 1_000, check)
+        errand = Errand(node._bridge, work)
+        self._timer = loop.call_later((self.left_ms + ANSWER_GRACE_MS) / 1_000, self._check_silence, errand)
         try:
-            async with asyncio.timeout(None) as silence:
-                return await node._bridge.run(work)
-        except TimeoutError:
-            raise NodeSilentError(f"{node.node_id} has not answered, because its event loop is blocked") from None
+            return await errand.run()
         finally:
-            timer.cancel()
+            self._timer.cancel()
+
+    def _check_silence(self, errand: Errand[T]) -> None:
+        node = self._node
+        if self._clock.now_ns() - node._runtime.core.last_tick_ns >= ANSWER_GRACE_MS * _NS_PER_MS:
+            errand.give_up(NodeSilentError(f"{node.node_id} has not answered, because its event loop is blocked"))
+        else:
+            self._timer = asyncio.get_running_loop().call_later(ANSWER_GRACE_MS / 1_000, self._check_silence, errand)

@@ -277,6 +277,7 @@ class Unreleased:
 
     async def _call(self, entry: _EndedHandle) -> None:
         assert self.on_release is not None
+        self._runtime.answers_ready()  # The caller must get its handle before `on_release` does.
         try:
             result = await self.on_release(entry.handle)
         except BaseException:

@@ -9,6 +9,14 @@ each wake-up handles everything that has accumulated.
 The node's loop empties the inbox on every iteration, and answers OVERLOADED to requests beyond
 `limits.pending_ops_max`. If the loop stalls, `Node` refuses new requests once INBOX_MAX are waiting. Each answer
 belongs to a waiting caller, so the answers need no limit of their own.
+
+**Calls keep their order.** The inbox is first in, first out, and so are the first steps of the tasks that it creates.
+A coroutine starts one iteration after its batch, so a function that is posted later may overtake it.
+
+**A result precedes the callbacks that follow it.** An answer is queued in the very step that produces it. The node
+calls `send_answers` before it posts a callback about a session or a handle, so the answer reaches the caller's loop
+first. There a caller takes one iteration to resume, and the dispatcher delays each callback by as much. A blocking call
+runs on that loop too, so it has its result before the callback is passed to a thread. The two threads then race.
 """
 
 from __future__ import annotations
@@ -18,8 +26,9 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future as ThreadFuture
+from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 from raftstore.errors import Unavailable
 from raftstore.system.threads import LoopThread, fulfil, loop_has_ended
@@ -106,6 +115,7 @@ class Bridge:
         self._waiting: dict[
             asyncio.Future[Any], object
         ] = {}  # callers, with the answer that each gets if the loop ends
+        self._errands: dict[Errand[Any], None] = {}  # those that have not finished, even if their callers have left
         self._thread: LoopThread | None = None
         if thread_name is not None:
             self._thread = LoopThread(thread_name)
@@ -126,14 +136,7 @@ class Bridge:
         """Run a coroutine on the node's loop and return its result. Raises Unavailable if that loop ends first."""
         if self.loop is asyncio.get_running_loop():
             return await work
-        try:
-            self.inbox.post(lambda: None)  # The coroutine is submitted separately, but counts against the inbox too.
-        except RuntimeError:
-            work.close()
-            raise loop_has_ended() from None
-        if self._thread is None:
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
-        return await asyncio.wrap_future(self._thread.submit(work))
+        return await Errand(self, work).run()
 
     async def ask(self, begin: Callable[[Deliver], object], if_it_ends: T) -> T:
         """Call `begin(deliver)` on the node's loop, and return whatever it later passes to `deliver`.
@@ -206,11 +209,94 @@ class Bridge:
             await asyncio.wrap_future(self._thread.ended)
 
     def _answer_all(self, _ended: ThreadFuture[None]) -> None:
-        """Answer the callers of `ask` after the node's thread has exited, whether by a stop or an error."""
+        """Answer the callers after the node's thread has exited, whether by a stop or an error."""
         self.send_answers()
+        for errand in self._errands.copy():
+            errand.discard()
         for future, answer in list(self._waiting.items()):
             with contextlib.suppress(RuntimeError):  # The caller's loop has ended too.
                 future.get_loop().call_soon_threadsafe(settle, future, answer)
+
+
+class Errand(Generic[T]):
+    """One coroutine's trip from a caller's loop to the node's and back. It runs in a copy of the caller's context."""
+
+    __slots__ = ("_bridge", "_context", "_has_finished", "_problem", "_result", "_task", "_work")
+
+    _result: T
+
+    def __init__(self, bridge: Bridge, work: Coroutine[object, None, T]) -> None:
+        self._bridge = bridge
+        self._work = work
+        self._context = copy_context()
+        self._has_finished: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # False if it never will
+        self._problem: BaseException | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    # --- on the caller's loop -----------------------------------------------------------------------------------------
+    async def run(self) -> T:
+        """Return the coroutine's result. Raises Unavailable if the node's loop ends first."""
+        bridge = self._bridge
+        bridge._waiting[self._has_finished] = False  # Do this before posting, because the loop may end at any time.
+        bridge._errands[self] = None
+        try:
+            if bridge.has_ended or not self._post(self._start):
+                self.discard()
+                raise loop_has_ended()
+            if not await self._has_finished:
+                raise loop_has_ended()
+        except asyncio.CancelledError:
+            self._post(self._cancel)
+            raise
+        finally:
+            del bridge._waiting[self._has_finished]
+        if self._problem is None:
+            return self._result
+        try:
+            raise self._problem
+        finally:
+            self._problem = None  # Its traceback refers to this object, and only the collector could free that cycle.
+
+    def give_up(self, problem: Exception) -> None:
+        """Cancel the coroutine, and let `run` raise this error, unless it already has its answer."""
+        if not self._has_finished.done():
+            self._has_finished.set_exception(problem)
+            self._post(self._cancel)
+
+    def _post(self, task: Task) -> bool:
+        try:
+            self._bridge.inbox.post(task)
+        except RuntimeError:
+            return False
+        return True
+
+    # --- on the node's loop -------------------------------------------------------------------------------------------
+    def _start(self) -> None:
+        self._task = self._bridge.loop.create_task(self._work_and_answer(), context=self._context)
+
+    async def _work_and_answer(self) -> None:
+        """A done callback would answer one iteration later, when the node may already have posted a callback."""
+        try:
+            self._result = await self._work
+        except (GeneratorExit, KeyboardInterrupt, SystemExit):  # The loop is ending, and that answers the caller.
+            raise
+        except BaseException as problem:
+            self._problem = problem
+        self._bridge._errands.pop(self, None)
+        self._bridge._answer(self._has_finished.get_loop(), self._has_finished, True)
+
+    def _cancel(self) -> None:
+        """This queues behind the task's first step, so that the coroutine always gets to clean up."""
+        if self._task is not None:
+            self._bridge.loop.call_soon(self._task.cancel)
+
+    # --- after that loop has ended ------------------------------------------------------------------------------------
+    def discard(self) -> None:
+        """Close the coroutines, which will never finish. Any thread may call this."""
+        self._bridge._errands.pop(self, None)
+        for coroutine in (self._work,) if self._task is None else (self._work, self._task.get_coro()):
+            with contextlib.suppress(RuntimeError, ValueError):  # Its clean-up needs the loop, or it is being closed.
+                coroutine.close()
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:
