@@ -15,7 +15,7 @@ from typing import Any
 import click
 from rich.console import Console
 
-from jepsen_like.bench import findings, plot, results
+from jepsen_like.bench import calls, findings, plot, results
 from jepsen_like.bench.parts import COMPARISON, PARTS, run_parts
 from jepsen_like.bench.peers import PEERS, USUAL
 from jepsen_like.bench.peers.base import Peer, cores
@@ -91,7 +91,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
 
 
 @click.command("bench")
-@click.option("--quick", is_flag=True, help="Finish in under a minute: one short round of the main cases.")
+@click.option("--quick", is_flag=True, help="Run one short round of the main cases.")
 @click.option(
     "--peers",
     default=",".join(USUAL),
@@ -199,9 +199,10 @@ def bench_command(
         measured |= {peer.name: peer for peer in map(of_installation, sizes["beside"])}
     if working_set is None:
         working_set = int(usual["working_set"])
+    cases = cases_of(concurrency, few=quick, working_set=working_set)
     plan = BenchPlan(
         tuple(measured),
-        cases_of(concurrency, few=quick, working_set=working_set) if COMPARISON in parts else (),
+        tuple(case for case in cases if any(peer.supports(case) for peer in measured.values())),
         round_count or int(usual["rounds"]),
         seconds or usual["seconds"],
         usual["warm_up_seconds"],
@@ -261,8 +262,11 @@ def complete(
         "peers": {name: {"version": peer.presence().version, "about": peer.about} for name, peer in measured.items()},
         "absent": dict(absent),
         "limits": limits,
+        "calls": calls.rows(summary),
         "summary": summary,
-        "targets": findings.rows([*findings.compared(summary, limits, is_asked=bool(plan.cases)), *found["findings"]]),
+        "targets": findings.rows(
+            [*findings.compared(summary, limits, is_asked=bool(plan.cases or absent)), *found["findings"]]
+        ),
         "figures": findings.figures([*findings.reconnect_costs(summary), *found["findings"]]),
         "trials": dict(found["trials"]),
         "problems": list(found["problems"]),

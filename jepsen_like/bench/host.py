@@ -18,6 +18,7 @@ from typing import Any
 import uvloop
 
 from jepsen_like.bench.load import BenchLoad
+from jepsen_like.bench.ring import Ring
 from jepsen_like.bench.targets.base import Target
 
 
@@ -64,6 +65,22 @@ class CallerHost:
     async def load(self, kind: str, callers: int, seconds: float) -> dict[str, Any]:
         """Run the callers for a while, and return what they measured."""
         return await self._load.run(kind, callers, seconds)
+
+    async def join_ring(self, path: str) -> dict[str, Any]:
+        """Listen for roaming clients."""
+        self._ring = Ring()
+        await self._ring.listen(path)
+        return {}
+
+    async def start_roaming(self, next_path: str, clients: int) -> dict[str, Any]:
+        """Connect to the next process of the ring, and send it this many new clients."""
+        await self._ring.connect(next_path)
+        await self._load.start_roaming(self._ring, clients)
+        return {}
+
+    async def roam(self, clients: int, seconds: float) -> dict[str, Any]:
+        """Serve the ring's clients for a while, leave the ring, and return what was measured."""
+        return await self._load.roam(self._ring, clients, seconds)
 
     async def leader(self) -> dict[str, Any]:
         """Return the leader."""

@@ -13,11 +13,13 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from jepsen_like.bench.histogram import HdrHistogram
-from jepsen_like.bench.plan import MANY
-from jepsen_like.bench.targets.base import OwningTarget, Refused, Target
+from jepsen_like.bench.plan import LOGIN, MANY
+from jepsen_like.bench.ring import Ring
+from jepsen_like.bench.targets.base import OwningTarget, Refused, RoamingTarget, Target
 
 RACERS = 8  # This many callers share a session in the case "race".
 CREATES_AT_ONCE = 64
@@ -72,6 +74,44 @@ class BenchLoad:
         took_s = (time.perf_counter_ns() - begun) / 1e9
         return self._result(len(latencies), took_s, HdrHistogram(latencies))
 
+    async def start_roaming(self, ring: Ring, clients: int) -> None:
+        """Log in this many clients, and send them to the next node."""
+        missing = iter(range(clients))
+
+        async def creator() -> None:
+            for _ in missing:
+                session_id = uuid.uuid4().hex
+                await self._roaming_target().login(session_id)
+                ring.pass_on(session_id)
+
+        await asyncio.gather(*(creator() for _ in range(CREATES_AT_ONCE)))
+
+    async def roam(self, ring: Ring, clients: int, seconds: float) -> dict[str, Any]:
+        """Take over each client that arrives and pass it on, for a while. Returns what `run` does.
+
+        There is a caller for each of the ring's `clients`, so that none waits even if all are at this node.
+        """
+        self._refused = 0
+        self._failures = Counter()
+        target = self._roaming_target()
+        latencies: list[int] = []
+
+        async def caller() -> None:
+            while (session_id := await ring.arrival()) is not None:
+                await self._attempt(partial(target.roam, session_id), time.perf_counter_ns(), latencies)
+                ring.pass_on(session_id)
+
+        begun = time.perf_counter_ns()
+        asyncio.get_running_loop().call_later(seconds, ring.close)
+        await asyncio.gather(*(caller() for _ in range(clients)))
+        took_s = (time.perf_counter_ns() - begun) / 1e9
+        return self._result(len(latencies), took_s, HdrHistogram(latencies))
+
+    def _roaming_target(self) -> RoamingTarget:
+        if not isinstance(self._target, RoamingTarget):
+            raise ValueError("this peer has no login and no roam")
+        return self._target
+
     def _result(self, ops: int, seconds: float, latency: HdrHistogram) -> dict[str, Any]:
         return {
             "ops": ops,
@@ -82,26 +122,30 @@ class BenchLoad:
         }
 
     async def _caller(self, op: Op, end: int, latencies: list[int]) -> None:
-        clock = time.perf_counter_ns
-        while (begun := clock()) < end:
-            try:
-                await op()
-            except Refused:
-                self._refused += 1
-                continue
-            except Exception as problem:  # Each client library has its own exceptions. All are counted.
-                self._failures[type(problem).__name__] += 1
-                if self._failures.total() > FAILURES_MAX:
-                    raise TooManyFailures(f"{dict(self._failures)}; the last: {problem}") from problem
-                await asyncio.sleep(FAILURE_PAUSE_S)
-                continue
-            latencies.append(clock() - begun)
+        while (begun := time.perf_counter_ns()) < end:
+            await self._attempt(op, begun, latencies)
+
+    async def _attempt(self, op: Op, begun: int, latencies: list[int]) -> None:
+        try:
+            await op()
+        except Refused:
+            self._refused += 1
+        except Exception as problem:  # Each client library has its own exceptions. All are counted.
+            self._failures[type(problem).__name__] += 1
+            if self._failures.total() > FAILURES_MAX:
+                raise TooManyFailures(f"{dict(self._failures)}; the last: {problem}") from problem
+            await asyncio.sleep(FAILURE_PAUSE_S)
+        else:
+            latencies.append(time.perf_counter_ns() - begun)
 
     def _op(self, kind: str, number: int, callers: int) -> Op:
         """Return the op that caller `number` repeats."""
         if kind == MANY:
             share = itertools.cycle(self._ids[number::callers])
             return lambda: self._change(next(share))
+        if kind == LOGIN:
+            target = self._roaming_target()
+            return lambda: target.login(uuid.uuid4().hex)
         if kind == "race":
             return self._racer(self._ids[number // RACERS])
         session_id = self._ids[number]

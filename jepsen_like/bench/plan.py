@@ -10,9 +10,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 MANY = "transition-many"
+LOGIN = "login"
+ROAM = "roam"
+OF_CLIENTS = (LOGIN, ROAM)  # Only hosts and etcd-wire do these.
 KINDS = {
     "transition": "version-checked transition of one's own session",
     MANY: "the same, but each caller goes through its share of very many sessions",
+    LOGIN: "creation of a new session with 100 bytes of state",
+    ROAM: "a client goes from node to node, which each read its session and take it over; the place is where it starts",
     "race": "the same, several callers on one session: one wins, the others are refused and re-read",
     "read": "linearizable read",
     "read-local": "read of the node's own copy",
@@ -70,8 +75,8 @@ def cases_of(concurrency: Sequence[int], *, few: bool = False, working_set: int 
     """Return the cases for these numbers of callers.
 
     One caller measures latency, on the leader and on a follower. More callers measure throughput, at one node and at
-    all. Then come the other kinds of ops. With `few` there are only the main cases. The case with a
-    `working_set` of many sessions comes last, so that these do not slow the others down.
+    all. Then come the other kinds of ops. With `few` there are only the main cases. The cases that leave many
+    sessions behind come last, so that these do not slow the others down: logins, and then the `working_set`.
     """
     found: list[Case] = []
     for callers in concurrency:
@@ -81,6 +86,8 @@ def cases_of(concurrency: Sequence[int], *, few: bool = False, working_set: int 
     found += [Case("read", 1, "leader"), Case("read", 1, "follower"), Case("owns", 1, "leader")]
     if not few:
         found += [Case(kind, middle, "all") for kind in ("read", "read-local", "race", "mixed")]
+    for kind in (ROAM, LOGIN):
+        found += [Case(kind, 1, "leader"), Case(kind, max(concurrency), "all")]
     if working_set:
         found.append(Case(MANY, max(concurrency), "all", working_set))
     return tuple(dict.fromkeys(found))

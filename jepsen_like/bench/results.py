@@ -108,7 +108,7 @@ def _most(resident: Mapping[str, int | None]) -> int | None:
 def tables(result: Mapping[str, Any]) -> list[Table]:
     """Return the tables that the command prints."""
     compared = [_peers(result), _measured(result)] if result["summary"] or result["absent"] else []
-    return [_machine(result), *compared, *_problems(result)]
+    return [_machine(result), *_calls(result["calls"]), *compared, *_problems(result)]
 
 
 def _machine(result: Mapping[str, Any]) -> Table:
@@ -129,6 +129,28 @@ def _machine(result: Mapping[str, Any]) -> Table:
     ):
         table.add_row(text, UNKNOWN if name not in known else f"{known[name]:.3f} {unit}")
     return table
+
+
+def _calls(rows: Sequence[Mapping[str, Any]]) -> list[Table]:
+    if not rows:
+        return []
+    title = f"calls: rate and CPU time with {rows[0]['callers_per_node']} callers per node, latency with one caller"
+    table = Table("call", "how", title=title, title_justify="left")
+    for column in ("per s", "to etcd's", "CPU us", "to reattach's", "p50 ms", "refused or failed"):
+        table.add_column(column, justify="right")
+    for row in rows:
+        table.add_row(
+            row["job"],
+            row["how"],
+            _shown(row["per_second"], ",.0f"),
+            _times(row["rate_to_etcd"]),
+            _shown(row["cpu_us_per_op"], ",.0f"),
+            _times(row["cpu_to_reattach"]),
+            _shown(None if row["single_p50_us"] is None else row["single_p50_us"] / 1_000, ",.2f"),
+            f"{row['unsuccessful']:,}",
+        )
+    table.caption = "CPU time is per call, of nodes and callers. The single caller is at the leader, unless it roams."
+    return [table]
 
 
 def _peers(result: Mapping[str, Any]) -> Table:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from jepsen_like.bench import limits, processes
 from jepsen_like.bench.histogram import HdrHistogram, merged
 from jepsen_like.bench.peers.base import CALLERS, BenchCluster, Peer
-from jepsen_like.bench.plan import BenchPlan, Case
+from jepsen_like.bench.plan import ROAM, BenchPlan, Case
 from jepsen_like.scratch import scratch_directory
 from raftstore.errors import RaftstoreError
 
@@ -78,15 +78,32 @@ async def measure(cluster: BenchCluster, case: Case, seconds: float) -> dict[str
     """Run one measurement: drive the callers on the chosen nodes, and record the resource usage of all processes."""
     leader = await cluster.leader()
     nodes = chosen(case.place, cluster.callers.node_ids, leader)
-    sessions = max(case.callers, -(-case.sessions // len(nodes)))
-    takes_s = sessions / CREATES_PER_SECOND_MIN
-    await asyncio.gather(*(cluster.ask(node, "prepare", takes_s=takes_s, sessions=sessions) for node in nodes))
+    if case.kind == ROAM:
+        await _form_ring(cluster, nodes, case.callers)
+        asked: dict[str, Any] = {"do": "roam", "clients": case.callers * len(nodes)}
+        nodes = cluster.callers.node_ids
+    else:
+        sessions = max(case.callers, -(-case.sessions // len(nodes)))
+        takes_s = sessions / CREATES_PER_SECOND_MIN
+        await asyncio.gather(*(cluster.ask(node, "prepare", takes_s=takes_s, sessions=sessions) for node in nodes))
+        asked = {"do": "load", "kind": case.kind, "callers": case.callers}
     before = await usage(cluster)
-    asked = {"kind": case.kind, "callers": case.callers, "seconds": seconds}
-    answers = await asyncio.gather(*(cluster.ask(node, "load", takes_s=seconds, **asked) for node in nodes))
+    answers = await asyncio.gather(*(cluster.ask(node, takes_s=seconds, seconds=seconds, **asked) for node in nodes))
     after = await usage(cluster)
     memory = {name: processes.resident_bytes(pid) for name, pid in cluster.pids().items()}
     return {"case": case.name, **figures(answers, before, after), "resident_bytes": memory}
+
+
+async def _form_ring(cluster: BenchCluster, starts: Sequence[str], clients: int) -> None:
+    """Connect the callers of all nodes in a ring, and log in this many clients at each of `starts`."""
+    nodes = cluster.callers.node_ids
+    paths = [str(cluster.callers.directory / f"{node}.ring") for node in nodes]
+    for node, path in zip(nodes, paths, strict=True):
+        await cluster.ask(node, "join_ring", path=path)
+    takes_s = clients / CREATES_PER_SECOND_MIN
+    for node, next_path in zip(nodes, paths[1:] + paths[:1], strict=True):
+        count = clients if node in starts else 0
+        await cluster.ask(node, "start_roaming", takes_s=takes_s, next_path=next_path, clients=count)
 
 
 def chosen(place: str, nodes: Sequence[str], leader: str) -> list[str]:

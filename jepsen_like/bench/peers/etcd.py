@@ -19,7 +19,7 @@ import aiohttp
 
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster, Presence, starting
-from jepsen_like.bench.plan import Case
+from jepsen_like.bench.plan import OF_CLIENTS, Case
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 
@@ -54,7 +54,7 @@ class Etcd:
         return Presence(version)
 
     def supports(self, case: Case) -> bool:
-        return case.kind != "owns"
+        return self.target == "etcd_wire" if case.kind in OF_CLIENTS else case.kind != "owns"
 
     async def start(self, directory: Path) -> BenchCluster:
         ports = free_ports(2 * len(NODES))

@@ -1,4 +1,4 @@
-"""raftstore itself, inside the callers' processes, or behind its socket: with workers, or with the HTTP API.
+"""raftstore itself, inside the callers' processes, with or without a host, or behind its socket: workers or HTTP.
 
 It uses mutual TLS, syncs every write and keeps its audit trail, as in production.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from jepsen_like.bench.peers.base import NODES, BenchCluster, Presence, starting
-from jepsen_like.bench.plan import MANY, Case
+from jepsen_like.bench.plan import MANY, OF_CLIENTS, Case
 from jepsen_like.cluster.installation import Installation
 from raftstore import IS_COMPILED, __version__
 from raftstore.config import ClusterConfig
@@ -48,21 +48,11 @@ class RaftstoreEmbedded:
         return _presence() if self.installation is None else Presence(self.installation.version)
 
     def supports(self, case: Case) -> bool:
-        return True
+        return case.kind not in OF_CLIENTS
 
     async def start(self, directory: Path) -> BenchCluster:
-        settings = {**self.settings, "storage": {**STORAGE, **self.settings.get("storage", {})}}
-        config = write_cluster(directory, loopback_nodes(NODES), **settings)
-        given = {
-            "target": self.target,
-            "config": str(directory / "cluster.conf"),
-            "own_thread": self.own_thread,
-        }
-        cluster = BenchCluster(directory, {node: {**given, "node": node} for node in NODES}, _ports(config))
-        async with starting(cluster):
-            if self.installation is not None:
-                cluster.callers.use(self.installation)
-            return cluster
+        target = {"target": self.target, "own_thread": self.own_thread}
+        return await _with_nodes_inside(directory, target, self.settings, self.installation)
 
 
 def of_installation(installation: Installation) -> RaftstoreEmbedded:
@@ -83,7 +73,7 @@ class RaftstoreHttp:
 
     def supports(self, case: Case) -> bool:
         """Creating very many sessions would take minutes."""
-        return case.kind not in ("owns", MANY)
+        return case.kind not in ("owns", MANY, *OF_CLIENTS)
 
     async def start(self, directory: Path) -> BenchCluster:
         return await _beside_nodes(directory, {"target": "raftstore_http"})
@@ -101,11 +91,35 @@ class RaftstoreWorker:
         return _presence()
 
     def supports(self, case: Case) -> bool:
-        """A worker specifies no version, and has no local reads."""
-        return case.kind in ("transition", MANY) or (case.kind in ("read", "owns") and not self.saves)
+        """A host specifies no version, and has no local reads. Only its transitions differ if it saves."""
+        return case.kind in ("transition", MANY) or (case.kind in ("read", "owns", *OF_CLIENTS) and not self.saves)
 
     async def start(self, directory: Path) -> BenchCluster:
-        return await _beside_nodes(directory, {"target": "raftstore_worker", "saves": self.saves})
+        return await _beside_nodes(directory, {"target": "raftstore_host", "saves": self.saves})
+
+
+@dataclass(frozen=True)
+class RaftstoreHost(RaftstoreWorker):
+    """The same calls to a `SessionHost`, whose node runs inside the callers' process."""
+
+    name: str = "raftstore-host"
+    about: str = "a SessionHost and its node in the callers' process; a transition is `reconnect` at the same node"
+
+    async def start(self, directory: Path) -> BenchCluster:
+        return await _with_nodes_inside(directory, {"target": "raftstore_host", "saves": self.saves}, {})
+
+
+async def _with_nodes_inside(
+    directory: Path, target: Mapping[str, Any], settings: Mapping[str, Any], installation: Installation | None = None
+) -> BenchCluster:
+    """Start callers that each embed a node."""
+    settings = {**settings, "storage": {**STORAGE, **settings.get("storage", {})}}
+    config = write_cluster(directory, loopback_nodes(NODES), **settings)
+    given = {node: {**target, "config": str(directory / "cluster.conf"), "node": node} for node in NODES}
+    async with starting(BenchCluster(directory, given, _ports(config))) as cluster:
+        if installation is not None:
+            cluster.callers.use(installation)
+        return cluster
 
 
 async def _beside_nodes(directory: Path, target: Mapping[str, Any]) -> BenchCluster:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster, Presence, starting
-from jepsen_like.bench.plan import Case
+from jepsen_like.bench.plan import OF_CLIENTS, Case
 from jepsen_like.bench.targets import redis_wire
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
@@ -49,7 +49,7 @@ class RedisPeer:
 
     def supports(self, case: Case) -> bool:
         """Replicas accept no writes, so there are no follower cases."""
-        return case.kind != "owns" and case.place != "follower"
+        return case.kind not in ("owns", *OF_CLIENTS) and case.place != "follower"
 
     async def start(self, directory: Path) -> BenchCluster:
         ports = dict(zip(NODES, free_ports(len(NODES)), strict=True))

@@ -10,7 +10,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from jepsen_like.bench.peers.base import NODES, BenchCluster, Presence, starting
-from jepsen_like.bench.plan import MANY, Case
+from jepsen_like.bench.plan import MANY, OF_CLIENTS, Case
 from raftstore.testing.files import free_ports
 
 
@@ -28,7 +28,7 @@ class StockPeer:
         return Presence(version("pysyncobj"))
 
     def supports(self, case: Case) -> bool:
-        return case.kind not in ("owns", MANY)
+        return case.kind not in ("owns", MANY, *OF_CLIENTS)
 
     async def start(self, directory: Path) -> BenchCluster:
         ports = dict(zip(NODES, free_ports(len(NODES)), strict=True))

@@ -51,6 +51,17 @@ class OwningTarget(Protocol):
         """Return whether this node may act for the session now. Does no I/O."""
 
 
+@runtime_checkable
+class RoamingTarget(Protocol):
+    """A target that can do what a server does for a client that logs in, or comes from another node."""
+
+    async def login(self, session_id: str) -> None:
+        """Create a session with STATE_BYTES of state."""
+
+    async def roam(self, session_id: str) -> None:
+        """Read a session that was last changed at another node, and then take it over. The read is linearizable."""
+
+
 def state_of(number: int) -> bytes:
     """Return STATE_BYTES of state, which differ from one change to the next."""
     return b"t1|udp|198.51.100.7:51820|ATTACHED|%016d|" % number + b"." * (STATE_BYTES - 52)

@@ -13,25 +13,14 @@ from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from jepsen_like.bench.targets.base import state_of
 from jepsen_like.bench.targets.pauses import PauseWatch
 from jepsen_like.bench.targets.raftstore_embedded import BINDING
-from raftstore import (
-    ClusterConfig,
-    OutcomeUnknown,
-    Reason,
-    Rejected,
-    SessionHandle,
-    SessionHost,
-    Unavailable,
-    WorkerHost,
-    calm_collector,
-)
+from jepsen_like.bench.targets.raftstore_host import VALUE, fresh_counter, server_and_host
+from raftstore import OutcomeUnknown, Reason, Rejected, SessionHandle, Unavailable, calm_collector
 from raftstore.local import LocalNode
 from raftstore.system.clock import SystemClock
 
 LOGINS_AT_ONCE = 256  # enough for large batches, but filling a server must not be a storm itself
-VALUE = state_of(0)  # stands for a client's sealed key
 BACK_OFF_FIRST_S = 0.25  # It doubles after each refusal, and a client waits for 50 to 100 % of it.
 BACK_OFF_MAX_S = 8.0
 START_TICK_S = 0.01  # Clients that are due within one tick start together, which saves a timer for each.
@@ -77,13 +66,7 @@ class Crowd:
         self._tasks: set[asyncio.Task[None]] = set()
         self._failure: BaseException | None = None
         on_arrival = self._keep_arrival if given.get("takes_arrivals") else None
-        self._server: WorkerHost | LocalNode
-        self._host: WorkerHost | SessionHost
-        if "endpoint" in given:
-            self._server = self._host = WorkerHost(given["endpoint"], keep_alive=True, on_arrival=on_arrival)
-        else:
-            self._server = LocalNode(ClusterConfig.load(given["config"]), given["node"], api=True)
-            self._host = SessionHost(self._server, keep_alive=True, on_arrival=on_arrival)
+        self._server, self._host = server_and_host(given, on_arrival)
 
     async def open(self) -> None:
         await self._server.start()
@@ -184,7 +167,7 @@ class Crowd:
                 if not has_session:
                     return await self._host.login(name, binding=BINDING, value=VALUE)
                 session = await self._host.get(name)
-                return await self._host.reconnect(session, binding=BINDING, counter=SystemClock.now_ns() // 1_000)
+                return await self._host.reconnect(session, binding=BINDING, counter=fresh_counter())
             except (Rejected, Unavailable, OutcomeUnknown) as refusal:
                 self._refusals[str(refusal.reason)] += 1
                 if refusal.reason in LIFE_HAS_ENDED:

@@ -102,6 +102,15 @@ class Wire:
             raise Refused(session_id)
         return version + 1
 
+    async def login(self, session_id: str) -> None:
+        await self.create(session_id)
+
+    async def roam(self, session_id: str) -> None:
+        version = await self.read(session_id)
+        if version == 0:
+            raise KeyError(session_id)
+        await self.change(session_id, version)
+
     async def read(self, session_id: str) -> int:
         return await self._get(bytes_field(RANGE_KEY, session_id.encode()))
 

@@ -96,8 +96,12 @@ def test_every_installed_peer_does_transitions_races_and_reads(name: str) -> Non
         assert peer.presence().missing
         pytest.skip(f"this machine lacks the optional peer {name}")
     cases = (Case("transition", 2, "all"), Case("race", 8, "leader"), Case("mixed", 2, "all"))
-    if name.startswith("raftstore-worker"):  # It sends no version, so its callers cannot race for one.
+    if name.startswith(
+        ("raftstore-worker", "raftstore-host")
+    ):  # It sends no version, so its callers cannot race for one.
         cases = (Case("transition", 2, "all"), Case("transition-many", 2, "all", 30))
+    if name == "etcd-wire":  # Those of the hosts are in test_calls.py.
+        cases += (Case("roam", 2, "all"), Case("login", 2, "all"))
     plan = BenchPlan((name,), cases, rounds=1, seconds=SECONDS, warm_up_seconds=0.05)
     found = asyncio.run(run.rounds(plan, {name: peer}, lambda _text: None))
     assert found["problems"] == []
