@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
 from ipaddress import ip_address, ip_network
 
 from raftstore.config import ClusterConfig
@@ -31,6 +32,11 @@ from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.kernel.state import covers
 
 LABEL_CHARS_MAX = 200  # The label of a WireGuard client. A longer one raises InvalidArgument.
+# The checks of one client need each of its addresses many times, so this many recent ones stay parsed. Networks are
+# immutable, and an error is raised anew each time.
+_PARSED_MAX = 256
+
+_parsed_network = lru_cache(_PARSED_MAX, typed=True)(ip_network)
 
 # No router forwards packets from these addresses, and a route to them would harm the gateway.
 _NOT_ROUTED = tuple(map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", "::/127", "fe80::/10", "ff00::/8")))
@@ -106,10 +112,10 @@ class Roster:
         for field, texts in (("address", addresses), ("network", networks)):
             for text in texts:
                 try:
-                    _check_is_routed(field, ip_network(text))
+                    _check_is_routed(field, _parsed_network(text))
                     self._check_is_free(field, text, in_use)
                 except InvalidArgument as refusal:
-                    found[ip_network(text)] = refusal.problem
+                    found[_parsed_network(text)] = refusal.problem
         return found
 
     def check_is_new(self, name: str, entry: ClientEntry) -> None:
@@ -167,7 +173,7 @@ class Roster:
 
     def _check_is_free(self, field: str, text: str, in_use: Mapping[Host, str]) -> None:
         """Networks may be nested, as in WireGuard. The longer prefix wins."""
-        network = ip_network(text)
+        network = _parsed_network(text)
         if network in self._allowed:
             raise ClashError(field, f"{text} is taken by {self._allowed[network]}")
         for address, whose in in_use.items():
@@ -178,7 +184,7 @@ class Roster:
     def _note(self, name: str, entry: ClientEntry, *, disabled: bool) -> None:
         whose = f"{name} (disabled)" if disabled else name
         try:
-            self._allowed |= {ip_network(text): whose for text in (*entry.addresses, *entry.networks)}
+            self._allowed |= {_parsed_network(text): whose for text in (*entry.addresses, *entry.networks)}
             self._keys[entry.key] = whose
             self._sites |= sites_of(entry.addresses, entry.networks)
             for network in map(ip_network, entry.networks):
@@ -208,7 +214,7 @@ def in_usual_form(entry: ClientEntry) -> ClientEntry:
     This also reads stored entries, so an endpoint from user input must pass `check_endpoint` first.
     """
     addresses = tuple(dict.fromkeys(str(one_address(text)) for text in entry.addresses))
-    singles = {ip_network(address) for address in addresses}
+    singles = {_parsed_network(address) for address in addresses}
     networks = [network for network in dict.fromkeys(map(_network, entry.networks)) if network not in singles]
     if not addresses and not networks:
         raise InvalidArgument("address", "a client needs an address or a network, or no packet can reach it")
@@ -268,11 +274,13 @@ def _written_in(config: ClusterConfig) -> dict[Host, str]:
     return of_nodes if config.wireguard is None else of_nodes | named_in(config.wireguard)
 
 
+@lru_cache(_PARSED_MAX)
 def _network(text: str) -> Network:
     with reading("network"):
         return read_network(text)
 
 
+@lru_cache(_PARSED_MAX)
 def _check_is_routed(field: str, network: Network) -> None:
     if network.prefixlen <= 1:  # Two halves are the usual way to override a default route.
         problem = f"{network} is a default route, which would send the gateways' own packets to the client"

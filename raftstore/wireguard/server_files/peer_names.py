@@ -104,9 +104,12 @@ def _escaped(text: str) -> str:
 
 def _in_form(form: re.Pattern[str], line: str) -> str | None:
     """Match a comment that may have repeated spaces, and return the name with its original spacing."""
-    found = form.fullmatch(" ".join(line.split()))
+    single_spaced = " ".join(line.split())
+    found = form.fullmatch(single_spaced)
     if found is None or not found[1].strip():
         return None
+    if single_spaced == line.strip():  # Compiling a pattern for each peer would take as long as the rest of its import.
+        return as_label(found[1].strip())
     written = re.search(r"\s+".join(map(re.escape, found[1].split())), line)
     return as_label(written[0] if written else found[1])
 

@@ -109,3 +109,10 @@ def test_what_an_older_gateway_would_misread_needs_level_2():
 
 def test_a_label_cannot_control_a_terminal():
     assert printable("Zoë's\x1b[2J\n\u202ephone") == "Zoë's\\x1b[2J\\n\\u202ephone"
+
+
+@pytest.mark.parametrize("network", ["nowhere", "224.0.0.0/24", "192.168.7.0/24"])
+def test_a_network_is_refused_each_time_although_parsing_is_cached(roster, network):
+    for _ in range(2):
+        with pytest.raises(InvalidArgument, match=network):
+            roster.admit("carol", CAROL._replace(networks=(network,)))
