@@ -29,20 +29,16 @@ async def in_slices(handles: Iterable[T]) -> AsyncIterator[T]:
 def run_in_slices(handles: Iterable[T], step: Callable[[T], object], then: Callable[[], object]) -> None:
     """Call `step` for each item, and finally `then`. The first slice runs now, and one more in each loop iteration."""
     remaining = iter(handles)
-
-    def run_slice() -> None:
-        some = list(islice(remaining, SLICE_HANDLES_MAX))
-        for handle in some:
-            try:
-                step(handle)
-            except Exception:  # One session's problem must not hold up the others.
-                log.exception("Background work for session %s failed. The node keeps running.", handle)
-        if len(some) == SLICE_HANDLES_MAX:
-            asyncio.get_running_loop().call_soon(run_slice)
-        else:
-            then()
-
-    run_slice()
+    some = list(islice(remaining, SLICE_HANDLES_MAX))
+    for handle in some:
+        try:
+            step(handle)
+        except Exception:  # One session's problem must not hold up the others.
+            log.exception("Background work for session %s failed. The node keeps running.", handle)
+    if len(some) == SLICE_HANDLES_MAX:
+        asyncio.get_running_loop().call_soon(run_in_slices, remaining, step, then)
+    else:
+        then()
 
 
 class Backlog(Generic[T]):

@@ -75,6 +75,7 @@ class Binder(Claim[BaseHandle]):
         attempts = 0
         while (handle := await self._attempt()) is None:
             assert self._obstacle is not None
+            self._obstacle.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
             await self._sleep(attempts)
             if self._is_late():
                 raise self._obstacle
@@ -122,21 +123,36 @@ class Binder(Claim[BaseHandle]):
         sleepers = self._bindings.sleepers
         await sleepers.sleep(self._session_id, sleepers.blocker_of(self._record()), attempts, self._left_ms())
 
+    async def _read(self, left_ms: int) -> SessionRecord | None:
+        """This runs on the node's loop, so it needs `get` only where that has its own reasons to refuse."""
+        if self._runtime.config.is_sticky or not self._runtime.core.replica.is_joined:
+            return await super()._read(left_ms)
+        await self._node._ready_to_read("linearizable", left_ms)
+        return self._record()
+
     async def _first_read(self) -> None:
         self._check(await self._read(self._left_ms()))
 
     async def _in_turn(self) -> BaseHandle | None:
         turns = self._runtime.turns
+        if turns.take_if_free(self._session_id):
+            try:
+                return await self._bind()
+            finally:
+                turns.give_back(self._session_id)
         async with AsyncExitStack() as stack:
             try:
-                async with self._long_wait() if turns.is_wanted(self._session_id) else nullcontext():
+                async with self._long_wait():
                     await stack.enter_async_context(turns.take(self._session_id, self._left_ms() / 1_000, self._nonce))
             except TimeoutError:
                 detail = f"{self._node.node_id} is still binding or moving the session for another call"
                 self._obstacle = Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
                 return None
-            bound = await self._steps()
-            return None if bound is None else await self._handle_of(bound)
+            return await self._bind()
+
+    async def _bind(self) -> BaseHandle | None:
+        bound = await self._steps()
+        return None if bound is None else await self._handle_of(bound)
 
     async def _steps(self) -> SessionRecord | None:
         while True:
@@ -348,21 +364,24 @@ class Reconnect(Binder):
         if record is None or record.created_at_ms != self._created_at_ms:
             detail = "the session that you verified has ended, so the client must log in again"
             raise Rejected(Reason.SESSION_TERMINATED, detail=detail, session_id=self._session_id)
-        session = to_session(as_swept(self._runtime.machine, record))
-        if session.state == TERMINATED:
-            raise Rejected(Reason.SESSION_TERMINATED, session)
-        stale = why_stale(record, self._nonce, self._token)
-        if stale is Reason.TOKENS_EXHAUSTED:
-            raise Rejected(stale, session, detail=TOKENS_EXHAUSTED)
-        if stale is not None and self._was_fresh:
-            raise Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="another request from the client came first")
-        if stale is not None:
-            detail = "the token is spent" if self._nonce is None else f"the last counter was {record.nonce}"
-            raise Rejected(stale, session, detail=detail)
+        swept = as_swept(self._runtime.machine, record)
+        if swept.state == TERMINATED:
+            raise Rejected(Reason.SESSION_TERMINATED, to_session(swept))
+        if (stale := why_stale(record, self._nonce, self._token)) is not None:
+            raise self._refusal_of_proof(stale, swept)
         self._was_fresh = True
         if self._expected_value not in (None, record.value or b""):
             detail = "the session's value is not the one that you verified; get the session, and verify it again"
-            raise Rejected(Reason.VERSION_MISMATCH, session, detail=detail)
+            raise Rejected(Reason.VERSION_MISMATCH, to_session(swept), detail=detail)
+
+    def _refusal_of_proof(self, stale: Reason, record: SessionRecord) -> Rejected:
+        session = to_session(record)
+        if stale is Reason.TOKENS_EXHAUSTED:
+            return Rejected(stale, session, detail=TOKENS_EXHAUSTED)
+        if self._was_fresh:
+            return Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="another request from the client came first")
+        detail = "the token is spent" if self._nonce is None else f"the last counter was {record.nonce}"
+        return Rejected(stale, session, detail=detail)
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None

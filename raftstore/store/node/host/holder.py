@@ -141,6 +141,7 @@ class HandleHolder(ABC):
             except Unavailable as refusal:
                 if time.is_over or not is_transient(self._runtime, refusal):
                     raise
+                refusal.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
             finally:
                 slot.give_back()
             await sleepers.sleep(session_id, sleepers.blocker_of_read(), attempts, time.left_ms)

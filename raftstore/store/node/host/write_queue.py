@@ -116,11 +116,13 @@ class WriteQueue:
         self.saves += 1
         try:
             if self.turns.is_free:  # It is proposed in this step, so a release that follows cannot overtake it.
+                turn = self.turns.join()
                 try:
-                    async with self.turns.take(save.time):
-                        return await write(save)
+                    return await write(save)
                 except _SupersededError:
                     self._waiting = {save: None} | self._waiting
+                finally:
+                    self.turns.leave(turn)
             await self._wait(save, write)
         finally:
             self.saves -= 1

@@ -18,6 +18,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
 HANDLE_SAVES_MAX = 4_096  # How many saves of one handle may be in progress. The next one is refused with OVERLOADED.
 
 _VALUE = ops.Value()
+_CHANGED_BY_WRITES = ("state_version", "expires_at_ms", "value")
+_fields_of_binding = attrgetter(*(name for name in SessionRecord._fields if name not in _CHANGED_BY_WRITES))
 
 Find = Callable[[BaseHandle], SessionRecord | None]  # returns the session if the handle may still write to it
 
@@ -62,8 +65,7 @@ def may_succeed_later(runtime: ServingNode, refusal: Rejected | Unavailable) -> 
 
 def is_same_binding(record: SessionRecord, bound: SessionRecord) -> bool:
     """Return whether the session is still bound as `bound` shows. Its value and its TTL may have changed."""
-    unchanged = record._replace(state_version=bound.state_version, expires_at_ms=bound.expires_at_ms, value=bound.value)
-    return record.state == ATTACHED and unchanged == bound
+    return record.state == ATTACHED and _fields_of_binding(record) == _fields_of_binding(bound)
 
 
 def _queue_of(handle: BaseHandle) -> WriteQueue:

@@ -57,17 +57,27 @@ class SessionTurns:
         finally:
             self._leave(session_id, queue, nonce, has_turn)
 
+    def take_if_free(self, session_id: str) -> bool:
+        """Take the turn, unless someone has it or is waiting for it. After True, call `give_back` in any case."""
+        with self._lock:
+            if session_id in self._queues:
+                return False
+            self._queues[session_id] = _Queue(is_taken=True)
+            return True
+
+    def give_back(self, session_id: str) -> None:
+        """End a turn that `take_if_free` has begun."""
+        self._leave(session_id, self._queues[session_id], None, has_turn=True)
+
     @contextmanager
     def take_free(self, session_ids: Iterable[str]) -> Iterator[set[str]]:
         """Hold the turns of the uncontended sessions for the duration of the block, and yield their ids."""
-        with self._lock:
-            queues = {one: _Queue(is_taken=True) for one in session_ids if one not in self._queues}
-            self._queues.update(queues)
+        taken = list(filter(self.take_if_free, session_ids))
         try:
-            yield set(queues)
+            yield set(taken)
         finally:
-            for session_id, queue in queues.items():
-                self._leave(session_id, queue, None, has_turn=True)
+            for session_id in taken:
+                self.give_back(session_id)
 
     def _try_to_take(self, queue: _Queue, nonce: int | None) -> asyncio.Event | None:
         """Take the turn and return None, or return what to wait for before the next attempt."""
@@ -94,10 +104,6 @@ class SessionTurns:
         for wake in to_wake:
             with suppress(RuntimeError):  # Its loop is closed.
                 wake()
-
-    def is_wanted(self, session_id: str) -> bool:
-        """Return whether someone has the session's turn, or is waiting for it."""
-        return session_id in self._queues
 
     def is_overtaken(self, session_id: str, nonce: int | None) -> bool:
         """Return whether a call with a higher nonce is waiting for the turn."""

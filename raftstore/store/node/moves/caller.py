@@ -31,6 +31,10 @@ class Caller(SessionOps):
         """Return the session, from a linearizable read."""
 
     @abstractmethod
+    async def _ready_to_read(self, consistency: str, timeout_ms: int | None = None) -> ServingNode:
+        """Return the running node once its replica may be read."""
+
+    @abstractmethod
     def _opened(self) -> ServingNode:
         """Return the running node, or raise Unavailable if it cannot take a request."""
 

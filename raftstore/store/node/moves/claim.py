@@ -156,15 +156,15 @@ class Claim(ABC, Generic[T]):
         """
         machine = self._runtime.machine
         me = self._node.node_id
-        session = to_session(record)
         now_ms = self._now_ms()
         hold = hold_of(machine, me, record, now_ms)
         if hold is not None and (record.state == TERMINATED or hold.reason is not Reason.OWNER_STILL_LIVE):
-            return Rejected(hold.reason, session, detail=advice(hold))
+            return Rejected(hold.reason, to_session(record), detail=advice(hold))
         if self._runtime.owned.is_giving_up(record.session_id):
             # The node would not act for a new binding, and its version would make the cluster reject the operation in
             # progress.
-            return Rejected(Reason.SESSION_FROZEN, session, detail=f"{me} is currently releasing the session")
+            detail = f"{me} is currently releasing the session"
+            return Rejected(Reason.SESSION_FROZEN, to_session(record), detail=detail)
         if record.state == TERMINATED:
             reason = None if has_stopped(record, now_ms, machine.jumped_ms) else Reason.OWNER_STILL_LIVE
         else:
@@ -172,7 +172,7 @@ class Claim(ABC, Generic[T]):
             if reason is None and record.owner == me and (own := machine.nodes.get(me)) is not None:
                 is_leaving = record.state == FROZEN and not record.transferred
                 reason = Reason.SESSION_FROZEN if is_leaving else succession(own, record, now_ms)
-        return None if reason is None else Rejected(reason, session)
+        return None if reason is None else Rejected(reason, to_session(record))
 
 
 def _reports_termination(refusal: Rejected) -> bool:
