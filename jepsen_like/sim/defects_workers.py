@@ -84,12 +84,6 @@ def _unless_given_up(original: Any) -> Any:
     return lambda self, session_ids, reason: None if reason == GIVEN_UP else original(self, session_ids, reason)
 
 
-def _ignores_a_lost_handle(original: Any) -> Any:
-    return lambda self, number, value, problem: original(
-        self, number, None if self.find(number) is None else value, problem
-    )
-
-
 def _announces_at_once(self: Any, handle: Any) -> None:
     self._dispatcher.notify(self._call_on_arrival, handle)
 
@@ -195,7 +189,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "late-last-value-ignored": Defect(
         "A node ignores the last value from a worker that has missed its deadline.",
         "handle_writes",
-        attribute(RemoteWorker, "note_answer", _ignores_a_lost_handle),
+        edit(RemoteWorker.note_last_value, "number in self._lost", "False"),
     ),
     "last-value-waits-for-a-move": Defect(
         "A last value stays in memory until its session is moved or bound again.",

@@ -214,7 +214,9 @@ class WorkerLink(Lines):
         except InvalidArgument as mistake:
             raise ProtocolError(f"released: {mistake}") from None
         value, problem = self._last_value_of(number, message), _problem_of(message)
-        self._queues.add_confirmation(number, partial(self._worker.note_answer, number, value, problem))
+        if value is not None and problem is None:
+            self._worker.note_last_value(number, value)
+        self._queues.add_confirmation(number, partial(self._worker.note_answer, number, problem))
 
     def _last_value_of(self, number: int, message: Message) -> bytes | None:
         """An unusable value is only logged, as it is for `on_release`."""

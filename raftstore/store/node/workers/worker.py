@@ -44,6 +44,7 @@ class RemoteHandle(BaseHandle):
         self.is_told = False  # whether the worker was sent a `release` event
         self.leaves: tuple[str, ...] = ()  # which of `close` and `logout` the worker has requested
         self.is_asked = False  # whether a `release` event is unanswered
+        self.last_value_sent: bytes | None = None  # that of a `released` which has been read, and may still be queued
         self.is_released = False
         self.is_overdue = False  # whether a wait for its release has failed
         self.answer: asyncio.Future[str | None] | None = None  # gets None for a release, or the worker's problem
@@ -205,27 +206,37 @@ class RemoteWorker(HandleHolder):
             if problem is not None:
                 raise ReleaseFailedError(problem)
 
-    def note_answer(self, number: int, value: bytes | None, problem: str | None) -> None:
+    def note_last_value(self, number: int, value: bytes) -> None:
+        """Take the value of a `released` as soon as its line is read.
+
+        The confirmation itself is queued. If the worker is lost meanwhile, the session's next handle does not wait for
+        it, but must still begin with this value.
+        """
+        if number in self._handles:
+            self._handles[number].last_value_sent = value
+        elif number in self._lost:
+            self.bindings.unreleased.confirm(self._lost[number], value)
+        else:
+            _log_forgotten(number)
+
+    def note_answer(self, number: int, problem: str | None) -> None:
         """Handle a `released` message."""
-        handle, lost = self._handles.get(number), self._lost.pop(number, None)
+        handle = self._handles.get(number)
+        self._lost.pop(number, None)
         if handle is not None and problem is None:
-            self.confirm_release(handle, value)
+            self.confirm_release(handle)
         elif handle is not None and problem is not None:
             self.fail_release(handle, problem)
         elif problem is not None:  # The node gave up on the worker, which would keep this handle forever.
             self._send({"event": "forget", "handle": number})
-        elif value is not None and lost is not None:
-            self.bindings.unreleased.confirm(lost, value)
-        elif value is not None:
-            log.warning("a worker's last value was not saved, because the node has forgotten its handle %d", number)
 
-    def confirm_release(self, handle: RemoteHandle, value: bytes | None) -> None:
+    def confirm_release(self, handle: RemoteHandle) -> None:
         """Record that the worker no longer serves a handle. It may report this without being asked."""
         del self._handles[handle.number]
         handle.is_released = True
         was_live = self._end_here(handle)
         _answer(handle, None)
-        self.bindings.unreleased.confirm(handle, value)
+        self.bindings.unreleased.confirm(handle, handle.last_value_sent)
         if was_live:
             self.bindings.arrivals.orphan(handle)
         elif handle.is_overdue:
@@ -255,7 +266,8 @@ class RemoteWorker(HandleHolder):
         number = cast("RemoteHandle", handle).number
         if number in self._handles:
             self._tell(self._handles[number])
-            del self._handles[number]
+            if self._handles.pop(number).last_value_sent is not None:
+                _log_forgotten(number)
             self._send({"event": "forget", "handle": number})
 
     # --- disconnecting ---------------------------------------------------------------------------------------------
@@ -302,7 +314,7 @@ class RemoteWorker(HandleHolder):
         self._ask_once(handle)
         if self._is_connected:  # It may wake up, and still send a last value.
             self._lost[handle.number] = handle
-        self.confirm_release(handle, None)
+        self.confirm_release(handle)
         if was_live:
             self.bindings.arrivals.orphan(handle)
 
@@ -310,6 +322,10 @@ class RemoteWorker(HandleHolder):
         """The node grants no more deadlines, so this returns when the last one passes, at the latest."""
         while self._handles and self._deadline.may_run:  # noqa: ASYNC110 - either condition ends it
             await asyncio.sleep(waiting.POLL_S)
+
+
+def _log_forgotten(number: int) -> None:
+    log.warning("a worker's last value was not saved, because the node has forgotten its handle %d", number)
 
 
 def _answer(handle: RemoteHandle, problem: str | None) -> None:

@@ -12,6 +12,7 @@ from raftstore.client.worker import application
 from raftstore.store.node.host import backlog, callbacks
 from raftstore.store.node.host.binders import Binder
 from raftstore.store.node.workers import wire
+from raftstore.store.node.workers.queues import RequestQueues
 from raftstore.store.node.workers.worker import RemoteWorker
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.bare_worker import bare
@@ -206,6 +207,24 @@ async def test_a_deadline_is_zero_while_release_events_are_still_to_come(cause, 
         assert server.node._call(renew_meanwhile) == 0
         assert [(await worker.read())["event"] for _ in range(20)] == ["release"] * 20
         await until(lambda: server.node._call(lambda _: remote.renew()))
+
+
+@pytest.mark.parametrize("is_lost_first", [False, True])
+async def test_a_last_value_counts_although_its_confirmation_is_still_queued(is_lost_first, monkeypatch):
+    queued = []
+    monkeypatch.setattr(RequestQueues, "add_confirmation", lambda self, handle, confirm: queued.append(confirm))
+    async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+        await worker.login()
+        remote = server.node._runtime.bindings.current("alice").worker
+        if is_lost_first:
+            server.node._call(lambda _: remote.lose())
+        worker.tell("released", handle=1, value=wire.encoded(b"last"))
+        await until(lambda: queued)
+        server.node._call(lambda _: remote.lose())
+        handle = await server.reconnect(counter=1)
+        server.node._call(lambda _: queued.pop()())
+        monkeypatch.undo()
+        assert handle.session.value == b"last"
 
 
 @pytest.mark.parametrize("callback", ["on_arrival", "on_release"])
