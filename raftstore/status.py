@@ -145,7 +145,7 @@ class Objection(TypedDict):
 class GatewayStatus(TypedDict, total=False):
     """The keys that a gateway adds to the status of its node. A node without a gateway has none of them."""
 
-    clients: dict[str, ClientStatus]  #: The newest clients of this gateway, by session id.
+    clients: dict[str, ClientStatus]  #: This gateway's most recently used or added clients, by session id.
     waits_for: list[str]  #: The lost gateways without a gate whose clients wait for `raftstore failover`.
     warnings: list[str]  #: Problems on the machine that do not move clients. Not in older releases.
     mode: str  #: How clients reach the gateways: "shared", "floating" or "balanced". Not with hooks or older releases.

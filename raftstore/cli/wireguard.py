@@ -259,7 +259,7 @@ def list_(target: Target, expired: bool) -> None:
       refused     Its gateway cannot serve it. The reason is shown.
       disabled    No gateway serves it.
       expired     It is disabled, because its expiry date has passed.
-      unknown     Its gateway does not answer, or has more than 1,000 newer clients.
+      unknown     Its gateway does not answer, or has 1,000 clients that were active more recently.
 
     EPOCH increases each time the client moves to another gateway. RECEIVED and SENT are counted at the gateway, since
     the client moved there.

@@ -6,6 +6,7 @@ Before the gate's deadline may advance, the engine finds the clients that must b
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Mapping
 
 from raftstore.gateway.client_table import ClientTable
@@ -13,7 +14,7 @@ from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.deadline import GateChoice, GateDeadline, Observation
 from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.health import DATA_PATH, STALLED_POLLS_MAX, DataPathHealth
-from raftstore.gateway.installed import InstalledClients
+from raftstore.gateway.installed import InstalledClient, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GATE, GUARD_S, Loops
 from raftstore.gateway.modes.mode import ModeContext, ModeMaker
@@ -26,6 +27,7 @@ from raftstore.system.clock import SystemClock
 
 START = "its startup"  # the task's name in the log
 SHOWN_MAX = 1_000  # how many clients the status lists
+_IN_USE_S = 180  # A WireGuard client whose last handshake is younger than this may be sending.
 
 
 class Engine:
@@ -143,7 +145,7 @@ class Engine:
     def _status(self) -> GatewayStatus:
         installed = self.installed.clients.copy()  # This may run on another thread.
         errors = list(self.loops.last_errors.copy().items())[-SHOWN_MAX:]
-        served = {session_id: client.notes.copy() for session_id, client in list(installed.items())[-SHOWN_MAX:]}
+        served = {session_id: installed[session_id].notes.copy() for session_id in _most_recent(installed)}
         refused = {s: ClientStatus(problem=why) for s, why in errors if s not in installed and self.node.owns(s)}
         clients = {s: status for s, status in (served | refused).items() if s not in self.mode.own_entries}
         return {
@@ -264,3 +266,16 @@ class Engine:
         checks = self.deadline.departures.checks_without_progress
         may_be_busy = self.installed.carrying > 0 and checks <= STALLED_POLLS_MAX
         return checks * GUARD_S * 10**9 > self.reconciler.lease_ns and not may_be_busy
+
+
+def _most_recent(installed: Mapping[str, InstalledClient]) -> list[str]:
+    """Return the clients that the status lists. Those in use come first, then those last used or installed."""
+
+    def last_active_at(session_id: str) -> int:
+        notes = installed[session_id].notes
+        handshake_at = notes.get("last_handshake")
+        return max(notes.get("arrived_at", 0), handshake_at + _IN_USE_S if handshake_at else 0)
+
+    if len(installed) <= SHOWN_MAX:
+        return list(installed)
+    return heapq.nlargest(SHOWN_MAX, reversed(list(installed)), key=last_active_at)

@@ -206,6 +206,22 @@ async def test_the_status_reports_the_last_move_of_a_few_clients(monkeypatch: py
         await until(lambda: all("silent_s" in c.notes for path in paths[1:] for c in path.installed.values()))
 
 
+async def test_the_status_prefers_the_clients_that_are_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One that was added long ago may be the only one with a tunnel."""
+    monkeypatch.setattr(engine, "SHOWN_MAX", 2)
+    async with gateways(1) as paths:
+        in_use, idle, unseen, new = names = names_for(paths, "vpn-1", 4)
+        await serve(paths, *names)
+        notes = {name: client.notes for name, client in paths[0].installed.items()}
+        notes[in_use] |= {"arrived_at": 1_000, "last_handshake": 8_900}
+        notes[idle] |= {"arrived_at": 2_000, "last_handshake": 5_000}
+        notes[unseen] |= {"arrived_at": 3_000, "last_handshake": 0}
+        notes[new] |= {"arrived_at": 9_000, "last_handshake": 0}
+        assert paths[0].node.status()["clients"].keys() == {in_use, new}
+        monkeypatch.setattr(engine, "SHOWN_MAX", 1)
+        assert paths[0].node.status()["clients"].keys() == {in_use}
+
+
 # --- faults ----------------------------------------------------------------------------------------------------------
 
 

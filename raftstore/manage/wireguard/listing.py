@@ -95,7 +95,7 @@ async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> 
     """Return all clients, disabled ones included, sorted by name. With `expired`, return only those in that state.
 
     A client's timestamps, byte counts and problem are known only to its gateway. They are None if that gateway does not
-    answer. A gateway with more than 1,000 clients reports them only for the most recent ones.
+    answer. A gateway with more than 1,000 clients reports them only for those most recently used or added.
     """
     gateways_of(cluster)
     async with cluster.connect() as client:
