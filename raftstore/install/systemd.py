@@ -6,6 +6,7 @@ edits.
 
 from __future__ import annotations
 
+import grp
 import re
 import time
 from collections.abc import Callable, Iterable
@@ -154,7 +155,7 @@ def unit_text(
         if line.startswith("ReadWritePaths="):  # With the dash, a directory in /run may be missing after a boot.
             lines += [f"ReadWritePaths={_quoted(f'-{path}')}" for path in writable]
         if line.startswith("CapabilityBoundingSet=") and group:
-            lines.append(f"SupplementaryGroups={_quoted(group)}")
+            lines.append(f"SupplementaryGroups={_group_word(group)}")
     return _signed("".join(f"\n{line}" for line in lines).encode() + b"\n")
 
 
@@ -178,6 +179,11 @@ def _quoted(word: str) -> str:
     if _PLAIN_WORD.fullmatch(word):
         return word
     return '"' + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%") + '"'
+
+
+def _group_word(name: str) -> str:
+    """systemd does not unquote groups, so a name such as "domain users" is replaced with its number."""
+    return name if _PLAIN_WORD.fullmatch(name) else str(grp.getgrnam(name).gr_gid)
 
 
 def _check_programs(machine: Machine, options: RunOptions) -> None:

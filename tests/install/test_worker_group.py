@@ -5,6 +5,8 @@ import os
 
 import pytest
 
+from raftstore.install import RunOptions
+from raftstore.install.systemd import unit_text
 from tests.install.scratch_machine import Desk
 
 GROUP = grp.getgrgid(os.getegid())
@@ -27,3 +29,10 @@ def test_an_unknown_group_is_left_out_because_the_node_would_not_start(tmp_path,
     installed = host.install(Desk(tmp_path / "desk", worker_group="no-such-group").bundle())
     assert "SupplementaryGroups" not in host.unit()
     assert any("has no group no-such-group" in note for note in installed.notes)
+
+
+def test_a_group_whose_name_needs_quotes_is_given_by_its_number(host, monkeypatch):
+    """systemd keeps the quotes in SupplementaryGroups, and then finds no such group."""
+    monkeypatch.setattr(grp, "getgrnam", lambda name: grp.struct_group((name, "x", 4242, [])))
+    unit = unit_text(host.machine, RunOptions(), [], [], "domain users")
+    assert b"\nSupplementaryGroups=4242\n" in unit
