@@ -14,6 +14,7 @@ from typing import Any
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
+from aiohttp.log import server_logger
 
 from raftstore.errors import RaftstoreError
 from raftstore.page import page as page_text
@@ -48,8 +49,8 @@ class _ServerLog(logging.Logger):
     """A logger for aiohttp that keeps the tracebacks of bad requests off the operator's terminal."""
 
     def __init__(self) -> None:
-        super().__init__("aiohttp.server")
-        self.parent = logging.getLogger("aiohttp")
+        super().__init__(server_logger.name)
+        self.parent = server_logger
 
     def exception(self, msg: object, *args: object, exc_info: Any = True, **more: Any) -> None:
         if not isinstance(exc_info, _BAD_REQUESTS):
