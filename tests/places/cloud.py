@@ -10,12 +10,14 @@ import asyncio
 import os
 import re
 import shlex
+import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
 from raftstore import deploy
 from raftstore.testing.devices import make_device
+from tests.places.apis import PUBLIC
 from tests.support.effort import BUSY_TIMING
 from tests.support.fake_cluster import cli
 from tests.wireguard.documented import ROOT, blocks
@@ -23,7 +25,6 @@ from tests.wireguard.rig import sh
 from tests.wireguard.running_network import Nodes, RunningNetwork
 
 PAGE = ROOT / "docs/run/clouds.md"
-PUBLIC = "203.0.113.10"
 SERVER = "10.0.9.50"
 API = "192.0.2.53"
 
@@ -41,6 +42,23 @@ def recipe_settings(heading):
     [lines] = blocks(heading, "ini", PAGE)
     settings = dict(line.split("=") for line in lines.splitlines())
     return settings | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}  # for a python3 with boto3
+
+
+def runner(host, program, environment):
+    def run(suffix="", address=PUBLIC, **changed):
+        """Return the program's complaint, which is empty if it has succeeded."""
+        command = [*host.enter, f"{program}{suffix}", address, "vpn-1", *([] if suffix else ["1"])]
+        done = subprocess.run(command, env=environment | changed, capture_output=True, text=True)
+        assert (done.returncode != 0) == bool(done.stderr) and "Traceback" not in done.stderr, done.stderr
+        assert not done.stdout
+        return done.stderr
+
+    return run
+
+
+def give_interface(host, interface):
+    """Give a bare host an interface that leads nowhere."""
+    host.ip(f"link add eth0 address {interface.mac} type veth", f"address add {interface.address}/32 dev eth0")
 
 
 class Cloud(RunningNetwork):

@@ -3,29 +3,35 @@
 import pytest
 
 from raftstore.wireguard.modes.sides import NEEDS_PROGRAM
-from tests.places.apis import Ec2, Hetzner
-from tests.places.cloud import API, PUBLIC, Cloud, install_program, recipe_settings
+from tests.places.apis import PUBLIC, Ec2, Hetzner, Interface
+from tests.places.cloud import API, Cloud, install_program, recipe_settings
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.real_clock
 
 
 def on_aws(stack, tmp_path, heading, gateways=("vpn-1", "vpn-2")):
-    """Start a cluster in which these gateways have the program. Each interface is named after its machine."""
+    """Start a cluster in which these gateways have the program."""
     cloud = Cloud(stack, tmp_path, heading)
+    machines = {"eni-1": "vpn-1", "eni-2": "vpn-2"}
+    interfaces = {
+        interface: Interface(sh(cloud.hosts[name], "ip -brief link show eth0").split()[2], cloud.own[name])
+        for interface, name in machines.items()
+    }
 
     def apply(action, moved, interface):
         if action == "AssociateAddress":
-            cloud.translate(cloud.own[interface])
+            cloud.translate(cloud.own[machines[interface]])
         else:
-            cloud.route(moved, interface)
+            cloud.route(moved, machines[interface])
 
-    api = Ec2(stack, cloud.router, API, apply)
+    api = Ec2(stack, cloud.router, API, apply, interfaces)
     if "address" in cloud.table:
         cloud.translate(cloud.table["address"])
     if not cloud.table.get("masquerade"):
         cloud.disable_source_check()
-    environments = {name: recipe_settings(heading) | api.environment(name) | {"ENI": name} for name in gateways}
+    settings = recipe_settings(heading)
+    environments = {name: settings | api.environment(name) | {"ENI": f"eni-{name[-1]}"} for name in gateways}
     cloud.run(install_program("announce-aws", tmp_path), environments)
     return cloud, api
 

@@ -208,7 +208,7 @@ def test_the_example_moves_all_routes_and_refuses_a_previous_holder(tmp_path):
 
         announce(1, 9)
         announce(2, 10)
-        announce(2, 10)
+        announce(2, 10, via="203.0.113.{0}, fd01::{0}")
         with pytest.raises(CommandError, match="epoch 9 comes too late"):
             announce(1, 9)
         with pytest.raises(CommandError, match="VIA has no address of the IP version of fd08::/64"):
