@@ -17,7 +17,7 @@ itself. That does not matter for a probe, which is translated to the virtual IP 
 the network accepts it.
 
 With NAT, a cloud's metadata service would take a client for the machine, and give it the machine's credentials. So the
-table drops clients' HTTP to that service. Nothing else is dropped, because providers serve DNS at the same addresses.
+table drops clients' TCP to such services, whose ports vary. It spares DNS, which providers serve at the same addresses.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from raftstore.wireguard.kernel.fallback_routes import site_addresses
 from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.state import MARK, Address, Link
 
-METADATA_SERVICES = ("169.254.169.254", "fd00:ec2::254", "fd20:ce::254")  # The last two are AWS's and Google's.
+# The usual address, then Azure's second one, and those of AWS and Google for IPv6. `deploy/metadata.nft` has them too.
+METADATA_SERVICES = ("169.254.169.254", "168.63.129.16", "fd00:ec2::254", "fd20:ce::254")
 _FAMILIES = {4: "ip", 6: "ip6"}
 _UNPRIVILEGED_PORTS = range(1024, 65_536)
 
@@ -185,7 +186,7 @@ def _to_sites(settings: WireguardTable) -> Iterator[str]:
 
 def _no_metadata(settings: WireguardTable) -> Iterator[str]:
     for address in map(ip_address, METADATA_SERVICES):
-        yield f'iifname "{settings.device}" {_FAMILIES[address.version]} daddr {address} tcp dport 80 drop'
+        yield f'iifname "{settings.device}" {_FAMILIES[address.version]} daddr {address} tcp dport != 53 drop'
 
 
 def _no_resets(settings: WireguardTable) -> str:

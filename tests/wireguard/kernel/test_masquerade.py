@@ -2,6 +2,7 @@
 
 import re
 import socket
+import sys
 from dataclasses import replace
 from functools import partial
 
@@ -24,6 +25,9 @@ pytestmark = pytest.mark.real_clock
 CHANGED = ["the nftables table inet raftstore-wg0"]
 OWN = {"inner": ("10.20.0.1", "fd02::1"), "outer": ("203.0.113.1", "fd01::1")}
 FAR = ("203.0.113.50", "fd01::50")
+ALL_BUT_DNS = [
+    f"{address} tcp dport != 53" for address in ("169.254.169.254", "168.63.129.16", "fd00:ec2::254", "fd20:ce::254")
+]
 
 
 def restore(gateway, **keys):
@@ -88,18 +92,42 @@ def test_the_floating_table_is_not_rewritten_repeatedly(lone, address):
     assert lone.first.sh("nft --handle list ruleset") == with_handles
 
 
+def metadata_rules(gateway):
+    """The tests only read these rules, because none may send anything to those addresses."""
+    return re.findall(r'iifname "wg0" ip6? daddr (.*) drop', gateway.sh("nft list ruleset"))
+
+
 @pytest.mark.parametrize("mode", ["shared", "floating", "balanced"])
-def test_the_table_has_the_rules_for_the_metadata_service_that_the_manual_gives(lone, mode):
-    """This only reads the rules, because no test may send anything to those addresses."""
-    [documented] = blocks("Keep clients away from the metadata service", "text", ROOT / "docs/run/clouds.md")
+def test_the_table_drops_all_tcp_but_dns_to_the_metadata_services(lone, mode):
     restore(lone.first, mode=mode)
-    dropping = re.compile(r"iifname .* dport 80 drop")
-    assert dropping.findall(lone.first.sh("nft list ruleset")) == dropping.findall(documented) != []
-    lone.first.host.run("nft", "--check", "-f", "-", text=documented)
+    assert metadata_rules(lone.first) == ALL_BUT_DNS
 
 
-def test_only_http_to_the_metadata_service_is_dropped(lone, monkeypatch):
-    """An ordinary server stands in for that service."""
+def test_an_upgraded_gateway_replaces_the_narrower_rules_that_it_finds(lone):
+    gateway = lone.first
+    restore(gateway)
+    former = re.sub(r".*168\.63\.129\.16.*\n", "", gateway.sh("nft list ruleset")).replace("!= 53", "80")
+    gateway.host.run("nft", "-f", "-", text=f"flush ruleset\n{former}")
+    assert len(metadata_rules(gateway)) == 3
+    gateway.start(masquerade=True)
+    assert metadata_rules(gateway) == ALL_BUT_DNS
+
+
+def test_the_recipe_without_nat_loads_the_same_rules_now_and_at_each_start(lone, tmp_path):
+    gateway = lone.first
+    [recipe] = blocks("Keep clients away from the metadata service", "sh", ROOT / "docs/run/clouds.md")
+    recipe = re.sub(r"/etc/\S+/(?=metadata)", f"{tmp_path}/", recipe)
+    recipe = re.sub(r"^(apt|systemctl) .*", "", recipe, flags=re.MULTILINE)
+    gateway.sh(recipe.replace("raftstore example", f"{sys.executable} -m raftstore example"))
+    assert metadata_rules(gateway) == ALL_BUT_DNS
+    [at_start] = re.findall(r"^ExecStartPre=\+(.*)", (tmp_path / "metadata.conf").read_text(), re.MULTILINE)
+    for before in ("true", "nft flush ruleset"):  # a restart, and a reboot
+        gateway.sh(f"{before}; {at_start}")
+        assert metadata_rules(gateway) == ALL_BUT_DNS
+
+
+def test_dns_and_udp_pass_where_http_is_dropped(lone, monkeypatch):
+    """An ordinary server stands in for a metadata service."""
     gateway, client = lone.first, lone.net.near
     gateway.start()
     gateway.run(gateway.add_ipv6())
