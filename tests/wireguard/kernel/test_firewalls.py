@@ -129,6 +129,12 @@ CHAINS = {
     "policy drop; iifname wg0 oifname inner accept": "drops forwarded packets",
     f"policy drop; {ANSWERS}; meta l4proto 1 accept; iifname docker0 accept": "drops forwarded packets",
     f"policy drop; {ANSWERS}; ip saddr 172.17.0.0/16 accept": "blocks clients",  # Such a host could reach clients.
+    f"policy drop; {ANSWERS}; ip saddr 10.20.128.0/17 ct state new accept": "download stalls",
+    f"policy drop; {ANSWERS}; ip saddr 10.20.128.2-10.20.128.99 accept": "download stalls",
+    f"policy drop; {ANSWERS}; ip saddr 10.20.0.2-10.20.128.99 accept": None,
+    f"policy accept; {ANSWERS}; ip saddr != 10.20.128.0/17 drop": "download stalls",
+    f"policy drop; {ANSWERS}; ip daddr 10.20.128.0/17 accept": "blocks clients",
+    "policy drop; ip saddr 10.20.128.0/17 accept; ip daddr 10.20.128.0/17 accept": None,
     "policy accept; jump other; counter reject": "drops forwarded packets",
     "policy drop; goto other; accept": "drops forwarded packets",
     f"policy drop; jump other; {BOTH}": None,
@@ -175,6 +181,46 @@ def test_only_what_iptables_definitely_drops_is_reported(version, rules, severit
     assert [finding.severity for finding in found] == ([] if severity is None else [severity])
 
 
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        (["-s {clients} -m conntrack --ctstate NEW"], "download stalls"),
+        (["-m iprange --src-range {span}"], "download stalls"),
+        (["-s {clients}", "-s {other} -m policy --dir in --pol ipsec"], "download stalls"),
+        (["-s {wider}"], "download stalls"),
+        (["-d {clients}"], "blocks clients"),
+        (["-m iprange --dst-range {span}"], "blocks clients"),
+        (["-s {clients} -d {clients}"], "from reaching"),
+        (["-s {clients}", "-d {clients}"], None),
+        (["-s {clients}", "-s {lan} -d {clients}"], None),
+        (["-s {clients}", "-s {host}"], None),
+        (["-s {clients} -d {other}", "-s {other} -d {clients}"], None),
+        (["-i wg0", "-s {other}"], None),  # The named network may be behind a client.
+    ],
+)
+def test_a_rule_for_the_clients_range_accepts_nothing_for_other_hosts(version, rules, expected):
+    names = ("clients", "span", "wider", "lan", "host", "other")
+    values = {
+        4: ("10.8.0.0/24", "10.8.0.2-10.8.0.99", "10.8.0.0/16", "10.0.0.0/24", "10.0.0.5/32", "10.48.0.0/16"),
+        6: ("fd08::/64", "fd08::2-fd08::99", "fd08::/48", "fd00::/64", "fd00::5/128", "fd48::/64"),
+    }
+    named = dict(zip(names, values[version], strict=True))
+    lines = [f"-A FORWARD {rule.format(**named)} -j ACCEPT" for rule in ("-m state --state ESTABLISHED", *rules)]
+    table = parse_table("iptables", version, "\n".join([":FORWARD DROP [0:0]", *lines]))
+    settings = WireguardTable(mode="floating", clients=(named["clients"],), networks=(named["lan"],))
+    found = findings_in([table], settings, ["eth1", "eth0"])
+    assert [expected in finding.problem for finding in found] == ([] if expected is None else [True])
+    assert all(finding.severity is Impact.WARNS for finding in found)
+
+
+def test_clients_may_be_meant_to_reach_only_those_of_another_range():
+    settings = WireguardTable(mode="floating", clients=("10.8.0.0/24", "10.9.0.0/24"))
+    rules = "-A FORWARD -s 10.8.0.0/24 -d 10.9.0.0/24 -j ACCEPT\n-A FORWARD -s 10.9.0.0/24 -d 10.8.0.0/24 -j ACCEPT"
+    found = findings_in([parse_table("iptables", 4, f":FORWARD DROP [0:0]\n{rules}")], settings, ["eth0"])
+    assert {finding.severity for finding in found} == {Impact.NOTE}
+
+
 def test_clients_may_be_meant_to_reach_only_the_internet():
     settings = WireguardTable(address="198.51.100.10", clients=("10.0.0.128/25",), networks=("0.0.0.0/0",))
     rules = ":FORWARD DROP [0:0]\n-A FORWARD -i wg0 -o eth0 -j ACCEPT\n-A FORWARD -i eth0 -o wg0 -j ACCEPT"
@@ -219,6 +265,8 @@ OWN_DNS = {"tunnel_addresses": ("10.8.0.1",), "dns": ("10.8.0.1", "example.org")
         ({"masquerade": True, "mode": "shared"}, OPEN_PORT, "each other only while one gateway serves both"),
         ({"masquerade": True, "mode": "shared"}, f"{OPEN_PORT}\n-A FORWARD -s 10.8.0.0/24 -j ACCEPT", None),
         ({"masquerade": True, "address": ""}, "", "UDP port 51820"),
+        ({"masquerade": True}, "-A INPUT -s 10.8.0.0/24 -j ACCEPT", "UDP port 51820"),
+        ({"masquerade": True, "health_port": 8080}, f"{OPEN_PORT}\n-A INPUT -s 10.8.0.0/24 -j ACCEPT", "TCP port 8080"),
         ({"masquerade": True, "address": ""}, "-A INPUT -d 10.0.0.1/32 -j ACCEPT", None),
         ({"masquerade": True, "health_port": 8080}, OPEN_PORT, "TCP port 8080"),
         ({"masquerade": True, "health_port": 8080}, f"{OPEN_PORT}\n-A INPUT -s 192.0.2.0/24 -j ACCEPT", None),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
-from ipaddress import ip_network
+from ipaddress import collapse_addresses, ip_network
 from typing import Any, NamedTuple
 
 from raftstore.config import WireguardTable
@@ -157,8 +157,12 @@ def findings_in(
 def _port_findings(
     tables: Sequence[RuleTable], settings: WireguardTable, receivers: Sequence[Network]
 ) -> Iterator[Finding]:
+    def from_outside(device: str, to: Network, protocol: str, port: int) -> Packet:
+        ranges = _client_ranges(settings, to.version)
+        return Packet("input", device, "", EVERYWHERE[to.version], to, protocol, "new", port, not_from=ranges)
+
     port = settings.port
-    packets = [Packet("input", settings.outer, "", EVERYWHERE[to.version], to, "udp", "new", port) for to in receivers]
+    packets = [from_outside(settings.outer, to, "udp", port) for to in receivers]
     if drop := _drop(tables, packets):
         problem = f"{drop} drops client packets to UDP port {port}"
         yield Finding(Impact.UNHEALTHY, problem, f"run {_port_rule(drop, 'udp', port, settings.outer)}; {_GUIDE}")
@@ -167,7 +171,7 @@ def _port_findings(
     port = settings.health_port
     anywhere = [EVERYWHERE[to.version] for to in receivers]
     devices = (settings.outer, settings.inner)
-    packets = [Packet("input", device, "", net, net, "tcp", "new", port) for device in devices for net in anywhere]
+    packets = [from_outside(device, net, "tcp", port) for device in devices for net in anywhere]
     if port and (drop := _drop(tables, packets)):
         problem = f"{drop} drops the health checks for TCP port {port}"
         yield Finding(Impact.WARNS, problem, f"run {_port_rule(drop, 'tcp', port, settings.outer)}; {_GUIDE}")
@@ -192,14 +196,24 @@ def _forward_findings(
 ) -> Iterator[Finding]:
     tunnel = settings.device
     anywhere = EVERYWHERE[clients.version]
+    ranges = _client_ranges(settings, clients.version)  # A rule for these says nothing about the other hosts.
+    beyond = _networks_beyond(settings, clients.version)
 
-    def from_clients(devices: Collection[str], state: str, destination: Network = anywhere) -> Drop | None:
-        ways = [Packet("forward", tunnel, device, clients, destination, "tcp", state) for device in devices]
+    def drop_of(ways: Sequence[Packet]) -> Drop | None:
         return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
 
-    def to_clients(devices: Collection[str], state: str) -> Drop | None:
-        ways = [Packet("forward", device, tunnel, anywhere, clients, "tcp", state) for device in devices]
-        return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+    def from_clients(devices: Collection[str], state: str, hosts: Network = anywhere) -> Drop | None:
+        return drop_of([Packet("forward", tunnel, to, clients, hosts, "tcp", state, not_to=ranges) for to in devices])
+
+    def to_clients(devices: Collection[str], state: str, hosts: Network = anywhere) -> Drop | None:
+        return drop_of([Packet("forward", by, tunnel, hosts, clients, "tcp", state, not_from=ranges) for by in devices])
+
+    def only_replies_from_beyond() -> Drop | None:
+        """A rule for another range may match a packet from anywhere, but none from the networks that clients use."""
+        devices = [*exits, tunnel]  # Such a network may be behind a client.
+        used = [n for n in beyond if not from_clients(devices, "new", n) and not to_clients(devices, "established", n)]
+        drops = [to_clients(devices, "new", network) for network in used]
+        return drops[0] if drops and all(drops) else None
 
     # A connection needs its first packet to pass in one direction, and the reply in the other.
     outwards = from_clients(exits, "new") or to_clients(exits, "established")
@@ -207,9 +221,10 @@ def _forward_findings(
     severity = Impact.WARNS
     if drop := inwards and outwards:
         problem = f"drops forwarded packets for {clients}"
-        if from_clients([tunnel], "new", clients) and not _reach_the_gateway(tables, settings, clients):
+        to_each_other = [Packet("forward", tunnel, tunnel, clients, others, "tcp", "new") for others in ranges]
+        if drop_of(to_each_other) and not _reach_the_gateway(tables, settings, clients):
             severity = Impact.UNHEALTHY
-        elif beyond := _networks_beyond(settings, clients.version):
+        elif beyond:
             problem = f"blocks clients in {clients} from reaching {beyond[0]}, which is in wireguard.networks"
         else:
             severity = Impact.NOTE  # This may be intended. We do not know the AllowedIPs of imported clients.
@@ -218,7 +233,9 @@ def _forward_findings(
         problem = f"blocks clients in {clients} from connecting to hosts behind {settings.inner}"
         if str(anywhere) in settings.networks:  # The clients may be meant to reach only the Internet.
             severity = Impact.NOTE
-    elif not settings.masquerade and (drop := to_clients([settings.inner], "new")):  # With NAT only replies arrive.
+    elif settings.masquerade:  # With NAT only replies arrive.
+        return
+    elif drop := to_clients([settings.inner], "new") or only_replies_from_beyond():
         problem = f"lets only replies through to {clients}, so a download stalls when its client moves here"
     else:
         return
@@ -262,6 +279,12 @@ def _reach_the_gateway(tables: Sequence[RuleTable], settings: WireguardTable, cl
         Packet("input", settings.device, "", clients, to, "tcp", "new") for to in meant if to.version == clients.version
     ]
     return bool(ways) and not _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+
+
+def _client_ranges(settings: WireguardTable, version: int) -> list[Network]:
+    """Return the clients' ranges of one IP version. Adjacent ones are merged, as a rule may name them."""
+    ranges: list[Any] = [network for network in map(ip_network, settings.clients) if network.version == version]
+    return list(collapse_addresses(ranges))
 
 
 def _networks_beyond(settings: WireguardTable, version: int) -> list[Network]:

@@ -16,8 +16,8 @@ from raftstore.wireguard.kernel.firewall.model import (
     RuleVerdict,
     Test,
     any_of,
+    is_between,
     is_device,
-    is_within,
     negated,
 )
 from raftstore.wireguard.kernel.state import TABLES
@@ -32,7 +32,8 @@ VERDICTS = {
     "REJECT": RuleVerdict.DROP,
     "RETURN": RuleVerdict.RETURN,
 }
-_PLAIN_MODULES = {"tcp", "udp", "multiport", "conntrack", "state", "comment"}  # Only their options match anything.
+# Only their options match anything.
+_PLAIN_MODULES = {"tcp", "udp", "multiport", "iprange", "conntrack", "state", "comment"}
 _PROTOCOLS = {"6": "tcp", "17": "udp"}
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"|\S+')
 
@@ -108,7 +109,11 @@ def _matches(option: str, value: str, packet: Packet) -> Answer:
         case "-p":
             return _PROTOCOLS.get(value, value) == packet.protocol
         case "-s" | "-d" if value.rpartition("/")[2].isdigit():  # A noncontiguous mask has no prefix length.
-            return is_within(packet.source if option == "-s" else packet.destination, ip_network(value, strict=False))
+            is_in = packet.is_from if option == "-s" else packet.is_to
+            return is_in(ip_network(value, strict=False))
+        case "--src-range" | "--dst-range":
+            first, _, last = value.partition("-")
+            return is_between(packet.is_from if option == "--src-range" else packet.is_to, first, last or first)
         case "--state" | "--ctstate":
             return any_of(_is_in_state(packet, state) for state in value.split(","))
         case "--dport" | "--dports" if packet.port is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from ipaddress import ip_address, summarize_address_range
 from typing import NamedTuple
 
 from raftstore.wireguard.kernel.state import Network, covers
@@ -26,6 +27,17 @@ class Packet(NamedTuple):
     state: str  # the conntrack state: "new" or "established"
     port: int | None = None  # the destination port
     may_be_redirected: bool = False  # whether any rule on the machine does DNAT
+    # The parts of `source` and `destination` that are not meant. No two of them are halves of one network.
+    not_from: Sequence[Network] = ()
+    not_to: Sequence[Network] = ()
+
+    def is_from(self, network: Network) -> Answer:
+        """Return whether the source is in this network, or None if that depends on the packet."""
+        return _is_within(self.source, self.not_from, network)
+
+    def is_to(self, network: Network) -> Answer:
+        """Like `is_from`, for the destination."""
+        return _is_within(self.destination, self.not_to, network)
 
     @property
     def is_dnat(self) -> bool | None:
@@ -130,8 +142,13 @@ def is_device(device: str, pattern: str, wildcard: str) -> bool:
     return device.startswith(pattern[:-1]) if pattern.endswith(wildcard) else device == pattern
 
 
-def is_within(addresses: Network, network: Network) -> Answer:
-    """Return whether an arbitrary address from `addresses` is in `network`, or None if that depends on the address."""
+def is_between(is_in: Callable[[Network], Answer], first: str, last: str) -> Answer:
+    """Apply `Packet.is_from` or `Packet.is_to` to a range that need not be a network. A reversed one is empty."""
+    low, high = ip_address(first), ip_address(last)
+    return int(low) <= int(high) and any_of(map(is_in, summarize_address_range(low, high)))
+
+
+def _is_within(addresses: Network, holes: Sequence[Network], network: Network) -> Answer:
     if covers(network, addresses):
         return True
-    return None if covers(addresses, network) else False
+    return None if covers(addresses, network) and not any(covers(hole, network) for hole in holes) else False

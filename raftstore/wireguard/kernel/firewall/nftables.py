@@ -17,8 +17,8 @@ from raftstore.wireguard.kernel.firewall.model import (
     RuleVerdict,
     Test,
     any_of,
+    is_between,
     is_device,
-    is_within,
     negated,
     unknown,
 )
@@ -129,12 +129,14 @@ def _equals(left: object, right: object, packet: Packet) -> Answer:
 
 
 def _field_equals(header: str, name: str, value: object, packet: Packet) -> Answer:
-    addresses = packet.source if name == "saddr" else packet.destination
+    is_in = packet.is_from if name == "saddr" else packet.is_to
     match name, value:
         case "saddr" | "daddr", str() if header in ("ip", "ip6"):
-            return is_within(addresses, ip_network(value))
+            return is_in(ip_network(value))
         case "saddr" | "daddr", {"prefix": {"addr": address, "len": length}} if header in ("ip", "ip6"):
-            return is_within(addresses, ip_network((address, length), strict=False))
+            return is_in(ip_network((address, length), strict=False))
+        case "saddr" | "daddr", {"range": [str(first), str(last)]} if header in ("ip", "ip6"):
+            return is_between(is_in, first, last)
         case "protocol" | "nexthdr", str() | int():
             return _PROTOCOLS.get(value, value) == packet.protocol
         case "dport", int() if packet.port is not None:
