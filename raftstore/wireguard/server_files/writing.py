@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_network
 
 from raftstore.config import Address, WireguardTable
+from raftstore.config.wireguard import tunnel_interfaces
 from raftstore.wireguard.clients.long_lines import list_lines
 from raftstore.wireguard.server_files.dates import date_comments
 from raftstore.wireguard.server_files.model import ServerPeer
@@ -37,8 +38,7 @@ def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[Serve
     yield "[Interface]"
     yield f"PrivateKey = {private_key}"
     yield f"ListenPort = {gateways.port}"
-    own_addresses = dict.fromkeys(gateways.tunnel_addresses)  # wg-quick fails on a duplicate address.
-    yield from list_lines("Address = ", (_with_prefix(each, gateways.clients) for each in own_addresses))
+    yield from list_lines("Address = ", map(str, tunnel_interfaces(gateways)))
     if gateways.mtu:
         yield f"MTU = {gateways.mtu}"
     versions = {ip_network(text).version for text in gateways.clients}
@@ -48,12 +48,6 @@ def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[Serve
         yield from map(_keep_learning_routes, dict.fromkeys((gateways.outer, gateways.inner)))
     yield from (_switch_on(_FORWARDING[version]) for version in sorted(versions))
     yield from _nat() if gateways.masquerade else _neighbour_proxy(gateways, peers)
-
-
-def _with_prefix(text: str, ranges: Sequence[str]) -> str:
-    address = ip_address(text)
-    lengths = (network.prefixlen for network in map(ip_network, ranges) if address in network)
-    return f"{address}/{next(lengths, address.max_prefixlen)}"
 
 
 def _switch_on(setting: str) -> str:

@@ -143,7 +143,7 @@ def test_the_tunnel_addresses_answer_at_each_gateway_and_not_on_the_lan(site):
     client.mute()
     client.come_to(site.second, site.first.give_up(client))
     client.talk_to(site.second.host, TUNNEL)
-    site.second.sh(f"ip address del {TUNNEL[0]}/32 dev wg0; ip link set wg0 down")
+    site.second.sh("ip -4 address flush dev wg0; ip link set wg0 down")
     site.second.restore()
     client.talk_to(site.second.host, TUNNEL)
 
@@ -183,6 +183,18 @@ def test_old_tunnel_addresses_are_removed_and_those_of_an_operator_stay(lone):
 
 
 # --- a full tunnel ---------------------------------------------------------------------------------------------------
+
+
+def test_a_full_tunnel_with_both_versions_needs_no_ipv6_on_the_gateway(lone):
+    gateway = lone.first
+    gateway.sh("echo 0 > /proc/sys/net/ipv6/conf/all/forwarding; echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
+    everything = ("0.0.0.0/0", "::/0")
+    gateway.start(clients=("10.20.128.0/17",), networks=everything)
+    client = Remote(lone.net.near, ADDRESSES[:1], reaches=everything)
+    client.come_to(gateway)
+    client.talk_to(lone.net.inside, INSIDE[:1])
+    assert gateway.problem() is None and not gateway.path.warnings()
+    assert gateway.sh("cat /proc/sys/net/ipv6/conf/all/forwarding").strip() == "0"
 
 
 @pytest.mark.parametrize("outer", ["outer", "inner"], ids=["two cards", "one card"])
