@@ -18,7 +18,7 @@ from raftstore.config.pasted_addresses import read_host, read_network
 from raftstore.config.tables import AUTO, BALANCED, FLOATING, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
 from raftstore.config.typed_values import read_list
-from raftstore.config.wireguard import read_typed_keys
+from raftstore.config.wireguard import doubt_about_networks, read_typed_keys
 from raftstore.manage.bundles.writing import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
@@ -174,6 +174,8 @@ def init(
     given = read_typed_keys({key: value for key, value in gateway_options.items() if value not in (None, ())})
     _print_rounded_ranges("--clients", gateway_options["clients"])
     _print_rounded_ranges("--network", gateway_options["networks"])
+    if doubt := doubt_about_networks(given.get("networks", ())):
+        print_progress(doubt)
     table = given
     if lan is not None:
         _check_lan_options(given, old_file, has_own_machines=len(set(hosts)) == serving)

@@ -60,6 +60,8 @@ def table_for(server: Server, given: Mapping[str, Any], used: Collection[Host], 
         if key not in given:
             progress(f"{server.source}: {remark}")
     table |= given
+    for remark in _lost_prefixes(server, table):
+        progress(f"{server.source}: {remark}")
     interfaces = (table["outer"], table["inner"]) if table["masquerade"] else ()
     for note in (*changes_for_packets(server), *newly_translated_interfaces(server, interfaces)):
         progress(f"{server.source}: {note}")
@@ -99,6 +101,18 @@ def _remarks(server: Server, table: Mapping[str, Any], used: Collection[Host]) -
     if not server.has_nat:
         advice = "If the server's firewall has such a rule, give --masquerade."
         yield "masquerade", f"the file shows no NAT, so the inner network needs a return path to the clients. {advice}"
+
+
+def _lost_prefixes(server: Server, table: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a note for each tunnel address that had a prefix length, and has no range to take one from."""
+    ranges = [ip_network(text) for text in table["clients"]]
+    for address in server.addresses:
+        is_kept = str(address.ip) in table["tunnel_addresses"]
+        if is_kept and address.network.num_addresses > 1 and not any(address.ip in each for each in ranges):
+            yield (
+                f"{address.ip} is in no range of the clients, so it loses its prefix length. A DNS server there that "
+                "answers only local subnets may ignore the clients."
+            )
 
 
 def _own_addresses(server: Server) -> list[Host]:

@@ -103,6 +103,7 @@ class Server:
     endpoint: str | None = None  # the host that clients send to, possibly with a port
     has_nat: bool = False
     nat_device: str | None = None  # the output interface for NAT
+    wg_easy_line: int | None = field(default=None, compare=False)  # the first comment that is in wg-easy's format
     # What the parser had to guess, by the [wireguard] key that it affects
     guesses: dict[str, str] = field(default_factory=dict)
     peers: list[ServerPeer] = field(default_factory=list)

@@ -35,6 +35,10 @@ _OTHER_NAT = (
     "does not apply to client traffic leaving the tunnel, so `masquerade` does not replace it. That NAT stops until "
     "you add this rule to each gateway's firewall"
 )
+_WG_EASY_FIREWALL = (
+    "wg-easy 15 keeps its per-client firewall in its database, not in this file. If you use it, restricted clients "
+    "reach everything until you add their rules to each gateway's firewall."
+)
 _FIXED_SOURCE = re.compile(r"(?:--to-source|--to|\bsnat(?: ip6?)? to)[ =]([0-9A-Fa-f.:-]{2,91})")
 _SOME_PACKETS = re.compile(r" (-d|--destination|--dst|daddr|-p|--protocol|[sd]port|--mark|mark|--match-set) |! -[so] ")
 _SOURCE = re.compile(r" (?:-s|--source|--src|saddr) ([0-9A-Fa-f.:/,]{2,400})")
@@ -43,6 +47,8 @@ _ONLY_VERSION = {4: re.compile(r"\biptables\b|\bnft\b.* ip |--add-masquerade"), 
 
 def changes_for_packets(server: Server) -> Iterator[Note]:
     """Yield a note for each rule that denies or forwards something, and for traffic that is newly translated."""
+    if server.wg_easy_line is not None:
+        yield Note(server.wg_easy_line, _WG_EASY_FIREWALL)
     for command in server.commands:
         if effect := _effect(command):
             yield Note(command.line, f"`{shown(command.text)}` {effect}.")

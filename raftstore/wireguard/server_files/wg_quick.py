@@ -21,6 +21,7 @@ INTERFACE_KEYS = ("PrivateKey", "ListenPort", "FwMark", "Address", "MTU", "DNS",
 ANDROID_KEYS = ("ExcludedApplications", "IncludedApplications")  # The app writes them into [Interface].
 
 _ENDPOINT = re.compile(r"#\s*ENDPOINT\s+([\w.:\[\]-]{1,260})", re.ASCII)  # as written by Nyr/wireguard-install
+_WG_EASY_CLIENT = re.compile(r"# Client: .* \([0-9a-f-]{1,36}\)")
 _NOT_TAKEN_OVER = {  # the values that mean the default, and the advice for any other value
     "FwMark": (("0", "off"), "The gateways do not mark packets, so rules that test this mark will not match."),
     "Table": (("", "auto", "main"), "The gateways add their client routes to the main table."),
@@ -100,6 +101,8 @@ class _WgQuickReader:
                 self._server.endpoint = endpoint[1]
             elif line.startswith("#") and title_of(line.lstrip("#")) == "peer":
                 self._server.note(number, "this peer is commented out, so it is not imported.")
+            elif self._server.wg_easy_line is None and _WG_EASY_CLIENT.fullmatch(line):
+                self._server.wg_easy_line = number
 
     def read_section(self, section: Section) -> None:
         if section.is_disabled:

@@ -17,6 +17,7 @@ from tests.wireguard.server_files.scenes import INTERFACE, SECRET, key, peer, re
 FOLDER = Path(__file__).parent / "pitfalls"
 MACHINES = ("--host", "10.0.0.1", "--host", "10.0.0.2", "--witness", "10.0.0.9", "--address", "10.0.0.5")
 REJECT = "`iptables -I FORWARD -s 10.8.0.2 -d 10.0.0.0/24 -j REJECT` denies packets"
+WG_EASY = "../samples/client-colon-id.conf", "wg-easy 15 keeps its per-client firewall"
 NAT = "iptables -t nat -A POSTROUTING"
 
 
@@ -35,6 +36,7 @@ def init(directory, name, *options):
         ("server.nmconnection", "a NetworkManager file. On that machine, `wg showconf DEVICE`"),
         ("openwrt.uci", "an OpenWrt file. On that machine, `wg showconf DEVICE`"),
         ("wg-easy.db", "Use its wg0.conf instead"),
+        WG_EASY,
     ],
 )
 def test_import_reports_the_pitfall(name, said):
@@ -56,10 +58,26 @@ def test_a_peer_in_a_drop_in_is_imported():
         ("guest-is-kept-out.conf", REJECT),
         ("nat-to-a-fixed-address.conf", "translates clients to 198.51.100.77"),
         ("nat-to-an-upstream-vpn.conf", "If clients arrive on another interface, give that as --outer"),
+        WG_EASY,
     ],
 )
 def test_init_reports_the_pitfall(tmp_path, name, said):
     assert said in init(tmp_path, name)
+
+
+def test_the_firewall_of_wg_easy_is_named_once_and_only_for_its_files():
+    for name, count in [(WG_EASY[0], 1), ("guest-is-kept-out.conf", 0), ("../samples/wg-easy.wg0json", 0)]:
+        assert cli("wireguard", "import", str(FOLDER / name), "--dry-run").stderr.count(WG_EASY[1]) == count
+
+
+@pytest.mark.parametrize(("networks", "is_named"), [("0.0.0.0/0", True), ("0.0.0.0/0,::/0", False), ("::/0", False)])
+def test_init_says_that_ipv6_bypasses_a_full_tunnel(tmp_path, networks, is_named):
+    assert ("--network ::/0" in init(tmp_path, "guest-is-kept-out.conf", "--network", networks)) == is_named
+
+
+@pytest.mark.parametrize(("clients", "is_named"), [("10.8.0.128/25", True), ("10.8.0.0/25", False)])
+def test_init_says_that_the_tunnel_address_loses_its_prefix_length(tmp_path, clients, is_named):
+    assert ("10.8.0.1 is in no range" in init(tmp_path, "guest-is-kept-out.conf", "--clients", clients)) == is_named
 
 
 @pytest.mark.parametrize(("device", "is_named"), [("-o eth0", True), ("-o eth+", False), ("", False)])
