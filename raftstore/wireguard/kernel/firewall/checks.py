@@ -211,9 +211,13 @@ def _forward_findings(
     def only_replies_from_beyond() -> Drop | None:
         """A rule for another range may match a packet from anywhere, but none from the networks that clients use."""
         devices = [*exits, tunnel]  # Such a network may be behind a client.
-        used = [n for n in beyond if not from_clients(devices, "new", n) and not to_clients(devices, "established", n)]
-        drops = [to_clients(devices, "new", network) for network in used]
-        return drops[0] if drops and all(drops) else None
+        found = None
+        for network in beyond:
+            if not (drop := to_clients(devices, "new", network)):
+                return None
+            if not from_clients(devices, "new", network) and not to_clients(devices, "established", network):
+                found = found or drop
+        return found
 
     # A connection needs its first packet to pass in one direction, and the reply in the other.
     outwards = from_clients(exits, "new") or to_clients(exits, "established")
