@@ -22,7 +22,7 @@ from raftstore.manage.audit.trails import files_of
 from raftstore.store.audit.addresses import quoted
 from raftstore.store.audit.files import archive_files
 from raftstore.store.audit.lines import GAP_EVENT
-from raftstore.store.audit.search import events_since
+from raftstore.store.audit.search import concerns, events_since
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_timestamp
 from raftstore.system.wording import counted
@@ -50,7 +50,8 @@ def tail(
     """Show a node's most recent audit events.
 
     With `-o json`, each line is one object with the same fields as in the audit files. `--session` and `--since` are
-    fast on the machine that has the audit files. Anywhere else, the node has to send the whole trail.
+    fast on the machine that has the audit files. Anywhere else, the node has to send the whole trail. For a
+    WireGuard client, `--session` also shows who added, changed or removed it.
 
     \b
       raftstore audit tail --follow
@@ -66,7 +67,7 @@ def tail(
         return since_ms is None or event["event"] == GAP_EVENT or event["wall_ms"] >= since_ms
 
     def print_event(event: dict[str, Any]) -> None:
-        if is_new(event) and session_id in (None, event.get("session_id", session_id)):
+        if is_new(event) and concerns(event, session_id):
             click.echo(json.dumps(event) if target.output == "json" else line_of(event))
 
     async def run() -> None:

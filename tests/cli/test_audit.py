@@ -15,7 +15,7 @@ import pytest
 from raftstore.store.audit import search
 from raftstore.store.audit.lines import gap_line, parse_line
 from raftstore.store.storage.owned_disk import OwnedDisk
-from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, write
+from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, event, write
 from tests.support.fake_cluster import CONFIG, cli
 
 if TYPE_CHECKING:
@@ -134,6 +134,17 @@ def test_search_results_do_not_depend_on_the_block_size(tmp_path: Path, monkeypa
     assert whole[0][3]["head"] == whole[1][2]["head"], "both are of one batch"
     for block_bytes in range(1, path.stat().st_size):
         assert found(block_bytes) == whole, block_bytes
+
+
+def test_tail_shows_who_changed_the_client_of_a_session(cluster: FakeCluster) -> None:
+    """The first three events are in the files, and the node sends the others."""
+    details = [f"version=1 {names}" for names in ("+wireguard/alice", "+wireguard/alice2", "+a/b -wireguard/alice")]
+    history = [[event(0, "TableChanged", None, None, 0, 0, detail=detail)] for detail in details]
+    write(cluster.config.node("vpn-1").audit_dir, history=history)
+    for detail in details * 2:
+        cluster.call(lambda detail=detail: cluster.nodes["vpn-1"].add_event(event="TableChanged", detail=detail))
+    lines = cluster.run("audit", "tail", "--session", "alice", "-o", "json").stdout.splitlines()
+    assert [json.loads(line)["number"] for line in lines] == [1, 3, 4, 6]
 
 
 def test_tail_shows_one_session_since_a_time(cluster: FakeCluster) -> None:

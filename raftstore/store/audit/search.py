@@ -8,10 +8,10 @@ whether the verifier confirms an answer. `events_since` reads in the other direc
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import orjson
 
@@ -66,8 +66,8 @@ def events_since(
 ) -> Iterator[Line]:
     """Yield the events of one or all sessions, and the gaps, since a given time, oldest first.
 
-    They look like those of `search`, and the last is the gap that starts where the files end. At most one batch is in
-    memory, however many events there are.
+    They look like those of `search`, and the last is the gap that starts where the files end. `concerns` says which
+    events belong to a session. At most one batch is in memory, however many events there are.
     """
     if since_ms is None:
         yield from _forward(paths, session_id, disk)
@@ -83,6 +83,22 @@ def events_since(
     yield from gaps
 
 
+def concerns(event: Line, session_id: str | None) -> bool:
+    """Whether the event is a gap, is about this session, or changes an entry PREFIX/SESSION of the shared table.
+
+    Such entries define a gateway's client, so their events say who added, changed or removed it. None matches all.
+    """
+    if _is_wanted(event, session_id):
+        return True
+    return any(entry.partition("/")[2] == session_id for entry in entries_changed_by(event))
+
+
+def entries_changed_by(event: Mapping[str, Any]) -> dict[str, bool]:
+    """Return the entries of the shared table that the event names, with True if written and False if deleted."""
+    words = str(event.get("detail")).split() if event["event"] == "TableChanged" else []
+    return {word[1:]: word[0] == "+" for word in words if word[0] in "+-"}
+
+
 def _forward(paths: Sequence[Path], session_id: str | None, disk: Source) -> Iterator[Line]:
     last: Line = {"number": first_of(paths[0]) - 1 if paths else 0}
     for path in paths:
@@ -93,9 +109,9 @@ def _forward(paths: Sequence[Path], session_id: str | None, disk: Source) -> Ite
         with file:
             if last["number"] + 1 < first_of(path):
                 yield _gap(last["number"] + 1, first_of(path) - 1, last)
-            scan = _Scan(path, file, session_id)
+            scan = _Scan(path, file, session_id, with_entries=True)
             for batch in _batches(scan):
-                yield from (event for event in _with_head(batch, scan.layout) if _is_wanted(event, session_id))
+                yield from (event for event in _with_head(batch, scan.layout) if concerns(event, session_id))
         last = scan.last_event()
     yield _gap(last["number"] + 1, None, last)
 
@@ -106,28 +122,30 @@ class _Scan:
     Gaps matter too, and so does the line with the chain head of each batch that holds an event of the session.
     """
 
-    def __init__(self, path: Path, file: BinaryIO, session_id: str | None) -> None:
+    def __init__(self, path: Path, file: BinaryIO, session_id: str | None, *, with_entries: bool = False) -> None:
         self.layout = read_layout(path, file)
         self._path = path
         self._file = file
         # An argument that is not UTF-8 has surrogates, which orjson refuses. No session has such an id.
-        self._needle = (
-            b"" if session_id is None else b",%b," % orjson.dumps(session_id.encode(errors="replace").decode())
-        )
+        quoted = orjson.dumps((session_id or "").encode(errors="replace").decode())
+        self._needle = b"" if session_id is None else b",%b," % quoted
+        self._entry = b"/" + quoted[1:-1] if with_entries else None
         self._before = b""
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        needle = self._needle
         lacks_head = False
         while block := self._file.read(BLOCK_BYTES) + self._file.readline(LINE_BYTES_MAX):
-            if not (lacks_head or needle in block or block.startswith(b"{") or b"\n{" in block):
+            if not (lacks_head or self._may_match(block) or block.startswith(b"{") or b"\n{" in block):
                 block = block[block.rfind(b"\n", 0, block.rfind(b"\n")) + 1 :]  # Only the last whole line counts.
             for line in block.splitlines(keepends=True):
-                if needle in line or line.startswith(b"{") or (lacks_head and not line.endswith(TIME_ENDS)):
+                if self._may_match(line) or line.startswith(b"{") or (lacks_head and not line.endswith(TIME_ENDS)):
                     yield line, self._before
                     lacks_head = line.endswith(TIME_ENDS)
                 if line.endswith(b"\n"):  # A crash or a running writer can leave a partial line at the end.
                     self._before = line
+
+    def _may_match(self, text: bytes) -> bool:
+        return self._needle in text or (self._entry is not None and self._entry in text)
 
     def last_event(self) -> Line:
         """Return the last event or gap of the file. Call this after iterating."""
