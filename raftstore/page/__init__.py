@@ -1,7 +1,8 @@
 """The web page of `raftstore page`: one self-contained file with its styles and scripts.
 
-`server.py` serves it, and `watch.py` queries the nodes. `headline.py`, `clients.py`, `leases.py`, `lanes.py` and
-`history.py` turn their answers into what the page shows. `changes.py` carries out what `--manage` offers.
+`server.py` serves it, and `watch.py` queries the nodes. `headline.py`, `clients.py`, `search.py`, `origins.py`,
+`leases.py`, `lanes.py` and `history.py` turn their answers into what the page shows. `changes.py` carries out what
+`--manage` offers, and `file_names.py` names the files that it hands out.
 """
 
 from __future__ import annotations
@@ -9,7 +10,21 @@ from __future__ import annotations
 from importlib import resources
 
 # in the order in which they run
-SCRIPTS = ("lanes.js", "words.js", "chart.js", "zoom.js", "clients.js", "manage.js", "new_key.js", "page.js")
+SCRIPTS = (
+    "lanes.js",
+    "words.js",
+    "chart.js",
+    "zoom.js",
+    "verdict.js",
+    "clients.js",
+    "details.js",
+    "dialogs.js",
+    "manage.js",
+    "editor.js",
+    "client_file.js",
+    "new_key.js",
+    "page.js",
+)
 
 
 def _part(name: str) -> str:

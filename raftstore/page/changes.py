@@ -18,6 +18,7 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress
 from raftstore.manage.wireguard.changing import apply_change, client_change, draft_change, set_wireguard_client
 from raftstore.manage.wireguard.clients import (
+    about_expiry,
     add_wireguard_client,
     disable_wireguard_client,
     enable_wireguard_client,
@@ -25,12 +26,16 @@ from raftstore.manage.wireguard.clients import (
 )
 from raftstore.manage.wireguard.login import is_login_client
 from raftstore.manage.wireguard.moves import move_wireguard_address
+from raftstore.members import WITNESS
+from raftstore.page.file_names import file_name
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import ComingTime
 from raftstore.wireguard.clients.client_file import qr_modules
-from raftstore.wireguard.clients.entry import Host
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, Host, check_name
 
 RUNNING_MAX = 8  # changes at a time, from all browsers
+GENERATE = "generate"  # in place of a preshared key
+ONLY_FOR_ADD = ("addresses", "public_key", "preshared_key")
 
 
 class Order(NamedTuple):
@@ -41,6 +46,9 @@ class Order(NamedTuple):
     label: str | None = None
     expires: str | None = None  # as for --expires
     ticket: str | None = None  # from the result of `draft-key`
+    addresses: str | None = None  # as for --address
+    public_key: str | None = None
+    preshared_key: str | None = None  # a key, or GENERATE
 
     @classmethod
     def read(cls, body: Any) -> Order:
@@ -53,6 +61,8 @@ class Order(NamedTuple):
             raise ValueError(f"the actions are {', '.join(_ACTIONS)}")
         if ("ticket" in body) != (body["action"] == "commit-key"):
             raise ValueError("commit-key needs a ticket, and no other action takes one")
+        if body["action"] != "add" and body.keys() & ONLY_FOR_ADD:
+            raise ValueError(f"only add takes {', '.join(ONLY_FOR_ADD)}")
         return cls(**body)
 
 
@@ -64,6 +74,8 @@ class Result(NamedTuple):
     configuration: str | None = None  # a client's file, with its private key
     qr: list[list[int]] | None = None  # the same as a QR code, if it fits into one
     ticket: str | None = None  # if the file is not in effect until this is committed
+    file_name: str | None = None
+    expires_ms: int | None = None  # the new date, which the browser states in its own time zone
 
 
 Explain = Callable[[RaftstoreError | OSError], Result]  # describes an error as the commands do
@@ -87,12 +99,15 @@ class Changes:
         notes: list[str] = []
         self._running.add(subject)
         try:
+            cluster = await _at_a_gateway(self._cluster)
             await self._check_answer_can_arrive(order)
-            result = await _ACTIONS[order.action](self._cluster, order, notes.append)
+            result = await _ACTIONS[order.action](cluster, order, notes.append)
         except (RaftstoreError, OSError) as problem:
             return self._explain(problem)
         finally:
             self._running.remove(subject)
+        if result.expires_ms:
+            notes.remove(about_expiry(order.name, result.expires_ms // 1_000))
         return result._replace(message=" ".join([result.message, *notes]))
 
     async def _check_answer_can_arrive(self, order: Order) -> None:
@@ -104,28 +119,53 @@ class Changes:
             )
 
 
+async def _at_a_gateway(cluster: Cluster) -> Cluster:
+    """The witness refuses all changes, but it is the node of choice if the gateways are slow to report their status."""
+    async with cluster.connect() as client:
+        status = await client.status()
+    if not status.get("is_witness"):
+        return cluster.at(status["node"])
+    linked = {peer["node"] for peer in status.get("peers", []) if peer["connected"]}
+    for node in cluster.config.nodes:
+        if node.id in linked and node.role != WITNESS:
+            return cluster.at(node.id)
+    raise RefusedError("no gateway answers, and a witness cannot make changes. Nothing was changed.")
+
+
 async def _add(cluster: Cluster, order: Order, note: Progress) -> Result:
     expires_at = _expires_at(order)
-    added = await add_wireguard_client(cluster, order.name, label=order.label, expires_at=expires_at, progress=note)
-    return _with_file(f"Added {order.name}.", added.configuration)
+    file = await _file_name(cluster, order.name)
+    added = await add_wireguard_client(
+        cluster,
+        order.name,
+        public_key=order.public_key,
+        addresses=() if order.addresses is None else [order.addresses],
+        label=order.label,
+        preshared_key=_preshared_key(order),
+        expires_at=expires_at,
+        progress=note,
+    )
+    result = Result("done", f"Added {order.name}.", added.configuration, file_name=file, expires_ms=_ms(expires_at))
+    return result if order.public_key else _with_qr(result)  # An app refuses a code without a private key.
 
 
 async def _update(cluster: Cluster, order: Order, note: Progress) -> Result:
-    await set_wireguard_client(cluster, order.name, label=order.label, expires_at=_expires_at(order), progress=note)
-    return Result("done", f"Updated {order.name}.")
+    expires_at = _expires_at(order)
+    await set_wireguard_client(cluster, order.name, label=order.label, expires_at=expires_at, progress=note)
+    return Result("done", f"Updated {order.name}.", expires_ms=_ms(expires_at))
 
 
 async def _replace_key(cluster: Cluster, order: Order, note: Progress) -> Result:
+    file = await _file_name(cluster, order.name)
     changed = await set_wireguard_client(cluster, order.name, new_key=True, progress=note)
-    assert changed.configuration is not None
-    return _with_file(f"{order.name} has a new key.", changed.configuration)
+    return _with_qr(Result("done", f"{order.name} has a new key.", changed.configuration, file_name=file))
 
 
 async def _draft_key(cluster: Cluster, order: Order, _note: Progress) -> Result:
     draft = await draft_change(cluster, order.name, client_change(new_key=True))
-    assert draft.changed.configuration is not None
-    result = _with_file(f"This is a new file for {order.name}.", draft.changed.configuration)
-    return result._replace(ticket=f"{draft.changed.public_key} {draft.basis}")
+    result = _with_qr(Result("done", f"This is a new file for {order.name}.", draft.changed.configuration))
+    ticket = f"{draft.changed.public_key} {draft.basis}"
+    return result._replace(ticket=ticket, file_name=await _file_name(cluster, order.name))
 
 
 async def _commit_key(cluster: Cluster, order: Order, note: Progress) -> Result:
@@ -162,11 +202,30 @@ def _expires_at(order: Order) -> int | None:
         raise InvalidArgument("expires", problem.message) from None
 
 
-def _with_file(message: str, configuration: str) -> Result:
+def _preshared_key(order: Order) -> str | bool:
+    if order.preshared_key is None:
+        return False
+    return True if order.preshared_key == GENERATE else order.preshared_key
+
+
+def _ms(expires_at: int | None) -> int | None:
+    return expires_at * 1_000 if expires_at else None
+
+
+async def _file_name(cluster: Cluster, name: str) -> str:
+    """Call this before the change, because a failure after it would lose the only copy of the key."""
+    async with cluster.connect() as client:
+        entries = (await client.read_table()).entries
+    names = (entry.partition("/")[2] for entry in entries if entry.startswith((CLIENTS, DISABLED)))
+    return file_name(check_name(name), names)
+
+
+def _with_qr(result: Result) -> Result:
+    assert result.configuration is not None
     try:
-        return Result("done", message, configuration, qr_modules(configuration))
+        return result._replace(qr=qr_modules(result.configuration))
     except CommandError as problem:
-        return Result("done", f"{message} Use its file, because {problem}.", configuration)
+        return result._replace(message=f"{result.message} Use its file, because {problem}.")
 
 
 _ACTIONS: Mapping[str, Callable[[Cluster, Order, Progress], Awaitable[Result]]] = {

@@ -193,7 +193,7 @@ function showTip(event) {
   const lane = laneAt(event), at = timeAt(event.clientX), words = lane && whatWas(lane, at), tip = $("tip");
   tip.hidden = !words;
   if (!words) return;
-  tip.textContent = `${lane.label ?? lane.id} at ${zonedClock(at)}\n${words}`;
+  tip.textContent = `${isolated(lane.label ?? lane.id)} at ${zonedClock(at)}\n${words}`;
   tip.style.left = Math.max(Math.min(event.clientX + 14, innerWidth - tip.offsetWidth - 8), 8) + "px";
   tip.style.top = Math.min(event.clientY + 18, innerHeight - tip.offsetHeight - 8) + "px";
 }

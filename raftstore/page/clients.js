@@ -9,27 +9,38 @@ let shownClients = null, shownAs = "";
 
 const query = () => String(new URLSearchParams({ find: $("find").value.trim(), ...selection }));
 
+const isWithdrawn = ({ state }) => ["disabled", "expired"].includes(state);
+const hasExpired = ({ state, expires_ms: expiresMs }) => state === "expired" || (Boolean(expiresMs) && expiresMs <= Date.now());
+
 function putClientsFirst() {
   $("wireguard").hidden = false;
-  $("clients-count").before($("search"), $("session"));
+  $("sort").before($("search"));
+  $("clients-table").before($("session"));
   $("search").firstElementChild.textContent = "Search by name, label, address or gateway";
+  $("find").placeholder = "Search clients";
   $("explain").hidden = true;
   const heading = ([column, title]) => {
     const button = make("button", { type: "button", textContent: title });
-    button.addEventListener("click", () => sortBy(column));
+    button.addEventListener("click", () => cycleOrder(column));
     return make("th", { scope: "col", className: column }, button);
   };
   $("columns").append(...Object.entries(COLUMNS).map(heading), make("td", { className: "manage" }));
+  $("sort").append(...Object.entries(COLUMNS).map(([column, title]) => make("option", { value: column, className: column }, title)));
 }
 
 // -- choosing the rows -------------------------------------------------------------------------------------------------
 
 // A column is sorted by the first click and reversed by the second. The third brings back the default order.
-function sortBy(column) {
+function cycleOrder(column) {
   const isSame = selection.sort === column;
-  select({ sort: isSame && selection.reversed ? "" : column, reversed: isSame && !selection.reversed, skip: 0 });
+  sortBy(isSame && selection.reversed ? "" : column, isSame && !selection.reversed);
+}
+
+function sortBy(sort, reversed) {
+  select({ sort, reversed, skip: 0 });
+  $("sort").value = sort;
   for (const heading of $("columns").children) {
-    heading.ariaSort = heading.className !== selection.sort ? null : selection.reversed ? "descending" : "ascending";
+    heading.ariaSort = heading.className !== sort ? null : reversed ? "descending" : "ascending";
   }
 }
 
@@ -55,10 +66,29 @@ async function select(changes) {
 
 // -- drawing them ------------------------------------------------------------------------------------------------------
 
+// Only faults are red. A client that its gateway does not report is at least known to be enabled.
 function stateOf({ state }) {
   if (state === "waiting") return make("b", { className: "badge", textContent: "waits" });
-  const look = { refused: "accent", connected: "" }[state] ?? "soft";
-  return make("span", { className: look, textContent: state.replace("_", " ") });
+  const look = { refused: "accent", connected: "dot live" }[state] ?? "dot soft";
+  return make("span", { className: look, textContent: state === "unknown" ? "enabled" : state.replace("_", " ") });
+}
+
+// It may wrap only after a colon, so never inside a number.
+const endpointOf = (endpoint) => make("span", {}, ...endpoint.split(/(?<=:)/).map((part) => make("span", {}, part)));
+
+function rowButton(client, kind, properties, ...children) {
+  const button = make("button", { type: "button", ...properties }, ...children);
+  Object.assign(button.dataset, { kind, client: client.id });
+  return button;
+}
+
+function controlsOf(client) {
+  const controls = [
+    rowButton(client, "toggle", { role: "switch", ariaChecked: String(!isWithdrawn(client)), ariaLabel: `${client.id} is enabled`, title: isWithdrawn(client) ? "Enable" : "Disable" }),
+    rowButton(client, "edit", { ariaLabel: `Edit ${client.id}` }, "Edit"),
+  ];
+  for (const control of controls) control.dataset.changes = "";
+  return make("div", {}, ...controls);
 }
 
 function clientRow(client, listedMs) {
@@ -66,25 +96,20 @@ function clientRow(client, listedMs) {
   const below = (words) => make("small", { textContent: words ?? "" });
   const cell = (column, first, ...more) =>
     first ? make("td", { className: column }, first, ...more) : make("td", { className: `${column} soft unknown` }, "–");
-  const button = (kind, textContent) => {
-    const made = make("button", { type: "button", textContent });
-    Object.assign(made.dataset, { kind, client: client.id });
-    return made;
-  };
   const { handshake_ms: handshakeMs, expires_ms: expiresMs, addresses: [address, ...moreAddresses] } = client;
   const handshake = handshakeMs && `${lasting(Math.floor((listedMs - handshakeMs) / 1000) * 1000)} ago`;
   const expiry = expiresMs && (expiresMs > listedMs ? `in ${lasting(expiresMs - listedMs)}` : `${lasting(listedMs - expiresMs)} ago`);
-  const edit = shown.can_manage ? Object.assign(button("edit", "Edit"), { ariaLabel: `Edit ${client.id}` }) : "";
-  return make("tr", {},
-    make("th", { scope: "row" }, button("explain", client.label ?? client.id), below(client.label && client.id)),
+  const received = client.state !== "never_seen" && client.received && `${client.received} received`;
+  return make("tr", { className: isWithdrawn(client) ? "withdrawn" : "" },
+    make("th", { scope: "row" }, rowButton(client, "explain", {}, labelOf(client.label ?? client.id)), below(client.label && client.id)),
     cell("address", line(address), ...moreAddresses.map(below)),
     cell("state", stateOf(client), below(client.problem)),
     cell("gateway", client.gateway && make("span", {}, swatch(client.gateway), client.gateway)),
-    cell("endpoint", client.endpoint), // An IPv6 address may have to wrap.
-    cell("handshake", line(handshake, handshakeMs && zonedClock(handshakeMs))),
-    cell("traffic", line(client.received && `${client.received} received`, "at this gateway, since the client moved to it"), below(`${client.sent} sent`)),
-    cell("expires", line(expiry, expiresMs && new Date(expiresMs).toString())),
-    make("td", { className: "manage" }, edit));
+    cell("endpoint", client.endpoint && endpointOf(client.endpoint)),
+    cell("handshake", line(handshake, handshakeMs && zonedDate(handshakeMs))),
+    cell("traffic", line(received, "at this gateway, since the client moved to it"), below(`${client.sent} sent`)),
+    cell("expires", line(expiresMs && dated(expiresMs), expiresMs && zonedDate(expiresMs)), below(expiry)),
+    make("td", { className: "manage" }, shown.can_manage ? controlsOf(client) : ""));
 }
 
 function clientCount({ listed_ms: listedMs, problem, total, found, rows }) {
@@ -93,7 +118,7 @@ function clientCount({ listed_ms: listedMs, problem, total, found, rows }) {
   const all = `${counted(total)} ${total === 1 ? "client" : "clients"}`;
   return [
     `${found < total ? `${counted(found)} of ${all}` : all}, as of ${zonedClock(listedMs)}.`,
-    rows.some((row) => row.state === "unknown") && "A state is unknown while the client's gateway does not report it.",
+    rows.some((row) => row.state === "unknown") && "Those shown as enabled have no details now. A gateway reports only its 1,000 most active clients.",
     problem && shown.is_sure && `They cannot be listed now: ${problem}`,
   ].filter(Boolean).join(" ");
 }
@@ -107,12 +132,14 @@ function focusClient(id, kind) {
 function showClients(clients) {
   const showing = JSON.stringify([clients, data.nodes, shown.is_sure]);
   if (!clients || showing === shownAs) return; // Replacing the rows would clear the user's selection.
+  if ($("clients").matches(":active")) return; // It would also swallow a click that has begun. The next poll shows them.
   shownClients = clients;
   shownAs = showing;
   const { rows, skip, found } = clients, focused = document.activeElement?.dataset;
   $("clients-count").textContent = clientCount(clients);
   $("clients-table").hidden = !rows.length;
   $("clients").replaceChildren(...rows.map((client) => clientRow(client, clients.listed_ms)));
+  showControls();
   if (focused?.client) focusClient(focused.client, focused.kind);
   $("pages").hidden = rows.length === found;
   $("pages").querySelector("span").textContent = `${counted(skip + 1)} to ${counted(skip + rows.length)} of ${counted(found)}`;
@@ -122,7 +149,11 @@ function showClients(clients) {
 
 $("previous").addEventListener("click", () => turnPage(-1));
 $("next").addEventListener("click", () => turnPage(1));
-$("clients").addEventListener("click", ({ target: { dataset } }) => {
-  if (dataset.kind === "explain") explain(dataset.client);
-  if (dataset.kind === "edit") openEditor(shownClients.rows.find((row) => row.id === dataset.client));
+$("sort").addEventListener("change", () => sortBy($("sort").value, $("sort").value === "traffic"));
+$("clients").addEventListener("click", ({ target, detail: clicks }) => {
+  const { kind, client: id } = target.closest("button")?.dataset ?? {};
+  const client = shownClients.rows.find((row) => row.id === id);
+  if (kind === "explain") explain(id);
+  if (kind === "edit") openEditor(client);
+  if (kind === "toggle" && clicks <= 1) toggle(client); // A double click must not switch it back.
 });

@@ -7,6 +7,7 @@ runs in the background while browser requests get the previous list.
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from ipaddress import ip_address
@@ -17,6 +18,7 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_clients
 from raftstore.manage.wireguard.login import client_at
 from raftstore.page.lanes import Phase, TrailCache
+from raftstore.page.search import Search
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import Host, printable
@@ -26,15 +28,20 @@ CLIENTS_FRESH_S = 5.0  # How long one list of clients serves all browsers.
 FRESH_PER_CLIENT_S = 0.003  # The list stays fresh this long per client, if that is longer.
 FIRST_LIST_WAIT_S = 1.0  # After that the page appears with the list that it has, and gets the new one later.
 URGENT_STATES = ("waiting", "refused")  # in the order in which they are shown, before all others
-WITHDRAWN_STATES = ("disabled", "expired")  # They are shown last.
+WITHDRAWN_STATES = ("disabled", "expired")
+# A client that was just added or enabled has no session yet. It is "starting" for this long, and "waiting" after that.
+STARTING_MAX_S = 60.0
 SKIP_DIGITS_MAX = 9
+
+_DIRECTION_MARK = re.compile("([\u061c\u200e\u200f])")  # It acts like an invisible letter, so it is harmless.
+_DIRECTION_SCOPE = re.compile("[\u202a-\u202e\u2066-\u2069]")  # An unbalanced one would reach beyond its label.
 
 
 class Selection(NamedTuple):
     """Which clients the browser shows."""
 
     find: str = ""  # a gateway, or part of a name, a label or an address
-    sort: str = ""  # a column. By default, clients that need attention come first.
+    sort: str = ""  # a column. By default, clients that need attention come first, and then those in use.
     is_reversed: bool = False
     skip: int = 0  # the rows on earlier pages
 
@@ -59,11 +66,15 @@ class ClientList:
         self._login = login
         self._login_client: str | None = None
         self._by_name: dict[str, WireguardClient] = {}
+        self._sessionless_since_s: dict[str, float] = {}
         self._listed_ms: int | None = None
         self._problem: str | None = None  # why the last attempt failed
         self._fresh_until_s = 0.0
         self._listing: asyncio.Task[None] | None = None
         self._is_outdated = True  # whether the browser is waiting for a list that has not been started
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._by_name
 
     async def refresh(self) -> None:
         """Start listing the clients again, if the list is stale."""
@@ -94,6 +105,11 @@ class ClientList:
             self._problem = str(problem)
         else:
             self._by_name = {client.client: client for client in found}
+            self._sessionless_since_s = {
+                client.client: self._sessionless_since_s.get(client.client, time.monotonic())
+                for client in found
+                if client.state == "waiting"
+            }
             self._login_client = _served_at(self._login, found)
             self._listed_ms = time.time_ns() // 1_000_000
             self._problem = None
@@ -104,20 +120,21 @@ class ClientList:
         if session_id == ADDRESS:
             return "virtual IP"
         client = self._by_name.get(session_id)
-        return printable(client.label) if client and client.label else None
+        return _displayed(client.label) if client and client.label else None
 
-    def matches(self, session_id: str, find: str) -> bool:
-        """Whether this is a client with `find` in its name, its label or one of its addresses."""
+    def matches(self, session_id: str, search: Search) -> bool:
+        """Whether this is a client whose name, label, endpoint or address the search finds."""
         client = self._by_name.get(session_id)
         if client is None:
             return False
-        texts = (client.client, client.label or "", _endpoint(client) or "", *client.addresses)
-        return find.casefold() in "\n".join(texts).casefold()
+        endpoint = _endpoint(client) or ""
+        host = endpoint.rpartition(":")[0].strip("[]")
+        return search.finds((client.client, client.label or "", endpoint), (*client.addresses, host))
 
-    def phases(self, find: str) -> Iterator[tuple[str, Phase]]:
+    def phases(self, search: Search) -> Iterator[tuple[str, Phase]]:
         """Yield the sessions of the matching clients. The nodes can search only by id prefix."""
         for name, client in self._by_name.items():
-            if client.epoch is not None and self.matches(name, find):
+            if client.epoch is not None and self.matches(name, search):
                 yield name, Phase(client.gateway, client.epoch, "ATTACHED", address=_endpoint(client))
 
     def table(
@@ -129,9 +146,18 @@ class ClientList:
         if find in nodes:
             found = [client for client in found if client.gateway == find]
         elif find:
-            found = [client for client in found if self.matches(client.client, find)]
+            search = Search(find)
+            found = [client for client in found if self.matches(client.client, search)]
+        can_start = any(node not in missing for node in nodes)
+        since_s = time.monotonic() - STARTING_MAX_S
+        starting = {name for name, at_s in self._sessionless_since_s.items() if can_start and at_s > since_s}
         found.sort(key=_name)
-        found.sort(key=_ORDERS[selection.sort], reverse=selection.is_reversed)
+        if selection.sort:
+            found.sort(key=_ORDERS[selection.sort], reverse=selection.is_reversed)
+        else:  # On a single page, a row stays in its place when it is switched on or off.
+            if len(found) > CLIENTS_SHOWN_MAX:
+                found.sort(key=lambda client: client.state != "connected")
+            found.sort(key=lambda client: len(URGENT_STATES) if client.client in starting else _urgency(client))
         last_page = max(len(found) - 1, 0) // CLIENTS_SHOWN_MAX
         skip = min(selection.skip, last_page * CLIENTS_SHOWN_MAX)  # Clients may have been removed.
         return {
@@ -141,10 +167,10 @@ class ClientList:
             "found": len(found),
             "skip": skip,
             "per_page": CLIENTS_SHOWN_MAX,
-            "rows": [self._row(client) for client in found[skip : skip + CLIENTS_SHOWN_MAX]],
+            "rows": [self._row(client, starting) for client in found[skip : skip + CLIENTS_SHOWN_MAX]],
         }
 
-    def _row(self, client: WireguardClient) -> dict[str, object]:
+    def _row(self, client: WireguardClient, starting: Collection[str]) -> dict[str, object]:
         """Fields are listed explicitly, so that no key can reach the browser if the list ever gains one."""
         return {
             "id": client.client,
@@ -156,10 +182,16 @@ class ClientList:
             "received": _traffic(client.received_bytes),
             "sent": _traffic(client.sent_bytes),
             "expires_ms": client.expires_at and client.expires_at * 1_000,
-            "state": client.state,
+            "state": "starting" if client.client in starting else client.state,
             "problem": client.problem and printable(client.problem),
             "is_login": client.client == self._login_client,
         }
+
+
+def _displayed(label: str) -> str:
+    """The browser isolates a label from its surroundings, so only its control characters need escapes."""
+    parts = _DIRECTION_MARK.split(_DIRECTION_SCOPE.sub("", label))
+    return "".join(part if _DIRECTION_MARK.match(part) else printable(part) for part in parts)
 
 
 def _served_at(address: Host | None, clients: Iterable[WireguardClient]) -> str | None:
@@ -190,9 +222,8 @@ def _name(client: WireguardClient) -> str:
     return (client.label or client.client).casefold()
 
 
-def _urgency(client: WireguardClient) -> tuple[int, bool]:
-    urgency = URGENT_STATES.index(client.state) if client.state in URGENT_STATES else len(URGENT_STATES)
-    return urgency, client.state in WITHDRAWN_STATES
+def _urgency(client: WireguardClient) -> int:
+    return URGENT_STATES.index(client.state) if client.state in URGENT_STATES else len(URGENT_STATES)
 
 
 def _first_address(client: WireguardClient) -> tuple[int, int]:
@@ -206,10 +237,9 @@ def _first_address(client: WireguardClient) -> tuple[int, int]:
 
 # How each column is sorted. The most recent handshake and the next expiry come first.
 _ORDERS: Mapping[str, Callable[[WireguardClient], Any]] = {
-    "": _urgency,
     "name": _name,
     "address": _first_address,
-    "state": lambda client: (_urgency(client), client.state),
+    "state": lambda client: (_urgency(client), client.state in WITHDRAWN_STATES, client.state),
     "gateway": lambda client: (client.gateway is None, client.gateway or ""),
     "endpoint": lambda client: (_endpoint(client) is None, _endpoint(client) or ""),
     "handshake": lambda client: -(client.last_handshake or 0),

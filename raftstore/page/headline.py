@@ -1,11 +1,11 @@
-"""Splits the verdict of `raftstore status` into the page's headline, which is one short sentence, and its advice."""
+"""Turns the verdict of `raftstore status` into the top of the page: one short sentence, its color, and the advice."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from raftstore.config import ClusterConfig
-from raftstore.manage.causes import Cause
+from raftstore.manage.causes import Cause, Condition
 from raftstore.manage.verdict import STILL_STARTING, about_working_vpn, problems, verdict
 from raftstore.manage.views import Views, answers
 
@@ -20,23 +20,61 @@ MAY_BE_DOWN = {
     Cause.CLIENTS_UNANSWERED,
 }
 
+_RECOVER = "rebuild the cluster from a surviving node. `raftstore recover --help` explains how."
+# An installed package has no manual. So where the verdict names one of these headings, the page shows the steps.
+LAST_RESORTS = {
+    '"Two machines are down"': (
+        "First make sure that the missing machines are powered off, and keep them off. From here, a machine that is "
+        "only cut off looks the same, and it may still be serving.",
+        "If they will come back, run a plain WireGuard server on the surviving gateway. Save the output of `raftstore "
+        "wireguard export --local` as /etc/wireguard/wg0.conf with mode 600, run `raftstore uninstall`, give the "
+        "machine the address that the clients dial, and start wg-quick@wg0. Undo this before the others return.",
+        f"If they are lost for good, {_RECOVER}",
+    ),
+    '"The majority is lost"': (
+        f"If the data of most nodes is lost for good, {_RECOVER}",
+        "If only a backup is left, restore it. `raftstore snapshot restore --help` explains how.",
+    ),
+    "STATE_DIVERGENCE": (
+        "A node that differs from the majority stops by itself, and logs STATE_DIVERGENCE. Keep its data directory and "
+        "its log for analysis, and check its hardware. Then start it with an empty directory.",
+    ),
+}
+_ABOUT_THE_MANUAL = (" in the manual", "It applies only once ")
+
 
 class Summary(NamedTuple):
-    """The top of the page. Both parts lack their final period."""
+    """The top of the page. The headline and the advice lack their final period."""
 
     headline: str
     advice: str  # empty if there is nothing to add
+    severity: Literal["healthy", "warning", "outage"]
+    last_resort: tuple[str, ...]  # what to do if the advice cannot be followed
 
 
 def summary(views: Views, config: ClusterConfig) -> Summary:
     """For a WireGuard cluster the headline is about the VPN. For others it is the verdict's first sentence."""
-    sentence = verdict(views, config).sentence
+    worst = verdict(views, config)
+    sentence, last_resort = _without_manual(worst.sentence)
+    causes = {problem.cause for problem in problems(views, config)}
     if config.wireguard is None:
         headline, _, advice = sentence.partition(". ")
-        return Summary(headline, advice)
-    causes = {problem.cause for problem in problems(views, config)}
-    headline = "The VPN is starting" if sentence == STILL_STARTING else _about_vpn(views, causes)
-    return Summary(headline, sentence.removeprefix(f"{headline}. ") if causes else "")
+    else:
+        headline = "The VPN is starting" if sentence == STILL_STARTING else _about_vpn(views, causes)
+        advice = sentence.removeprefix(f"{headline}. ") if causes else ""
+    if not causes:
+        return Summary(headline, advice, "healthy", last_resort)
+    cuts_off_clients = sentence != STILL_STARTING and causes & {*MAY_BE_DOWN, Cause.SESSIONS_WAIT}
+    is_outage = cuts_off_clients or worst.condition is not Condition.DEGRADED
+    return Summary(headline, advice, "outage" if is_outage else "warning", last_resort)
+
+
+def _without_manual(advice: str) -> tuple[str, tuple[str, ...]]:
+    for heading, steps in LAST_RESORTS.items():
+        if heading in advice:
+            kept = (each for each in advice.split(". ") if not any(words in each for words in _ABOUT_THE_MANUAL))
+            return ". ".join(kept), steps
+    return advice, ()
 
 
 def _about_vpn(views: Views, causes: set[Cause]) -> str:

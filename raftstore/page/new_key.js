@@ -13,23 +13,23 @@ const OWN_STAGES = {
   done: "Switch to the new file to get your tunnel back.",
 };
 
-let newKey = null; // { name, ticket, stage, isOwn, isSaved }, or null if the dialog shows a new client or is closed
+let newKey = null; // { name, ticket, stage, isOwn }, or null if the dialog shows a new client or is closed
 
-function beginNewKey(name, ticket) {
-  newKey = ticket ? { name, ticket, stage: "draft", isOwn: edited.is_login, isSaved: false } : null;
+function beginNewKey(name, ticket, isOwn) {
+  newKey = ticket ? { name, ticket, stage: "draft", isOwn } : null;
   showNewKey();
 }
 
-const mustSaveFirst = () => newKey.isOwn && !newKey.isSaved;
+const mustSaveFirst = () => newKey.isOwn && !file.isSaved;
 
 function showNewKey() {
   const [verdict, explanation, commit, close] = newKey ? STAGES[newKey.stage] : ["", "", "", "Done"];
   const texts = { "own-key": newKey?.isOwn ? OWN_STAGES[newKey.stage] : "", commit, "close-file": close };
-  for (const [id, text] of Object.entries(texts)) Object.assign($(id), { textContent: text, hidden: !text });
+  for (const [id, text] of Object.entries(texts)) showText(id, text);
   $("effect").hidden = !newKey;
-  $("effect").firstElementChild.textContent = verdict;
-  $("effect").lastElementChild.textContent = explanation;
-  $("commit").disabled = Boolean(newKey) && mustSaveFirst();
+  showText("effect-verdict", verdict);
+  showText("effect-explanation", explanation);
+  $("commit").disabled = Boolean(newKey) && (mustSaveFirst() || Boolean(whyNoChanges));
 }
 
 async function commitKey() {
@@ -47,16 +47,10 @@ async function commitKey() {
   $("close-file").scrollIntoView({ block: "nearest" });
 }
 
-function onFileClosed() {
-  if (newKey?.stage === "sent") return $("file").showModal(); // Escape must not wipe a key that is taking effect.
+function endNewKey() {
   if (newKey?.stage === "draft") report(`The key of ${newKey.name} was not replaced. The new file does not work, so discard it.`);
-  if (newKey?.stage === "unknown") report(`The key of ${newKey.name} may have been replaced. If neither file works, replace it again.`, true);
+  if (["sent", "unknown"].includes(newKey?.stage)) report(`The key of ${newKey.name} may have been replaced. If neither file works, replace it again.`, true);
   newKey = null;
-  wipeFile();
 }
 
 $("commit").addEventListener("click", commitKey);
-$("download").addEventListener("click", () => { if (newKey) { newKey.isSaved = true; showNewKey(); } });
-$("file").addEventListener("close", onFileClosed);
-addEventListener("beforeunload", (event) => { if (["sent", "unknown"].includes(newKey?.stage)) event.preventDefault(); });
-addEventListener("pagehide", () => { newKey = null; wipeFile(); $("file").close(); });

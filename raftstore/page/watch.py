@@ -27,6 +27,8 @@ from raftstore.page.clients import ClientList, Selection
 from raftstore.page.headline import summary
 from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Phase, SessionHistory, TrailCache, lane
 from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
+from raftstore.page.origins import OriginSearch
+from raftstore.page.search import Search
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.status import Status
 from raftstore.types import Session, SessionState
@@ -55,6 +57,7 @@ class ClusterWatch:
         self._number = 0  # of the last event that was read
         self._leases = LeaseHistory()
         self._clients = None if cluster.config.wireguard is None else ClientList(cluster, login)
+        self._origins = OriginSearch(cluster)
         self._is_floating = cluster.config.wireguard is not None and cluster.config.wireguard.mode == FLOATING
         self._sessions: list[Session] = []  # as the nodes last listed them
         self._sure_ms: int | None = None  # when a node with a majority last answered
@@ -64,6 +67,7 @@ class ClusterWatch:
 
     async def close(self) -> None:
         """Stop any background work."""
+        await self._origins.close()
         if self._clients is not None:
             await self._clients.close()
 
@@ -118,7 +122,7 @@ class ClusterWatch:
         return self._clients.table(selection, self._nodes(), missing, self._trail)
 
     async def session(self, session_id: str) -> dict[str, object]:
-        """Where the client of a session can reattach, and what has happened to the session."""
+        """Who added the client of a session, where it can reattach, and what has happened to the session."""
 
         async def ask(node: NodeConfig) -> dict[str, Any]:
             try:
@@ -135,9 +139,11 @@ class ClusterWatch:
         replies = await asyncio.gather(*(ask(node) for node in self._cluster.nodes if node.id not in witnesses))
         known = [reply.pop("session") for reply in replies if reply.get("session")]
         events = self._trail.events_of(session_id)[-HISTORY_MAX:]
+        is_client = self._clients is not None and session_id in self._clients
         return {
             "id": session_id,
             "label": self._label(session_id),
+            "origin": await self._origins.about(session_id) if is_client else None,
             "session": max(known, key=lambda session: session["state_version"], default=None),
             "nodes": replies,
             "history": [[event["wall_ms"], history.describe(event)] for event in reversed(events)],
@@ -261,9 +267,10 @@ class ClusterWatch:
             held = [(ADDRESS, Phase.of(session)) for session in self._sessions if session.session_id == ADDRESS]
             return self._trail.stories(held, of_address=True)
         is_node = find in self._nodes()
+        search = Search(find)
         listed: list[tuple[str, Phase]] = []
         if self._clients is not None and find and not is_node:
-            listed += islice(self._clients.phases(find), LISTED)
+            listed += islice(self._clients.phases(search), LISTED)
         listed += [(session.session_id, Phase.of(session)) for session in self._sessions]
 
         def matches(story: SessionHistory) -> bool:
@@ -272,9 +279,9 @@ class ClusterWatch:
                 return False
             if is_node:
                 return current.owner == find
-            if find.casefold() in f"{story.session_id}\n{story.address or ''}".casefold():
+            if search.finds((story.session_id, story.address or ""), ()):
                 return True
-            return self._clients is not None and self._clients.matches(story.session_id, find)
+            return self._clients is not None and self._clients.matches(story.session_id, search)
 
         return list(filter(matches, self._trail.stories(listed)))
 

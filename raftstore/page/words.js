@@ -19,3 +19,17 @@ function lasting(ms) {
   if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
   return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
 }
+
+// A label may be written from right to left. These keep it from reordering the text around it.
+const labelOf = (label) => make("bdi", { textContent: label });
+const isolated = (label) => `\u2068${label}\u2069`;
+
+const DAY = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
+const dated = (ms) => DAY.format(ms);
+const zonedDate = (ms) => `${dated(ms)} at ${clock(ms).slice(0, 5)} ${zone(ms)}`;
+
+// Setting the same text again would make a screen reader repeat it, and would clear the user's selection.
+function showText(id, words) {
+  $(id).hidden = !words;
+  if ($(id).textContent !== words) $(id).textContent = words;
+}

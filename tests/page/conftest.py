@@ -56,9 +56,14 @@ def chromium():
 
 @pytest.fixture
 def page(serve, chromium):
-    """The browser. It leaves the page before its server stops, because the page would keep polling."""
+    """The browser. It leaves the page before its server stops, because the page would keep polling.
+
+    The page gets no chance to ask whether it may be left.
+    """
     chromium.problems.clear()
     chromium.size(1400, 900)
     yield chromium
+    chromium.ask("BeforeUnloadEvent.prototype.preventDefault = () => {}")
+    chromium.call("Emulation.setTimezoneOverride", timezoneId="")
     chromium.open("about:blank")
     chromium.frames()

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
@@ -10,14 +11,17 @@ from datetime import datetime
 import pytest
 
 from raftstore.errors import OutcomeUnknown, Unavailable
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.views import TimedOut
+from raftstore.page.file_names import file_name
 from raftstore.page.server import HEADERS
 from raftstore.testing.waiting import wait_until
 from raftstore.types import OpId, Reason
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.clients.expiry import expiry_of
 from raftstore.wireguard.clients.keys import public_key
-from tests.cli.wireguard_rig import alice, table, value
-from tests.page.rig import MARKUP, TOKEN, ask, change, listed, post
+from tests.cli.wireguard_rig import OTHER_KEY, alice, table, value
+from tests.page.rig import KEY, MARKUP, TOKEN, ask, change, listed, post
 
 ADD = {"action": "add", "name": "alice"}
 
@@ -72,8 +76,11 @@ def test_manage_needs_a_vpn(cluster):
 
 @pytest.mark.parametrize(
     "body",
-    [b"", b"\xff", b"[" * 9_000, b" " * 20_000, [], {"action": "add"}, ADD | {"label": 5}, ADD | {"public_key": "x"}],
-    ids=range(8),
+    [
+        *(b"", b"\xff", b"[" * 9_000, b" " * 20_000, [], {"action": "add"}),
+        *(ADD | {"label": 5}, ADD | {"private_key": "x"}, ADD | {"action": "update", "public_key": OTHER_KEY}),
+    ],
+    ids=range(9),
 )
 def test_a_malformed_request_gets_a_message(gateways, managed, body):
     status, text, _ = post(managed, body)
@@ -160,6 +167,45 @@ def test_a_file_too_large_for_a_qr_code_is_not_lost(gateways, serve):
     assert (added["qr"], "too large" in added["message"], "PrivateKey" in added["configuration"]) == (None, True, True)
 
 
+def test_a_new_client_may_bring_its_address_and_keys(gateways, managed):
+    added = change(managed, "add", addresses="10.0.0.13/32", public_key=OTHER_KEY, preshared_key=KEY)
+    assert (alice(gateways).addresses, alice(gateways).key) == (("10.0.0.13",), OTHER_KEY)
+    assert (value(added["configuration"], "PresharedKey"), added["qr"]) == ([KEY], None)
+    assert value(change(managed, "add", "bob", preshared_key="generate")["configuration"], "PresharedKey")
+
+
+def test_two_clients_get_different_file_names(managed):
+    names = ("accounting-team-laptop", "accounting-team-phone", "accounting-team", "alice", "Alice")
+    files = [change(managed, "add", name)["file_name"] for name in names]
+    assert len({file.lower() for file in files}) == len(names)
+    assert all(re.fullmatch(r"[A-Za-z0-9_.-]{1,15}\.conf", file) for file in files)
+    assert (files[3], change(managed, "draft-key", names[0])["file_name"]) == ("alice.conf", files[0])
+
+
+def test_a_shortened_file_name_is_not_the_name_of_another_client():
+    long = "accounting-team-laptop"
+    first = file_name(long, [])
+    short = first.removesuffix(".conf")
+    assert first not in (file_name(short, [long]), file_name(long, [short]))
+
+
+@pytest.mark.parametrize("gone", [(), ("vpn-1", "vpn-2")], ids=["slow gateways", "no gateway"])
+def test_a_change_never_goes_to_the_witness(gateways, managed, monkeypatch, gone):
+    """The gateways run, but do not report their status in time."""
+    status_of = Cluster.status_of
+
+    async def only_the_witness(cluster, node):
+        return await status_of(cluster, node) if node.id == "vpn-3" else TimedOut("slow")
+
+    monkeypatch.setattr(Cluster, "status_of", only_the_witness)
+    gateways.gone.update(gone)
+    witness = gateways.nodes["vpn-3"]
+    witness.extra_status = {"is_witness": True}
+    result = change(managed, "add")
+    assert (result["outcome"], len(table(gateways))) == (("failed", 0) if gone else ("done", 1))
+    assert not witness.shared_table.entries
+
+
 # --- in the browser
 
 
@@ -192,22 +238,23 @@ def test_a_double_click_adds_one_client_whose_key_is_shown_once(gateways, manage
 
 
 @pytest.mark.real_clock
-@pytest.mark.parametrize("action", ["disable", "remove"])
-def test_a_destructive_action_asks_first(gateways, managed, page, action):
+def test_removing_asks_first(gateways, managed, page):
     """Neither a double click nor Enter is an answer."""
     change(managed, "add")
     before = table(gateways)
     page.open(managed)
     page.click("[data-kind=edit]")
-    page.click(f"#{action}", times=2)
+    colors = "[...document.querySelectorAll('#remove, #edit [data-close]')].map((each) => getComputedStyle(each).color)"
+    assert len(set(page.ask(colors))) == 2
+    page.click("#remove", times=2)
     page.until("$('confirm').open")
     assert "alice?" in page.text("#question")
     page.ask("$('confirm').close()")
-    page.click(f"#{action}")
+    page.click("#remove")
     page.key("Enter")
     page.until("!$('confirm').open")
     assert table(gateways) == before
-    page.click(f"#{action}")
+    page.click("#remove")
     page.click("#confirmed")
     page.until("!$('edit').open")
     assert table(gateways) != before
@@ -229,9 +276,8 @@ def test_the_editor_sends_only_what_was_changed_and_reads_dates_in_the_browsers_
     page.key("Enter")
     page.ask("$('edit-expires').value = '2099-01-31'")
     page.click("#save")
-    page.until("$('outcome').textContent.includes('expires at 2099')")
+    page.until("$('outcome').textContent.includes('It expires on 31 Jan 2099 at 00:00 GMT-3:30.')")
     assert expiry_of(table(gateways), "alice").at_s == datetime.fromisoformat("2099-01-31 00:00-03:30").timestamp()
-    page.call("Emulation.setTimezoneOverride", timezoneId="")
 
 
 @pytest.mark.real_clock
@@ -254,8 +300,8 @@ def test_an_unknown_outcome_is_shown_as_that(gateways, managed, page, monkeypatc
     if lost_by == "the node":
         monkeypatch.setattr(gateways.nodes["vpn-1"], "change_table", lose)
     else:
-        page.ask("globalThis.fetch = () => Promise.reject(new Error())")
+        page.ask("fetch = ((real) => (url) => url === 'change' ? Promise.reject(new Error()) : real(url))(fetch)")
     add_in_browser(page)
-    page.until("$('outcome').className === 'accent'")
-    assert page.text("#outcome").startswith("outcome unknown") and "replace its key" in page.text("#outcome")
-    assert page.ask("document.querySelectorAll('dialog[open]').length") == 0
+    page.until("document.querySelector('#edit .problem').textContent.startsWith('outcome unknown')")
+    assert "replace its key" in page.text("#edit .problem")
+    assert page.ask("[$('edit').open, $('edit-name').value]") == [True, " alice "]

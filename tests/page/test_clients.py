@@ -2,6 +2,7 @@
 
 import json
 import time
+from urllib.parse import quote
 
 import pytest
 
@@ -10,6 +11,7 @@ from raftstore.page import clients, lanes, watch
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.system.wording import byte_size
 from raftstore.types import Reason, Table
+from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.expiry import Expiry, expiring, storing
 from tests.page.rig import ENDPOINT, KEY, MARKUP, SEALED, ask, listed, put, with_clients
 from tests.support.fake_node import first_map
@@ -21,6 +23,11 @@ FIT = {"clients": {}, "fitness": "healthy", "traffic": {"is_answering": False, "
 HOLDS = {"address": {"state": "announced", "epoch": 1, "problem": None}}
 FAILS_TO_ANNOUNCE = {"address": {"state": "failed", "epoch": 1, "problem": "403"}}
 ANSWERS = {"traffic": {"is_answering": True, "unanswered_clients": 0}}
+LINES_OF_NUMBERS = """[...document.querySelectorAll('#clients .endpoint span span')].map((number) => {
+    const range = new Range();
+    range.selectNodeContents(number);
+    return range.getClientRects().length;
+})"""
 
 
 @pytest.mark.parametrize(
@@ -56,7 +63,45 @@ def test_in_an_outage_no_client_looks_connected(cluster, serve):
     cluster.nodes["vpn-1"].leader = None
     state = ask(address, "state")
     assert (state["headline"], state["clients"]["rows"][0]["state"]) == ("The VPN is down", "waiting")
-    assert "Two machines are down" in state["advice"]
+    assert (state["severity"], "manual" in state["advice"]) == ("outage", False)
+    assert state["advice"].endswith("start vpn-2 or vpn-3 again") and "powered off" in state["last_resort"][0]
+
+
+def test_a_client_without_a_session_is_starting_at_first_and_then_waits(cluster, serve, monkeypatch):
+    with_clients(cluster, {"c1": None})
+    cluster.nodes["vpn-1"].sessions.clear()
+    address = serve()
+    assert listed(address)["clients"]["rows"][0]["state"] == "starting"
+    monkeypatch.setattr(clients, "STARTING_MAX_S", 0)
+    assert listed(address)["clients"]["rows"][0]["state"] == "waiting"
+
+
+def test_the_search_finds_labels_and_addresses_as_people_type_them(cluster, serve):
+    with_clients(cluster, {"bob": "Bob\u2019s\u00a0iPhone", "m": "Mu\u0308ller", "z": "Zo\u00eb's"})
+    node = cluster.nodes["vpn-1"]
+    entry = ClientEntry(KEY, ("10.8.0.20", "fd00::8:a"), KEY).pack()
+    node.shared_table = Table(2, {**node.shared_table.entries, CLIENTS + "six": entry})
+    address = serve()
+    listed(address)
+    for name, searches in {
+        "bob": ("bob's iphone", "10.8.0.2/32"),
+        "m": ("M\u00fcller", "muller"),
+        "z": ("zoe\u0308\u2019s",),
+        "six": ("fd00::8:a/128", "FD00:0:0:0:0:0:0008:000A", "[fd00::8:a]"),
+    }.items():
+        for typed in searches:
+            assert [row["id"] for row in ask(address, f"clients?find={quote(typed)}")["clients"]["rows"]] == [name]
+
+
+def test_a_label_keeps_its_direction_marks_but_opens_or_closes_no_scope(cluster, serve):
+    with_clients(cluster, {"c1": "\u200f\u05d3\u05e0\u05d4\u200e \u2069\u202ePC"})
+    assert listed(serve())["clients"]["rows"][0]["label"] == "\u200f\u05d3\u05e0\u05d4\u200e PC"
+
+
+def test_clients_in_use_are_on_the_first_of_many_pages(cluster, serve):
+    with_clients(cluster, {f"c{number:03}": None for number in range(clients.CLIENTS_SHOWN_MAX + 1)})
+    cluster.nodes["vpn-1"].extra_status = {"clients": {"c100": {"last_handshake": int(time.time())}}}
+    assert listed(serve())["clients"]["rows"][0]["id"] == "c100"
 
 
 def test_floating_has_one_lane_whose_moves_outlast_the_events_of_the_clients(cluster, serve, monkeypatch):
@@ -176,6 +221,10 @@ def test_labels_are_rendered_as_text_and_fit_a_phone(cluster, serve, page):
         assert page.ask(f"document.querySelector('{place}').textContent").startswith(label)
     assert ENDPOINT in page.ask("document.querySelector('#clients tr').textContent")
     assert page.ask("[document.images.length, document.documentElement.scrollWidth <= 360]") == [0, True]
+    assert page.ask("document.querySelectorAll('#clients bdi, #names bdi, #session bdi').length") == 3
+    assert page.text("#clients .state") == "enabled", "its gateway does not report it, which is no fault"
+    page.size(1280, 740)  # The label now squeezes the other columns.
+    assert page.ask(LINES_OF_NUMBERS) == [1, 1]
     assert page.problems == []
 
 

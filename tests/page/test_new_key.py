@@ -144,6 +144,7 @@ def test_the_dialog_says_whether_its_file_is_in_effect(gateways, managed, page):
     draft_in_browser(page)
     verdict_becomes(page, "This file is not in effect yet.")
     page.click("#close-file")
+    page.click("#confirmed")
     page.until("$('outcome').textContent.includes('was not replaced') && !$('configuration').textContent")
     assert table(gateways) == before
 
@@ -153,6 +154,7 @@ def test_the_dialog_says_whether_its_file_is_in_effect(gateways, managed, page):
     page.until("document.querySelector('#file .problem').textContent.includes('alice has changed since')")
     verdict_becomes(page, "This file is not in effect yet.")
     page.click("#close-file")
+    page.click("#confirmed")
 
     key = draft_in_browser(page)
     page.click("#commit")
@@ -174,7 +176,7 @@ def test_the_operator_has_the_file_when_the_tunnel_drops(gateways, at_home, page
     page.until("globalThis.giveUp")
     assert alice(gateways).key == key == key_in(saved.read_text())
     page.ask("$('file').close()")  # as Escape does
-    page.until("$('file').open")
+    page.click("#declined")
     page.ask("giveUp()")
     verdict_becomes(page, "This file may be in effect.")
     assert key_in(page.text("#configuration")) == key
@@ -203,8 +205,12 @@ def test_the_page_warns_before_it_cuts_off_the_operator(gateways, at_home, page)
     page.until("$('confirm').open")
     assert (OWN in page.text("#cuts-you-off"), table(gateways)) == (True, before)
     page.click("#confirm [data-close]")
+    page.click("#edit [data-close]")
+    page.click("#confirmed")  # Discard the date.
 
-    page.click("#disable")
+    page.click("[data-kind=toggle][data-client=alice]")
+    page.until("$('confirm').open")
+    assert (OWN in page.text("#cuts-you-off"), table(gateways)) == (True, before)
     page.ask(DROP_ANSWERS)
     page.click("#confirmed")
     page.until("globalThis.giveUp")

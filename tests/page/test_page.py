@@ -54,7 +54,7 @@ def test_the_page_loads_nothing_from_outside(address: str) -> None:
 
 
 def test_the_state_starts_with_the_verdict(cluster: FakeCluster, address: str) -> None:
-    """It is the verdict of `raftstore status`. Without a majority the page says since when it may be stale."""
+    """It is the verdict of `raftstore status`. Without a majority the page says when there last was one."""
     found = ask(address, "state")
     assert (found["sentence"], found["is_sure"]) == ("The cluster serves", True)
     cluster.stop("vpn-3")
@@ -212,14 +212,14 @@ def test_the_page_reports_unanswered_clients(cluster: FakeCluster, address: str)
     assert state["exit_code"] == 6 and state["sentence"].startswith("3 clients send requests and get no answer")
 
 
-def test_the_page_warns_that_it_may_be_stale(cluster: FakeCluster, address: str, page: Browser) -> None:
+def test_the_page_says_since_when_it_lacks_news(cluster: FakeCluster, address: str, page: Browser) -> None:
     """First the cluster loses its majority, and then the page loses its server."""
     page.open(address)
     page.until("document.getElementById('sentence').textContent === 'The cluster serves.'")
     assert page.ask("document.getElementById('stale').hidden")
     for fake in cluster.nodes.values():
         fake.leader = None
-    page.until("document.getElementById('stale').textContent.startsWith('This may be stale since ')")
+    page.until("document.getElementById('stale').textContent.includes('The cluster last had one at ')")
     assert page.text("#sentence") == "No node has a majority, so the cluster refuses all changes."
     assert page.text("#advice") == "Check the network between the nodes."
     assert page.problems == []
@@ -318,4 +318,3 @@ def test_times_carry_their_zone(address: str, page: Browser) -> None:
     page.until("document.getElementById('clock').textContent")
     for place in ("clock", "past", "corner"):
         assert page.ask(f"document.getElementById('{place}').textContent").endswith("GMT+9")
-    page.call("Emulation.setTimezoneOverride", timezoneId="")

@@ -52,15 +52,14 @@ def pings(net):
     return subprocess.run([*net.client.enter, *ping], capture_output=True).returncode == 0
 
 
-def confirm(net, page, button, outcome):
-    """A busy machine may cost a node its lease for a moment. The dialog then stays open, and says so."""
+def press(net, page, button, outcome):
+    """A busy machine may cost a node its lease for a moment. The page then says so, and the button stays."""
 
     def attempt():
-        page.click("#confirmed")
+        page.click(button)
         page.until("!document.body.ariaBusy")
         return outcome in page.text("#outcome")
 
-    page.click(button)
     net.wait(attempt)
 
 
@@ -74,18 +73,23 @@ def test_a_phone_is_added_moved_and_disabled_in_the_browser(net, page, tmp_path)
     page.picture(tmp_path / "screen.png")
     make_device(net.client).connect(run("zbarimg", "--quiet", "--raw", "--nodbus", str(tmp_path / "screen.png")))
     page.click("#file [data-close]")
+    page.click("#confirmed")  # It was scanned.
     net.wait(lambda: pings(net))
     page.until("document.querySelector('#clients .state')?.textContent === 'connected'")
 
+    page.click("[data-kind=explain]")
+    page.until("$('origin').textContent.startsWith('Added by ')")
+    assert "+wireguard/phone" in net.command("audit", "tail", "--session", "phone").stdout
+
     _, standby = net.holder_and_standby()
     page.until(f"$('moves').textContent === 'Move the virtual IP to {standby}'")
-    confirm(net, page, "#moves button", f"{standby} holds the virtual IP")
+    page.click("#moves button")
+    press(net, page, "#confirmed", f"{standby} holds the virtual IP")
     # The page says so only while a client gets answers.
     net.wait(lambda: pings(net) and page.text("#sentence") == f"The VPN is up on {standby}.")
     assert page.ask("visible.map((lane) => lane.label)") == ["virtual IP"]
 
-    page.click("[data-kind=edit]")
-    confirm(net, page, "#disable", "phone is disabled")
+    press(net, page, "[data-kind=toggle][aria-checked=true]", "phone is disabled")
     net.wait(lambda: not pings(net))
     page.until("document.querySelector('#clients .state').textContent === 'disabled'")
     assert json.loads(net.command("session", "get", "phone", "-o", "json").stdout)["session"]["reason"] == "DISABLED"
@@ -94,8 +98,6 @@ def test_a_phone_is_added_moved_and_disabled_in_the_browser(net, page, tmp_path)
     for name in ("witness", standby):
         net.nodes.kill(name)
     page.until("$('sentence').textContent === 'The VPN is down.'")
-    assert "Two machines are down" in page.text("#advice")
-    page.click("[data-kind=edit]")
-    page.click("#enable")
-    page.until("document.querySelector('#edit .problem').textContent.includes('Nothing was changed')")
+    assert "powered off" in page.text("#steps")
+    assert page.ask("document.querySelectorAll('main [data-changes]:enabled').length") == 0
     assert page.problems == []

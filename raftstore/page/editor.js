@@ -1,0 +1,104 @@
+// The dialog that adds or edits a client. Its buttons save what was typed before they act, and closing it asks first.
+const DISCARD = { question: "Discard what you typed?", consequence: "It has not been saved.", yes: "Discard", no: "Keep editing" };
+const ACTIONS = { disable: "Disable", enable: "Enable", "replace-key": "Replace key" };
+
+let edited = null; // the client in the editor, or null for a new one
+let savedFields = null; // the values that need no saving, or null while the editor is closed
+
+const twoDigits = (number) => String(number).padStart(2, "0");
+
+// The day in the browser's time zone, as a date field takes it.
+function dayOf(ms) {
+  const date = new Date(ms);
+  return ms ? `${date.getFullYear()}-${twoDigits(date.getMonth() + 1)}-${twoDigits(date.getDate())}` : "";
+}
+
+// Where the clocks skip midnight, this is the first moment after the jump.
+const startOf = (day) => new Date(`${day}T00:00`).getTime();
+
+const typedFields = () => Object.fromEntries(new FormData($("edit-form")));
+const isUnsaved = () => savedFields !== null && (JSON.stringify(typedFields()) !== JSON.stringify(savedFields) || $("edit-expires").validity.badInput);
+
+function openEditor(client, hint = "") {
+  if (isChanging) return;
+  edited = client;
+  $("edit-form").reset();
+  $("edit-heading").textContent = client?.id ?? "Add a client";
+  $("save").textContent = client ? "Save" : "Add";
+  showText("edit-hint", hint);
+  $("name-field").hidden = $("more-fields").hidden = Boolean(client);
+  $("more-fields").open = false;
+  $("edit-name").value = client?.id ?? "";
+  $("edit-label").value = client?.label ?? "";
+  $("edit-expires").value = dayOf(client?.expires_ms);
+  $("actions").hidden = !client;
+  $("disable").hidden = !client || isWithdrawn(client);
+  $("enable").hidden = client?.state !== "disabled"; // A new date enables an expired client.
+  noteSaved();
+  openDialog($("edit"));
+  if (hint) $("edit-expires").focus();
+}
+
+function noteSaved() {
+  savedFields = typedFields();
+  showFields();
+}
+
+function showFields() {
+  for (const [id, action] of Object.entries(ACTIONS)) $(id).textContent = isUnsaved() ? `Save and ${action.toLowerCase()}` : action;
+  $("preshared-field").hidden = !$("edit-has-preshared").checked;
+}
+
+function closeEditor() {
+  savedFields = null;
+  $("edit-form").reset(); // It may hold a preshared key.
+  $("edit").close();
+}
+
+// Only what the user has changed is sent, so that a time of day or somebody else's change survives.
+function editorsOrder() {
+  const { name, label, expires, addresses, public_key: publicKey, has_preshared: hasPreshared, preshared_key: presharedKey } = typedFields();
+  const order = { action: edited ? "update" : "add", name: name.trim() };
+  if (label !== savedFields.label) order.label = label;
+  if (expires !== savedFields.expires) order.expires = expires ? `@${startOf(expires) / 1000}` : "never";
+  if (addresses.trim()) order.addresses = addresses;
+  if (publicKey.trim()) order.public_key = publicKey;
+  if (hasPreshared) order.preshared_key = presharedKey.trim() || "generate";
+  return order;
+}
+
+// The server checks this too, but would answer in its own time zone.
+function dateProblem(action) {
+  const day = $("edit-expires").value, counts = day !== savedFields.expires || action === "enable";
+  const endsMs = day === dayOf(edited?.expires_ms) ? edited?.expires_ms : startOf(day);
+  return day && counts && endsMs <= Date.now() ? `Access would have ended on ${zonedDate(endsMs)}. Choose a later date, or clear it.` : "";
+}
+
+// Saves what was typed, and then carries out `action`, if there is one.
+function submit(action) {
+  if (isChanging || !$("edit-form").reportValidity()) return;
+  const problem = dateProblem(action);
+  showProblem($("edit"), problem);
+  if (problem) return;
+  const day = $("edit-expires").value, saving = editorsOrder();
+  const orders = [...(!action || isUnsaved() ? [saving] : []), ...(action ? [{ action, name: edited.id }] : [])];
+  const endsSooner = day && (!savedFields.expires || day < savedFields.expires);
+  if (!edited?.is_login || !(action === "disable" || endsSooner)) change(orders);
+  else confirmChange(action === "disable" ? orders.at(-1) : saving, true, () => change(orders, true));
+}
+
+// The row that opened a dialog may have been redrawn or removed since.
+function restoreFocus() {
+  if (document.activeElement.checkVisibility() && document.activeElement !== document.body) return;
+  if (!(edited && focusClient(edited.id, "edit"))) $("add").focus({ preventScroll: true });
+}
+
+guard($("edit"), () => isUnsaved() && DISCARD, closeEditor);
+$("add").addEventListener("click", () => openEditor(null));
+$("edit-form").addEventListener("input", showFields);
+$("edit-form").addEventListener("submit", (event) => { event.preventDefault(); submit(null); });
+$("enable").addEventListener("click", () => submit("enable"));
+$("disable").addEventListener("click", () => submit("disable"));
+$("replace-key").addEventListener("click", () => submit("draft-key"));
+$("remove").addEventListener("click", () => confirmChange({ action: "remove", name: edited.id }, edited.is_login));
+for (const dialog of document.querySelectorAll("dialog")) dialog.addEventListener("close", restoreFocus);
