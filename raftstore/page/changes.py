@@ -107,7 +107,8 @@ class Changes:
         finally:
             self._running.remove(subject)
         if result.expires_ms:
-            notes.remove(about_expiry(order.name, result.expires_ms // 1_000))
+            in_utc = about_expiry(order.name, result.expires_ms // 1_000)
+            notes = [note for note in notes if note != in_utc]
         return result._replace(message=" ".join([result.message, *notes]))
 
     async def _check_answer_can_arrive(self, order: Order) -> None:

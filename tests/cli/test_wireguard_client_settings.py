@@ -60,6 +60,12 @@ def test_it_reports_settings_that_the_gateways_do_not_follow(gateways):
     assert "does not cover 10.7.0.0/16." in told and "own MTU is still set" in told
 
 
+@pytest.mark.parametrize(("networks", "is_named"), [("0.0.0.0/0", True), ("0.0.0.0/0,::/0", False)])
+def test_a_full_tunnel_without_ipv6_gets_a_remark(gateways, networks, is_named):
+    told = gateways.run("wireguard", "client-settings", "--network", networks).stderr
+    assert ("IPv6 traffic bypasses the tunnel" in told) == is_named
+
+
 @pytest.mark.parametrize(
     ("options", "said"),
     [

@@ -7,6 +7,7 @@ from ipaddress import ip_network
 from typing import NamedTuple
 
 from raftstore.config import WireguardTable
+from raftstore.config.wireguard import doubt_about_networks
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.manage.wireguard.clients import change_table, gateways_of
@@ -64,6 +65,8 @@ async def wireguard_client_settings(
         await change_table(client, edit)
     for remark in _about_gateways(gateways, settings):
         progress(remark)
+    if doubt := doubt_about_networks(settings.networks):
+        progress(doubt)
     return WireguardClientSettings(settings.public_endpoint, settings.dns, settings.networks, settings.mtu, is_shared)
 
 
