@@ -4,7 +4,8 @@
     for check in report.checks:
         print(check.verdict, check.name, check.detail, check.remedy)
 
-An examination changes nothing. It writes no file, takes no lock, creates no device and listens on no port.
+An examination changes nothing. It writes no file, takes no lock, creates no device and listens on no port. It only
+creates an empty directory in the bpffs, and removes it at once.
 A gateway under `raftstore run` repeats it, so `raftstore status` reports the same problems (`watch.py`).
 Start reading at `examination.py`, which chooses the checks. Most other files hold the checks of one subject.
 """

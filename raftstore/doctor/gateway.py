@@ -63,7 +63,7 @@ def wireguard_jobs(
     yield Job("rights", partial(rights.check_sysctls, settings))
     yield Job("kernel", kernel.check_wireguard)
     if has_gate:
-        yield Job("eBPF", kernel.check_ebpf)
+        yield from _gate_jobs()
         check_filters = partial(inspection.check_filters, read_links=read_links)
         yield inspect("eBPF", check_filters, "no tc filter is in the way of the gate")
         yield _order_job(node_id, (settings.device, settings.outer, settings.inner))
@@ -100,11 +100,16 @@ def hook_jobs(node_ids: Sequence[str], devices: Sequence[str]) -> Iterator[Job]:
     """Return the checks of a gateway with `--hook`, whose gate is on these devices."""
     yield Job("programs", partial(kernel.check_programs, ["ip", "tc"]))
     yield Job("rights", partial(rights.check_capabilities, rights.OF_GATE))
-    yield Job("eBPF", kernel.check_ebpf)
+    yield from _gate_jobs()
     for device in dict.fromkeys(devices):
         yield Job("devices", partial(_check_gated_device, device))
     for node_id in node_ids:
         yield _order_job(node_id, devices)
+
+
+def _gate_jobs() -> Iterator[Job]:
+    yield Job("eBPF", kernel.check_ebpf)
+    yield Job("eBPF", kernel.check_pinning, shown_by="the gateway's start")
 
 
 def _order_job(node_id: str, devices: Sequence[str]) -> Job:

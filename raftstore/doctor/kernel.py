@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import secrets
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -76,6 +77,19 @@ def _has_module(name: str) -> bool:
 def check_ebpf() -> Iterator[Check]:
     """Check that the kernel accepts a gate, and that it can be pinned."""
     yield _check_bpffs() or _check_program()
+
+
+def check_pinning() -> Iterator[Check]:
+    """Report a bpffs that denies writes. Only a write can show that, so this creates a directory and removes it."""
+    if os.geteuid() != 0 or _check_bpffs():
+        return  # `check_ebpf` reports those cases.
+    trial = f"{BPFFS}/trial-of-raftstore-{secrets.token_hex(4)}"
+    try:
+        os.mkdir(trial)
+    except PermissionError:
+        yield rights.denied_write("eBPF", BPFFS)
+    else:
+        os.rmdir(trial)
 
 
 def _check_bpffs() -> Check | None:

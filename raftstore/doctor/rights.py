@@ -10,6 +10,7 @@ from pathlib import Path
 
 from raftstore.config import WireguardTable
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
+from raftstore.system import apparmor
 from raftstore.system.shell import quoted
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.client_addresses import proxy_settings
@@ -83,21 +84,46 @@ def is_read_only(path: str | Path) -> bool:
     return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
 
 
+def denied_write(name: str, path: str | Path, alternative: str = "") -> Check:
+    """Return the check for a write that was denied, although its mount allows it."""
+    if os.geteuid() != 0:  # The node itself may run as root.
+        return Check(name, Verdict.UNCHECKED, f"this user cannot write to {path}", AS_ROOT)
+    detail = f"this process may not write to {path}, and a gateway must"
+    remedy = "Check its permissions, and the log of any security module such as SELinux."
+    if confinement := apparmor.confinement():
+        detail, remedy = f"{detail}; {confinement}", f"To fix that, {apparmor.REMEDY}."
+    return Check(name, Verdict.PROBLEM, detail, f"{remedy} {alternative}".rstrip())
+
+
 def check_sysctls(settings: WireguardTable) -> Iterator[Check]:
     """Check that the gateway can set its sysctls, or that they already have the right values."""
-    if not is_read_only(kernel.SETTINGS):
+    has_writable_mount = not is_read_only(kernel.SETTINGS)
+    if has_writable_mount and _may_write_sysctls():
         yield Check("rights", Verdict.OK, f"{kernel.SETTINGS} is writable")
     elif unmet := _unmet_sysctls(settings):
         words = " ".join(quoted(f"{_dotted(name)}={value}") for name, value in unmet.items())
+        alternative = f"Or set these from outside, where they may make the machine a router: `sysctl {words}`."
+        if has_writable_mount:
+            yield denied_write("rights", kernel.SETTINGS, alternative)
+            return
         remedy = (
             "Make it writable, with `--security-opt unmask=/proc/sys` in Podman or `systempaths=unconfined` in "
-            f"Docker. Or set these from outside, where they may make the machine a router: `sysctl {words}`."
+            f"Docker. {alternative}"
         )
         yield Check(
             "rights", Verdict.PROBLEM, f"{kernel.SETTINGS} is read-only, and the gateway must change it", remedy
         )
     else:
         yield Check("rights", Verdict.OK, f"{kernel.SETTINGS} is read-only, but has the values that the gateway needs")
+
+
+def _may_write_sysctls() -> bool:
+    """Permissions and AppArmor apply when a file is opened, so nothing has to be written."""
+    try:
+        os.close(os.open(kernel.SETTINGS / "ipv4/conf/default/forwarding", os.O_WRONLY))
+    except PermissionError:
+        return False
+    return True
 
 
 def _unmet_sysctls(settings: WireguardTable) -> dict[str, int]:

@@ -35,13 +35,13 @@ import os
 import re
 import struct
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument
 from raftstore.gate.placement import Code, GatePlacement, Place
-from raftstore.system import bpf
+from raftstore.system import apparmor, bpf
 from raftstore.system.bpf import BpfDeniedError, GateError
 from raftstore.system.clock import SystemClock
 from raftstore.system.disk import OsFile
@@ -173,9 +173,11 @@ class Gate:
         except FileNotFoundError:
             gate = cls(path, bpf.create_map(_MAP_VALUE_BYTES))
             gate.shut()
-            bpf.pin(gate._map, path)
+            with _writing_to(bpffs):
+                bpf.pin(gate._map, path)
         if not watch:
-            _lock(path)
+            with _writing_to(bpffs):
+                _lock(path)
             if gate._deadline.value == 0:  # It was closed by a release that predates tcx support.
                 gate._deadline.value = _SHUT
         return gate
@@ -365,6 +367,17 @@ def try_out(bpffs: str = "/sys/fs/bpf") -> None:
 def _assemble(program: str, values: dict[str, int], first: str = "") -> bytes:
     """Return a program that gates the packets that `program` matches."""
     return bpf.assemble((first + bpf.BEGIN + program + _CHECK).format(**values))
+
+
+@contextlib.contextmanager
+def _writing_to(bpffs: str) -> Iterator[None]:
+    """Blame AppArmor for a denial, if it confines this process. The caller has shown that it may use BPF."""
+    try:
+        yield
+    except (BpfDeniedError, PermissionError):
+        if confinement := apparmor.confinement():
+            raise bpf.ConfinedError(f"writing to {bpffs} is denied, and {confinement}; {apparmor.REMEDY}") from None
+        raise
 
 
 def _lock(path: str) -> None:

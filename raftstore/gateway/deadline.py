@@ -67,6 +67,7 @@ from raftstore.gateway.closures import ClosureLog
 from raftstore.gateway.user_space import UserSpaceGate
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import GatewayApi, LoggedLease
+from raftstore.system.bpf import ConfinedError
 from raftstore.system.clock import SystemClock
 
 GateOpener = Callable[[str], Gate]
@@ -167,6 +168,8 @@ class GateDeadline:
             return  # left over from a failed start
         try:
             self.gate = await asyncio.to_thread(self.open_gate, node_id)
+        except ConfinedError as problem:  # The remedy is one option, so nobody should give up failover for it.
+            raise GateError(f"{node_id} cannot be a gateway, because {problem}") from None
         except GateError as problem:
             advice = "Without a gate (--no-gate), others take over its clients only at an operator's request"
             raise GateError(f"{node_id} cannot be a gateway, because {problem}. {advice}") from None

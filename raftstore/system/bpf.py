@@ -137,6 +137,10 @@ class BpfDeniedError(GateError):
     """This process may not use BPF."""
 
 
+class ConfinedError(BpfDeniedError):
+    """This process may use BPF, but AppArmor keeps it from writing to the bpffs."""
+
+
 class _RefusedError(GateError):
     """The kernel rejected a call with this errno."""
 

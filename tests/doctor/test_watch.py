@@ -17,6 +17,7 @@ from raftstore.testing.waiting import wait_until
 
 # A running gateway skips these jobs. Each has a test that shows how the status reports its fault instead.
 SHOWN_BY = {
+    "the gateway's start": "tests/gateway/test_gates.py",
     "the gateway's gate check": "tests/gateway/test_gate_bypass.py",
     "the gateway's own listener": "tests/wireguard/modes/test_balanced.py",
     "the gateway's link check": "tests/wireguard/kernel/test_address_conflicts.py",

@@ -14,6 +14,7 @@ from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway import NOWHERE, lifecycle
 from raftstore.store.node.serving import dispatch
 from raftstore.store.ownership.gateway_reports import GatewayReport
+from raftstore.system.bpf import ConfinedError
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     TIMING,
@@ -206,14 +207,22 @@ async def test_a_node_has_only_one_gateway() -> None:
             DataPath(nodes["vpn-1"], [])
 
 
-async def test_without_a_gate_a_gateway_refuses_to_start() -> None:
+@pytest.mark.parametrize(
+    ("problem", "message"),
+    [
+        (GateError("this process is not allowed to use BPF"), r"is not allowed to use BPF.*--no-gate"),
+        (ConfinedError("AppArmor confines this process"), r"because AppArmor confines this process$"),
+    ],
+    ids=["no BPF", "AppArmor"],
+)
+async def test_without_a_gate_a_gateway_refuses_to_start(problem: GateError, message: str) -> None:
     def refuse(name: str) -> Gate:
-        raise GateError("this process is not allowed to use BPF")
+        raise problem
 
     async with local_cluster(1) as nodes:
         path = DataPath(nodes["vpn-1"], [])
         path.engine.deadline.open_gate = refuse
-        with pytest.raises(GateError, match=r"is not allowed to use BPF.*--no-gate"):
+        with pytest.raises(GateError, match=message):
             await path.start()
         assert not path.wall.attached
 

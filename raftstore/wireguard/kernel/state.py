@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from raftstore.system import error_texts
+from raftstore.system import apparmor, error_texts
 from raftstore.system.programs import FLAGS, CommandError, NotReadyYet, ask_device, run
 from raftstore.wireguard.kernel.netlink import dump, read_attributes
 
@@ -197,6 +197,8 @@ def ensure_setting(name: str, value: int) -> list[str]:
         raise NotReadyYet(f"{path} does not exist; check the name of the network device") from None
     except OSError as problem:
         advice = "run this as root, or set it before you start"
+        if isinstance(problem, PermissionError) and (confinement := apparmor.confinement()):
+            advice = f"{confinement}; {apparmor.REMEDY}"
         raise CommandError(f"{path} cannot be set to {value} ({problem.strerror}); {advice}") from None
     return [str(path)]
 
