@@ -8,13 +8,15 @@ x-common: &common
   image: raftstore
   pull_policy: never # It is built from deploy/Containerfile. An image of this name in a registry is not ours.
   network_mode: host
-  restart: unless-stopped
+  restart: unless-stopped # After a final exit the container stays up, unhealthy and without its node.
   stop_grace_period: 90s
   read_only: true
   tmpfs: [/tmp, /run]
   cap_drop: [ALL]
   cpu_shares: 10000
-  secrets: [bundle]
+  # runc cannot always create /run/secrets below a read-only root.
+  secrets: [{source: bundle, target: /run/bundle}]
+  environment: {RAFTSTORE_BUNDLE: /run/bundle}
 
 services:
   node:
@@ -28,7 +30,8 @@ services:
     profiles: [gateway]
     user: "0"
     cap_add: [NET_ADMIN, NET_RAW, BPF]
-    security_opt: [no-new-privileges, systempaths=unconfined]
+    # The last two let it write to /proc/sys/net and /sys/fs/bpf. Trust it as you would a service that runs as root.
+    security_opt: [no-new-privileges, systempaths=unconfined, apparmor=unconfined]
     devices: [/dev/net/tun]
     volumes: [data:/var/lib/raftstore, /sys/fs/bpf:/sys/fs/bpf]
 

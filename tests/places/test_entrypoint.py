@@ -23,7 +23,8 @@ from tests.wireguard.rig import sh
 pytestmark = [pytest.mark.real_clock, pytest.mark.skipif(os.geteuid() != 0, reason="this needs root")]
 
 PAGE = (ROOT / "docs/run/containers.md").read_text()
-INIT = shlex.split(re.search(r"^raftstore (init .*\\\n.*)", PAGE, re.MULTILINE)[1].replace("\\\n", ""))
+GUIDE = (ROOT / "docs/run/first-vpn.md").read_text()
+INIT = ["init", ".", *re.search(r"^raftstore init gw (.*\\\n.*)", GUIDE, re.MULTILINE)[1].replace("\\\n", "").split()]
 CAPABILITIES = ",+".join(["-all", *re.search(r"--cap-add (\S+)", PAGE)[1].lower().split(",")])
 AS_GATEWAY = ["setpriv", "--no-new-privs", f"--bounding-set={CAPABILITIES}"]
 # The one capability lets this user reach the interpreter that runs the tests, which may be in a private directory.
@@ -62,9 +63,10 @@ class Site(ExampleNetwork):
             "PATH": f"{sysconfig.get_path('scripts')}:{os.environ['PATH']}",
             "RAFTSTORE_BUNDLE": self.directory / f"{name}.bundle",
             "RAFTSTORE_HEALTH_PORT": HEALTH_PORT,
+            "TMPDIR": "/run",
         }
         env = ["env", f"--chdir={self.directory}", *(f"{key}={value}" for key, value in environment.items())]
-        return [*self.hosts[name].enter, *env, *limits, "sh", "-c", ENTRY_POINT, "entrypoint", *arguments]
+        return [*self.hosts[name].enter, *env, *limits, "bash", "-c", ENTRY_POINT, "entrypoint", *arguments]
 
     def attempt(self, *arguments, limits=()):
         command = self.command("vpn-1", limits, arguments)
@@ -131,5 +133,14 @@ def test_a_download_survives_the_kill_of_everything_that_the_entry_point_started
 )
 def test_a_gateway_that_lacks_something_refuses_to_start(site, change, user, advice):
     sh(site.hosts["vpn-1"], f"cd {shlex.quote(str(site.directory))}; {change}")
-    refused = site.attempt(limits=[*READ_ONLY, *user])
-    assert refused.returncode != 0 and advice in refused.stderr, refused.stderr
+    command = site.command("vpn-1", [*READ_ONLY, *user])
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as entry_point:
+        log = ""
+        while "stays down" not in log and (line := entry_point.stderr.readline()):
+            log += line
+        entry_point.terminate()
+    assert entry_point.returncode in (1, 2) and advice in log and "stays down" in log, log
+
+
+def test_a_command_finds_the_node_of_a_mounted_bundle(site):
+    site.succeed("config", "check", "--config", "/etc/raftstore/cluster.conf", "--node", "vpn-1")
