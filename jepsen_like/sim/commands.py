@@ -123,8 +123,8 @@ def sim(
 ) -> None:
     """Simulate whole clusters in one process, on virtual time. The seed determines everything that happens.
 
-    The exit status is 0 if all seeds passed, 1 if any failed, 2 if a result is unknown, 254 if the arguments are
-    invalid, and 255 if the program crashed.
+    The exit status is 0 if all seeds passed, 1 if any failed or crashed, 2 if a result is unknown, 254 if the
+    arguments are invalid, and 255 if the command itself crashed.
     """
     if seed is not None and seeds is not None:
         raise click.UsageError("specify either --seed or --seeds, not both")
@@ -164,6 +164,9 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
 def _report_failure(result: Result, options: Options, shrinks: bool, store: str | None) -> None:
     """Print the failure and the command that reproduces it."""
     click.echo(f"\n{with_seconds(result.line())}\n  {replay_line(result.seed, options)}")
+    if result.crash:  # Another run would crash too, so it can be neither stored nor shrunk.
+        click.echo(result.crash)
+        return
     plan = plan_of(result.seed, options)
     if store is not None:
         directory = Path(store) / f"sim-{result.seed}"
@@ -371,7 +374,9 @@ def _hunt(name: str, commit: str, seeds: range, jobs: int, time_limit: int) -> H
     with click.progressbar(length=len(seeds), label=name, show_pos=True, file=sys.stderr) as bar:
         for tried, result in enumerate(run_seeds(seeds, options, jobs), start=1):
             bar.update(1)
-            if result.valid is False and _passes(run_seed(result.seed, options._replace(mutant=None))):
+            if result.crash:  # That is no finding of a check.
+                _report_failure(result, options, shrinks=False, store=None)
+            elif result.valid is False and _passes(run_seed(result.seed, options._replace(mutant=None))):
                 took = time.monotonic() - began
                 return Hunt(name, commit, tried, result.seed, result.found[0][0], round(took, 1))
     return Hunt(name, commit, len(seeds), None, "", round(time.monotonic() - began, 1))

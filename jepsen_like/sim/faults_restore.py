@@ -75,6 +75,7 @@ def begin_again(world: World, founder: SimMachine, source: Source, rng: Random, 
     """
     node = world.config.node(founder.node_id)
     founder.disk = disk = source.disk or founder.disk
+    disk.heal()  # The command fails on a disk that is full or broken, so the operator repairs that first.
     disk.wipe(but=str(node.audit_dir) if source.disk else None)
     disk.begin(world.scheduler.now)
     begun = make_directory(

@@ -7,6 +7,7 @@ history, with no knowledge of the code.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import multiprocessing
 import signal
@@ -15,6 +16,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
@@ -64,6 +66,7 @@ from raftstore.store.core import proposals
 
 SUPERVISE_EVERY_NS = 250 * MS
 EVENT_MAX_S = 10.0  # An event is considered stuck after this many seconds of CPU time.
+CRASH = "crash"  # stands for the name of a check if the simulator itself has raised
 
 Script = Callable[["Simulation"], None]
 WATCHES: dict[str, Callable[[World, Attaches], ModeWatch]] = {FLOATING: FloatingWatch, BALANCED: BalancedWatch}
@@ -288,6 +291,7 @@ class Result(NamedTuple):
     found: tuple[tuple[str, str], ...]
     digest: str
     stats: dict[str, Any]
+    crash: str = ""  # the traceback, if the run has raised
 
     def line(self) -> str:
         """Return a one-line summary."""
@@ -385,23 +389,21 @@ def run_seed(seed: int, options: Options = Options()) -> Result:  # noqa: B008 -
 
 
 def run_seeds(seeds: Iterable[int], options: Options, jobs: int = 1) -> Iterator[Result]:
-    """Run many seeds, and yield the results in seed order."""
+    """Run many seeds, and yield the results in seed order. A seed that crashes fails, and the others still run."""
+    work = partial(_run_or_note_crash, options=options)
     if jobs <= 1:
-        for seed in seeds:
-            yield run_seed(seed, options)
+        yield from map(work, seeds)
         return
     with multiprocessing.get_context("fork").Pool(jobs, maxtasksperchild=200) as pool:
-        yield from pool.imap(_Work(options), seeds)
+        yield from pool.imap(work, seeds)
 
 
-class _Work:
-    """Runs one seed. Unlike a closure, it can be pickled for another process."""
-
-    def __init__(self, options: Options) -> None:
-        self._options = options
-
-    def __call__(self, seed: int) -> Result:
-        return run_seed(seed, self._options)
+def _run_or_note_crash(seed: int, options: Options) -> Result:
+    try:
+        return run_seed(seed, options)
+    except (Exception, asyncio.CancelledError) as problem:
+        found = ((CRASH, f"{type(problem).__name__}: {problem}"),)
+        return Result(seed, False, found, "", {"faults": 0, "events": 0}, traceback.format_exc())
 
 
 def save(directory: Path, world: World, result: Result, replay: str) -> None:

@@ -15,7 +15,7 @@ from jepsen_like.sim import commands
 from jepsen_like.sim.commands import Hunt
 from jepsen_like.sim.findings import FINDINGS, Finding
 from jepsen_like.sim.plan import Plan
-from jepsen_like.sim.run import Options, run_seed
+from jepsen_like.sim.run import Options, Simulation, run_seed
 from jepsen_like.sim.script import quiet_plan
 from raftstore import __version__
 
@@ -45,6 +45,25 @@ def test_a_seed_that_fails_exits_with_1_and_says_how_to_repeat_it(tmp_path: Path
     assert line.strip() in (run / "index.html").read_text()
     again = CliRunner().invoke(main, ["analyze", str(run)])
     assert again.exit_code == 1, again.output
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("jobs", ["1", "2"])
+def test_a_seed_that_crashes_fails_alone_and_says_how_to_repeat_it(jobs, tmp_path, monkeypatch):
+    supervise = Simulation._supervise
+
+    def crash_in_one(self):
+        if self.world.plan.seed == 1:
+            raise KeyError("a bug in the simulator")
+        supervise(self)
+
+    monkeypatch.setattr(Simulation, "_supervise", crash_in_one)
+    options = ["--seeds", "1:3", "--time-limit", "3", "--jobs", jobs, "--shrink", "--store", str(tmp_path)]
+    done = CliRunner().invoke(main, ["sim", *options])
+    assert done.exit_code == 1, done.output
+    assert "seed 1: FAILED, crash: KeyError: 'a bug in the simulator'" in done.output
+    assert "in crash_in_one" in done.output and "python -m jepsen_like sim --seed 1 " in done.output
+    assert "seed 2" not in done.output and re.search(r"FAILED: 2 seeds, \d+ faults, [1-9]", done.output)
 
 
 def test_a_mode_that_was_given_is_repeated() -> None:
