@@ -43,6 +43,7 @@ PROCESSES_MAX = 12  # More would not help, because the slowest file then determi
 # These files and folders are slow, so they run first. Files that mostly wait on the real clock alternate with files
 # that only compute. If all processes waited at the same time, the CPUs would be idle.
 FIRST = (
+    "places/test_image.py",
     "jepsen_like/sim/test_mutants.py",
     "jepsen_like/runner/test_real.py",
     "store/admin/test_openapi.py",
