@@ -299,7 +299,7 @@ def _speak_up_to(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(params=[1, 3], ids="level-{}".format)
 def level(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Run the test with a `local_cluster` at the lowest protocol level, and at the highest one."""
+    """Run the test with a `local_cluster` at protocol level 1, and at level 3, which added the short lease."""
     _speak_up_to(request.param, monkeypatch)
     return int(request.param)
 

@@ -71,8 +71,10 @@ def test_the_list_of_constants_has_their_values_and_comments() -> None:
         "HAND_OVER_TURN_MAX_S": "250 ms",
         "STAMP_LEAP_MAX_MS": "365 days",
         "WATCH_CLIENTS_PER_S": "2,500",
+        "MANY_CLIENTS": "10",
     }
     assert {name: values.get(name) for name in expected} == expected
+    assert [one.name for one in LISTS["constants"]() if one.comment.startswith("...")] == []
 
 
 def test_the_list_of_deprecated_names_has_each_kind_of_warning() -> None:

@@ -135,7 +135,7 @@ class ConstantReference(Generated):
                 (f"`{one.name}` in {plain(one.file.name)}", one.value, plain(one.comment))
             )
         for package, rows in sorted(packages.items(), key=lambda item: (item[0].startswith("jepsen_like"), item[0])):
-            yield from heading(f"`{package}/`", "~")
+            yield from heading(f"`{package}/`", "-")
             yield from table(("constant", "value", "meaning"), rows)
 
 

@@ -14,7 +14,7 @@ from raftstore.compat import routing
 
 ROOT = Path(__file__).parents[2]
 
-LIMIT_NAME = re.compile(r"(?!_)([A-Z0-9]+_)*((MAX|MIN|AT_ONCE|TRIES|KEPT|RESERVE|ONE_IN)(_[A-Z0-9]+)*|S|MS|NS)")
+LIMIT_NAME = re.compile(r"(?!_)([A-Z0-9]+_)*((MAX|MIN|AT_ONCE|TRIES|KEPT|RESERVE|ONE_IN)(_[A-Z0-9]+)*|S|MS|NS|CLIENTS)")
 ASSIGNED = re.compile(r"^(\w+) *[:=]", re.MULTILINE)
 SECONDS_OF = {"S": 1, "MS": 1e-3, "NS": 1e-9}
 TIME_UNITS = {"days": 86_400, "s": 1, "ms": 1e-3}

@@ -37,10 +37,12 @@ from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
 HEARD_NS = 30 * 10**9  # How long a client counts as heard. An idle one sends a keepalive every 25 s, if at all.
-SILENT_CLIENTS = 10  # The gateway counts as cut off if this many clients do not reply ...
-SILENT_NS = 5 * 10**9  # ... within this time.
+SILENT_CLIENTS = 10  # The gateway counts as cut off if this many clients do not reply to its initiations.
+SILENT_NS = 5 * 10**9  # A client counts as silent if it does not reply to an initiation within this time.
 REPEATED_NS = 5 * 10**9  # WireGuard's retransmit interval. The gate may have dropped the previous reply.
-STUCK_CLIENTS = 3  # Fewer are enough here, because these clients are known to be online.
+# The gateway also counts as cut off if this many clients keep initiating without completing a handshake. So few are
+# enough, because they are known to be online.
+STUCK_CLIENTS = 3
 CUT_OFF_NS = 600 * 10**9  # how long a gateway stays doubtful after its silent clients have left
 ANSWER_ELSEWHERE_NS = 15 * 10**9  # how long the clients that have left may take to answer the next gateway
 SESSIONS_READ_MAX = 1_000  # The most sessions whose marks are read in one review. The rest are ignored.

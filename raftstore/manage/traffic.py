@@ -16,7 +16,8 @@ from raftstore.status import Status
 from raftstore.system.wording import counted
 
 SEVERAL_CLIENTS = 2  # This many unanswered clients are an outage even if probes pass. One may talk to a dead host.
-MANY_SILENT_CLIENTS = 10  # This many rarely leave together. A gateway warns at the same number.
+# This many silent clients are an outage, because so many rarely leave together. A gateway warns at the same number.
+MANY_SILENT_CLIENTS = 10
 INBOUND_STEPS = ("handshake", "tunnel", "virtual_ip")
 NAMED_MAX = 3  # how many clients of each kind a message names
 WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path"

@@ -27,9 +27,10 @@ from typing import NamedTuple
 import orjson
 
 CHOICE_LEVEL = 4  # A gateway of an earlier release would neither keep the memory nor return the address.
-SEVERAL_CLIENTS = 2  # start a trial while a probe step is closed or unknown
-MANY_CLIENTS = 10  # start one although every step passes. A few users may go home together, or send one-way traffic.
-STUCK_CLIENTS = 3  # start one in any case if they complete no handshake, because they are known to be online
+SEVERAL_CLIENTS = 2  # This many waiting clients start a trial while a probe step is closed or unknown.
+# This many waiting clients start a trial although every probe step passes.
+MANY_CLIENTS = 10  # A few users may go home together, or send one-way traffic.
+STUCK_CLIENTS = 3  # This many that complete no handshake start a trial in any case, because they are online.
 GUESS_PAUSE_MS = 12 * 3_600_000  # after a guess that has helped no one, unless a check changes
 HELP_PROVEN_MS = 20_000  # By then the new holder would have counted clients that are still unanswered.
 PROOF_MS = 10_000  # how long a new holder has to reply to a client
