@@ -1,13 +1,58 @@
-"""Checks that the import contracts in pyproject.toml are complete. tests/test_source.py looks for import cycles."""
+"""Rules for `raftstore/compat` that the import contracts in pyproject.toml cannot express.
 
+tests/test_source.py looks for import cycles at run time in all of raftstore.
+"""
+
+import re
 import tomllib
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
+COMPAT = sorted(path.stem for path in (ROOT / "raftstore" / "compat").glob("[!_]*.py"))
+# Parsing the files would take ten times as long.
+IMPORT = re.compile(r"^ *(?:from (raftstore[\w.]*) import (\([^)]*\)|.*)|import (raftstore[\w.]*))", re.MULTILINE)
+
+
+def file_of(module):
+    path = ROOT.joinpath(*module.split("."))
+    return path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+
+
+@cache
+def imports_of(module):
+    """Return the raftstore modules that this one imports, also inside functions and for annotations."""
+    found = set()
+    for parent, names, whole in IMPORT.findall(file_of(module).read_text()):
+        for name in [whole] if whole else [f"{parent}.{name}" for name in re.findall(r"\w+", names)]:
+            found.add(name if file_of(name).exists() else parent)
+    return sorted(found)
+
+
+def cycle_through(start):
+    """Return the shortest chain of imports from this module back to it, or None."""
+    chains, seen = [[start]], set()
+    for chain in chains:
+        for module in imports_of(chain[-1]):
+            if module == start:
+                return " imports ".join([*chain, start])
+            if module not in seen:
+                seen.add(module)
+                chains.append([*chain, module])
+    return None
 
 
 def test_each_compat_module_belongs_to_a_layer():
     """The layers contract is exhaustive only for the top-level names."""
     floors = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"][0]["layers"]
     listed = {name.strip() for floor in floors for name in floor.split(":")}
-    assert {f"compat.{path.stem}" for path in (ROOT / "raftstore" / "compat").glob("[!_]*.py")} - listed == set()
+    assert {f"compat.{name}" for name in COMPAT} - listed == set()
+
+
+def test_no_import_cycle_runs_through_compat():
+    """Today's code can then be read without the deprecated code, and that without the classes that it extends."""
+    assert [cycle for name in COMPAT if (cycle := cycle_through(f"raftstore.compat.{name}"))] == []
+
+
+def test_the_search_finds_a_cycle_of_annotations():
+    assert "raftstore.store.admin.server" in cycle_through("raftstore.store.node.node")

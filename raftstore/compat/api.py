@@ -8,13 +8,13 @@ privileges that operators have gained since: it cannot change the members, the s
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
 
 from aiohttp import web
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 
 from raftstore.compat.loopback import is_loopback_host
-from raftstore.compat.mapping import answer_of, refusal
+from raftstore.compat.mapping import AnsweringNode, answer_of, refusal
 from raftstore.compat.notices import log_once
 from raftstore.store.admin import values
 from raftstore.store.admin.answers import Handler, answer, invalid
@@ -22,9 +22,6 @@ from raftstore.store.admin.roles import NotPermitted
 from raftstore.store.admin.routes import BAD_REQUEST, ApiAnswer, ApiRoute, Handlers, route
 from raftstore.store.transport.certs import OPERATOR, READ
 from raftstore.store.transport.tls import ApiUser
-
-if TYPE_CHECKING:
-    from raftstore.store.node.node import Node
 
 PLAIN_USER = ApiUser("loopback:anybody", OPERATOR)
 
@@ -49,7 +46,7 @@ class MappingAnswer(TypedDict):
 class MappingHandlers(Handlers):
     """Answers the requests about the mapping."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: AnsweringNode) -> None:
         self._node = node
 
     @route(
@@ -63,7 +60,7 @@ class MappingHandlers(Handlers):
     async def mapping(self, request: web.Request) -> web.Response:
         """Read the weights of the nodes."""
         log_once("GET /v1/mapping", "Use GET /v1/map, or the weights of cluster.conf in the sticky strategy.")
-        return answer(answer_of(self._node.config, self._node.node_id, self._node.cluster_map()))
+        return answer(answer_of(self._node))
 
     @route(
         "changeMapping",

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 from raftstore.compat.mapping import refusal
 from raftstore.compat.notices import warn
 
-if TYPE_CHECKING:
-    from raftstore.client.client import Client
+
+class _Client(Protocol):
+    """What `mapping` needs of a `Client`."""
+
+    async def _json(self, method: str, path: str) -> dict[str, Any]: ...
 
 
-async def mapping(self: Client) -> dict[str, Any]:
+async def mapping(self: _Client) -> dict[str, Any]:
     """Return the nodes and their weights, as plain JSON types.
 
     :meta private:
@@ -22,7 +25,7 @@ async def mapping(self: Client) -> dict[str, Any]:
 
 
 async def change_mapping(
-    self: Client,
+    self: object,
     nodes: Mapping[str, int],
     *,
     draining: Collection[str] = (),

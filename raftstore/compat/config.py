@@ -6,14 +6,11 @@ import functools
 import hashlib
 import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from raftstore.compat.notices import warn
-
-if TYPE_CHECKING:
-    from raftstore.config.cluster import ClusterConfig
 
 C = TypeVar("C", bound=type)
 
@@ -99,6 +96,31 @@ def frame_bytes_max(_limits: object) -> int:
 # -- ClusterConfig -----------------------------------------------------------------------------------------------------
 
 
+class _NodeTable(Protocol):
+    """What the digest covers of a `NodeConfig`."""
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def peer(self) -> object: ...
+    @property
+    def weight(self) -> int: ...
+
+
+class _Config(Protocol):
+    """What the deprecated methods read of a `ClusterConfig`."""
+
+    @property
+    def cluster(self) -> str: ...
+    @property
+    def strategy(self) -> str: ...
+    @property
+    def is_sticky(self) -> bool: ...
+    @property
+    def nodes(self) -> Sequence[_NodeTable]: ...
+    def settings(self) -> dict[str, int | str]: ...
+
+
 def accepts_old_order(config_class: C) -> C:
     """Let `ClusterConfig` also accept positional arguments in their old order, with the cluster's name first."""
     init: Callable[..., None] = config_class.__init__  # type: ignore[misc]  # of exactly this class
@@ -115,13 +137,13 @@ def accepts_old_order(config_class: C) -> C:
     return config_class
 
 
-def digest(self: ClusterConfig) -> str:
+def digest(self: _Config) -> str:
     """Return a hash that is equal for files that describe the same cluster. Nodes do not compare it."""
     warn("ClusterConfig.digest()", "Compare settings(), or use differences() with the cluster map.")
     return digest_of(self)
 
 
-def digest_of(config: ClusterConfig) -> str:
+def digest_of(config: _Config) -> str:
     """Return the SHA-256 of the shared settings and the nodes. Sticky nodes need not list the same nodes."""
     shared: dict[str, object] = {"cluster": config.cluster, "strategy": config.strategy, **config.settings()}
     if not config.is_sticky:
@@ -129,7 +151,7 @@ def digest_of(config: ClusterConfig) -> str:
     return hashlib.sha256(json.dumps(shared, sort_keys=True).encode()).hexdigest()
 
 
-def machine_params(self: ClusterConfig) -> dict[str, int | str]:
+def machine_params(self: _Config) -> dict[str, int | str]:
     """Return the settings that the ownership machine uses, without their table names."""
     warn("ClusterConfig.machine_params()", "Use settings().")
     settings = self.settings()

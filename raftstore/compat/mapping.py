@@ -7,6 +7,7 @@ is always settled.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Protocol
 
 from raftstore.compat.routing import MappingNode, digest_of
 from raftstore.config import ClusterConfig
@@ -14,6 +15,16 @@ from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap
 
 EPOCH = 1
+
+
+class AnsweringNode(Protocol):
+    """What the answer about the mapping reads of a `Node`."""
+
+    config: ClusterConfig
+    node_id: str
+
+    def cluster_map(self) -> ClusterMap | None:
+        """Return the cluster map that the node has applied."""
 
 
 def refusal() -> InvalidArgument:
@@ -25,13 +36,14 @@ def refusal() -> InvalidArgument:
     )
 
 
-def answer_of(config: ClusterConfig, node_id: str, cluster_map: ClusterMap | None) -> dict[str, object]:
+def answer_of(node: AnsweringNode) -> dict[str, object]:
     """Return a node's answer to a request for its mapping."""
-    about = {"node": node_id, "strategy": config.strategy}
+    config, cluster_map = node.config, node.cluster_map()
+    about = {"node": node.node_id, "strategy": config.strategy}
     if sticky := sticky_mapping(config):
         return about | sticky
     weights = config.weights if cluster_map is None else cluster_map.weights
-    return about | {"epoch": EPOCH, "nodes": [node._asdict() for node in _nodes(weights)]}
+    return about | {"epoch": EPOCH, "nodes": [one._asdict() for one in _nodes(weights)]}
 
 
 def sticky_mapping(config: ClusterConfig) -> dict[str, object] | None:

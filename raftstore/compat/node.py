@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from raftstore.compat.mapping import answer_of, refusal
+from raftstore.compat.mapping import AnsweringNode, answer_of, refusal
 from raftstore.compat.notices import log_once, warn
 
 if TYPE_CHECKING:
     from raftstore.config import ClusterConfig
     from raftstore.store.node.environment import Environment
-    from raftstore.store.node.node import Node
 
 
 def log_deprecated_keys(config: ClusterConfig) -> None:
@@ -28,17 +27,17 @@ def environment_of(environment: Environment, surroundings: Environment | None) -
     return surroundings
 
 
-def mapping(self: Node) -> dict[str, Any]:
+def mapping(self: AnsweringNode) -> dict[str, Any]:
     """Return the nodes and their weights, as plain JSON types.
 
     :meta private:
     """
     warn("Node.mapping()", "Use cluster_map().weights, or config.weights in the sticky strategy.")
-    return answer_of(self.config, self.node_id, self.cluster_map())
+    return answer_of(self)
 
 
 async def change_mapping(
-    self: Node,
+    self: object,
     nodes: Mapping[str, int],
     *,
     draining: Collection[str] = (),

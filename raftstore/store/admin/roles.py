@@ -12,7 +12,7 @@ import logging
 import os
 import pwd
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, Protocol, Self, TypeVar, cast
 
 from aiohttp import web
 
@@ -22,9 +22,6 @@ from raftstore.store.transport.certs import GATEWAY, OPERATOR, ROLES
 from raftstore.store.transport.tls import ApiUser, TlsContexts
 from raftstore.system.platform import peer_user_id
 from raftstore.system.users import user_name
-
-if TYPE_CHECKING:
-    from raftstore.store.node.node import Node
 
 log = logging.getLogger("raftstore.admin.roles")
 
@@ -70,7 +67,18 @@ class NotPermitted(Exception):  # noqa: N818 - an outcome, not a failure
     """The caller's role does not allow the request. The message names the required role."""
 
 
-def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | None:
+class _Node(Protocol):
+    """What this file needs of a `Node`. Importing it would put every route into a cycle, since it starts the API."""
+
+    @property
+    def is_converted(self) -> bool: ...
+    def asked_by(self, name: str) -> Self: ...
+
+
+N = TypeVar("N", bound=_Node)
+
+
+def identify(info: ExtraInfo, tls: TlsContexts | None, node: _Node) -> ApiUser | None:
     """Return the user who opened a connection, or None if the certificate is revoked."""
     if tls is not None:
         return tls.user(info("ssl_object"), is_converted=node.is_converted)
@@ -86,7 +94,7 @@ def caller_of(request: web.Request) -> ApiConnection:
     return cast("ApiConnection", connection)
 
 
-def asked(node: Node, request: web.Request) -> Node:
+def asked(node: N, request: web.Request) -> N:
     """Return a view of the node that attributes changes to this request's caller in the audit trail."""
     return node.asked_by(caller_of(request).user.name)
 
