@@ -60,9 +60,11 @@ class Chooser:
     async def decide(
         self, session: Session, announced_ns: int, reached_ns: int | None, *, without: Collection[str]
     ) -> None:
-        """Take the next step for an address that was announced here at one time, and reached at the other.
+        """Decide whether the virtual IP stays on this gateway, store the memory, and make the move if there is one.
 
-        It is not moved while `reached_ns` is None. Gateways in `without` are excluded.
+        `announced_ns` is when this gateway's announcement succeeded. `reached_ns` is the time from which the network is
+        taken to deliver the clients' packets here. While it is None, the virtual IP stays. It never moves to a gateway
+        in `without`.
         """
         context, previous = self._context, self.memory
         if previous is None:

@@ -18,20 +18,20 @@ async def take_out(
     cluster: Cluster, client: Client, node_id: str, *, lost: bool, force: bool, progress: Progress
 ) -> ClusterMap:
     """Drain the member unless it is lost, remove it from the cluster map, and return the map."""
-    now = await current_map(client, progress)
-    if await was_removed(cluster, client, now, node_id):
+    cluster_map = await current_map(client, progress)
+    if await was_removed(cluster, client, cluster_map, node_id):
         progress(f"{node_id} was already removed, so there is nothing to do.")
-        return now
-    member = member_in(now, node_id)
+        return cluster_map
+    member = member_in(cluster_map, node_id)
     status = await client.status()
-    _check_majority(now, node_id, connected_to(status))
+    _check_majority(cluster_map, node_id, connected_to(status))
     if await probe(cluster, status, node_id, lost=lost):
         await _hand_over(cluster, member, force, progress)
     elif not lost:
         _check_drained(status, node_id)
 
-    def edit(now: ClusterMap) -> ClusterMap | None:
-        return None if now.member(node_id) is None else now.without_member(node_id)
+    def edit(latest: ClusterMap) -> ClusterMap | None:
+        return None if latest.member(node_id) is None else latest.without_member(node_id)
 
     return await change_map(client, edit, progress)
 
@@ -56,14 +56,14 @@ def connected_to(status: Status) -> set[str]:
     return {status["node"], *(row["node"] for row in status["peers"] if row["connected"])}
 
 
-def _check_majority(now: ClusterMap, node_id: str, connected: set[str]) -> None:
+def _check_majority(cluster_map: ClusterMap, node_id: str, connected: set[str]) -> None:
     """Refuse before the node gives anything up. The leader repeats this check when it receives the change."""
-    if len(now.members) == 1:
+    if len(cluster_map.members) == 1:
         raise RefusedError(f"{node_id} is the only member of the cluster. Add another one first.")
-    left = now.seats.keys() - {node_id}
+    left = cluster_map.seats.keys() - {node_id}
     missing = sorted(left - connected)
     if 2 * len(missing) >= len(left):
-        has_majority_now = 2 * len(now.seats.keys() - connected) < len(now.seats)
+        has_majority_now = 2 * len(cluster_map.seats.keys() - connected) < len(cluster_map.seats)
         or_remove = ", or remove them first with --lost" if has_majority_now else ""
         raise RefusedError(
             f"without {node_id} the cluster would have no majority, because {' and '.join(missing)} cannot be reached. "

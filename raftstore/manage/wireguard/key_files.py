@@ -4,8 +4,9 @@
 |---|---|
 | `server.key` | the current key |
 | `server.key.new` | the next key, until the clients' entries, `server.key` and the bundles have it |
-| `server.key.former-DIGEST` | a replaced key. It is kept, because backups hold preshared keys that were sealed with it.
-|
+| `server.key.former-DIGEST` | a replaced key |
+
+A replaced key is kept, because backups hold preshared keys that were sealed with it.
 """
 
 from __future__ import annotations

@@ -107,7 +107,7 @@ class Attempt:
             case Established():
                 self._passed.add(self._plan.handshake)
                 self._send_probe_packets()
-                self._note(b"")
+                self._end_if_complete()  # The plan may have no check but the handshake.
             case CookieReceived() if self._cookies < COOKIES_MAX:
                 self._cookies += 1
                 self._send(self._initiator.initiation(self._now_ns()))
@@ -119,6 +119,9 @@ class Attempt:
             self._passed.add(self._waiting.pop(token))
         elif (check := self._waiting.get(control_token(token))) is not None:
             self._controlled.add(check)
+        self._end_if_complete()
+
+    def _end_if_complete(self) -> None:
         if self._passed and not self._waiting:
             self._is_complete.set()
 

@@ -1,8 +1,7 @@
 """The boundary between a node and whatever serves its sessions.
 
-A node asks its server three things: whether a session needs a release, to release it, and to accept an arrival. No
-other part of the node knows whether the program uses callbacks, handles or a gateway. A program that only calls `owns`,
-or the HTTP API, needs none of this.
+The code that moves sessions calls a `Server`, so it need not know whether the program uses callbacks or handles. A
+program that only calls `owns`, or the HTTP API, needs none of this.
 
 Handles can coexist with callbacks, so `Servers` combines them, and refuses the combinations that cannot work.
 """
@@ -31,7 +30,15 @@ class LastValueNotSavedError(Exception):
 
 
 class Server:
-    """One way to serve sessions. These defaults do nothing. The methods run on the node's event loop."""
+    """What a node needs to know of the program that serves its sessions, and what it tells that program.
+
+    The methods form three groups: whether a session needs a release, releasing it, and accepting an arrival. These
+    defaults stand for a program that serves nothing. The methods run on the node's event loop, unless they say
+    otherwise.
+
+    `CallbackServer` implements them for callbacks, and `HandleServer` for a `SessionHost` or workers. A gateway is not
+    a `Server`: it sets callbacks, which the node calls through `RebindingServer`.
+    """
 
     # --- whether a session needs a release ----------------------------------------------------------------------------
     def needs_release(self) -> bool:
