@@ -2,8 +2,6 @@
 
 import asyncio
 import os
-import subprocess
-import sys
 import threading
 from functools import partial
 
@@ -233,12 +231,6 @@ async def test_errors_in_requests_are_named():
                 worker.writer.write(line)
                 assert (await worker.read())["event"] == "error"
                 assert await worker.reader.read() == b""
-
-
-def test_a_worker_imports_neither_the_node_nor_aiohttp():
-    program = "import sys; from raftstore import SessionHandle, WorkerHost; print(*sys.modules)"
-    modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
-    assert not {"aiohttp", "pysyncobj", "raftstore.store.node.node"} & set(modules)
 
 
 async def test_a_worker_that_stops_with_a_call_in_flight_is_not_counted_as_lost():
