@@ -35,7 +35,7 @@ from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
 
 SEND_EVERY_S = 0.2
-TCP_EVERY_TURNS = 5
+TCP_EVERY_S = 1.0
 TCP_TIMEOUT_MS = 35_000  # A connection fails if its data stays unacknowledged for this long.
 MTU = 1_420
 FULL_PAYLOAD_BYTES = MTU - 28  # without the headers of IPv4 and UDP
@@ -61,6 +61,7 @@ class TrafficPattern:
     asks_every_s: float = 0  # how often it sends the server one request while it is not awake, or 0 for never
     uploads_every_s: float = 0  # how often it also sends three full-size packets, or 0 for never
     leaves_s: float = math.inf  # when its machine is switched off. The server then keeps sending to it.
+    tcp_every_s: float = TCP_EVERY_S  # how often it sends over TCP while it is awake, or 0 for never
 
 
 class TunnelClient:
@@ -179,7 +180,8 @@ class Conversations:
         # A SYN that waited for the handshake would give TCP a round-trip time of seconds.
         if client.has_tunnel and not client.is_dialing:
             self._dial(client)
-        if turn % TCP_EVERY_TURNS == 0 and client.is_dialing and (is_awake or not client.is_connected):
+        tcp_every_s = habit.tcp_every_s if client.is_connected else TCP_EVERY_S
+        if _is_due(turn, tcp_every_s) and client.is_dialing and (is_awake or not client.is_connected):
             self._use_stream(client, lambda stream: stream.send(bytes(PAYLOAD_BYTES)))
 
     def _send_to_absent(self, client: TunnelClient) -> None:

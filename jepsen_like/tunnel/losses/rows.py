@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from jepsen_like.tunnel.losses.clients import NOBODY, RESOLVER, SINK, TrafficPattern
+from jepsen_like.tunnel.losses.clients import NOBODY, RESOLVER, SEND_EVERY_S, SINK, TrafficPattern
 from jepsen_like.tunnel.losses.disturbances import (
     Disturbance,
     announces_slowly,
@@ -35,6 +35,9 @@ from jepsen_like.tunnel.losses.sites import Layout
 Step = tuple[float, Disturbance]  # and when it happens, in seconds since the start of the row
 
 ACTIVE = (TrafficPattern(),) * 3
+# WireGuard misses a peer only if it has sent the last packet itself. With `ACTIVE` clients that is a matter of chance.
+SERVER_SENDS_LAST = (TrafficPattern(tcp_every_s=0),) * 3
+CLIENTS_SEND_LAST = (TrafficPattern(tcp_every_s=SEND_EVERY_S),) * 3  # They acknowledge each reply.
 IDLE = (TrafficPattern(wakes_s=30),) * 3
 LATE = (TrafficPattern(wakes_s=30, is_late=True),) * 3
 RESOLVING = (TrafficPattern(also_sends_to=RESOLVER),) * 3
@@ -106,8 +109,10 @@ _ROWS = [
         [(0, holder(forwards_nothing))], IDLE, watch_s=70),
     Row("holder-inner", "The holder's inner link drops all packets.",
         [(0, holder(loses_inner))]),
-    Row("holder-udp", "No UDP reaches the holder.",
-        [(0, holder(gets_no_udp))]),
+    Row("holder-udp", "No UDP reaches the holder, which has sent the last packet to its clients.",
+        [(0, holder(gets_no_udp))], SERVER_SENDS_LAST),
+    Row("holder-udp-acknowledged", "The same, but each client has sent the last packet.",
+        [(0, holder(gets_no_udp))], CLIENTS_SEND_LAST),
     Row("holder-udp-late", "The same, with late clients.",
         [(0, holder(gets_no_udp))], LATE, watch_s=70),
 
