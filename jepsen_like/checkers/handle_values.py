@@ -117,6 +117,19 @@ def _of_call(story: SessionHistory, call: Event) -> Iterator[Operation]:
             yield replace(write, kind=READ, value=write.expected, expected=None)
 
 
+def _asked_at(story: SessionHistory, opened: Event) -> float:
+    """Return the time of the first call that may have made this handle's binding. An inherited binding has none.
+
+    A replayed request has the same binding, so calls that were refused or came later do not count.
+    """
+    for call in story.calls:
+        fields = call["value"]
+        may_be_cause = call["index"] < opened["index"] and fields["outcome"] != "fail"
+        if may_be_cause and fields.get("binding") == opened["value"]["binding"]:
+            return float(call["time"])
+    return -inf
+
+
 def _of_handle(story: SessionHistory, handle: Handle) -> Iterator[Operation]:
     opened, fields = handle.opened, handle.opened["value"]
     life = story.life_at(fields["state_version"])
@@ -124,7 +137,7 @@ def _of_handle(story: SessionHistory, handle: Handle) -> Iterator[Operation]:
     yield of_handle(
         kind=BEGIN,
         value=str(fields["value"]),
-        called=next((call["time"] for call in story.calls if call["value"].get("binding") == fields["binding"]), -inf),
+        called=_asked_at(story, opened),
         returned=opened["time"],
         version=fields["state_version"],
         is_live=handle.was_live,

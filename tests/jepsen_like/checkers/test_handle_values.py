@@ -36,6 +36,7 @@ def get(ms, value, version=1, **more):
 
 
 SAVE = call(10, "host_save", "saved", handle="first")
+LATER_SAVE = call(10, "host_save", "saved", handle="second")
 SET = call(10, "host_set", "set", state_version=1)
 RELEASE = event(10, "handle_release", handle="first", value="last", until=11 * MS)
 RESTORED = event(30, "host_made", cluster="restored", state_version=9)
@@ -56,6 +57,18 @@ CASES = {
     "a new life has its own value": ([*login(20, "next", 5), get(30, "next", 5)], True),
     "a new life has the old value": ([*login(20, "next", 5), get(30, "key", 5)], False),
     "a restore forgets a save": ([SAVE, RESTORED, get(40, "key", 9, cluster="restored")], True),
+    "a handle does not begin with a later replay of its binding": (
+        [opened(8, "key", binding="t2"), LATER_SAVE, reconnect(30, None, outcome="info")],
+        True,
+    ),
+    "a handle does not begin with a refused replay of its binding": (
+        [SET, reconnect(20, None, outcome="fail"), opened(30, "key", binding="t2")],
+        True,
+    ),
+    "a reconnect misses a set_value that followed its refused attempt": (
+        [reconnect(6, None, outcome="fail"), SET, reconnect(20, None), opened(25, "key", binding="t2")],
+        False,
+    ),
     "a restored life changes by itself": (
         [SAVE, RESTORED, get(40, "key", 9, cluster="restored"), get(50, "saved", 9, cluster="restored")],
         False,
