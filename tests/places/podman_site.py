@@ -137,7 +137,8 @@ class Builder:
         return trial.stderr.strip() or "no message" if trial.returncode else None
 
     def build(self):
-        pip = f"{shlex.quote(sys.executable)} -m pip"
+        # The wheels are for the image's Python, which is that of this machine's Debian. The tests may run on another.
+        pip = f"{shlex.quote(sys.executable)} -m pip --python /usr/bin/python3"
         succeeded(self._attempt(f"{pip} wheel --quiet --use-pep517 --wheel-dir {self._wheels} . hatchling"))
         offline = f"--volume {self._wheels}:/wheels:ro --build-arg PIP_NO_INDEX=1 --build-arg PIP_FIND_LINKS=/wheels"
         options = f"--layers=false --network host --build-arg BASE=localhost/base {offline}"
