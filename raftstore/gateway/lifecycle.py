@@ -21,6 +21,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.loops import Loops, Work
 from raftstore.store.node.gateway_api import RELEASE_MAX_S, GatewayApi
+from raftstore.system.tasks import shielded
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -69,7 +70,7 @@ class Lifecycle:
         """Stop the gateway and its node. With `drain` the clients move to other gateways first."""
         if self._ending is None:
             self._ending = asyncio.get_running_loop().create_task(self._leave_gracefully(drain))
-        await asyncio.shield(self._ending)
+        await shielded(self._ending)
 
     def give_up(self, why: str) -> None:
         """Give up the lease, so that others can take over all clients. A gateway that may not resign stops instead."""

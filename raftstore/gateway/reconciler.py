@@ -47,6 +47,7 @@ from raftstore.gateway.standby import WarmStandby
 from raftstore.routing import Placement
 from raftstore.store.node.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
 from raftstore.system.clock import SystemClock
+from raftstore.system.tasks import shielded
 from raftstore.types import Binding, Session, SessionState, Table
 
 FETCHES_AT_ONCE = HAND_OVERS_MAX // 2  # leaves the owner room for another gateway's fetches
@@ -126,7 +127,7 @@ class Reconciler:
             await asyncio.wait((work,), timeout=LAST_RELEASE_S)
         else:
             work.add_done_callback(_consume_error)
-            await asyncio.shield(work)
+            await shielded(work)
         is_ordered = not self._sessions.is_moving(session_id) and not self._lifecycle.is_ending
         if is_ordered and session_id in self._mode.own_entries:
             await self._mode.note_order(session)

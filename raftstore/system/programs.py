@@ -21,6 +21,7 @@ from typing import IO, Any
 from raftstore.errors import RaftstoreError
 from raftstore.system import error_texts
 from raftstore.system.priority import without_reserve
+from raftstore.system.tasks import shielded
 
 COMMAND_TIMEOUT_S = 30.0  # A call of `ip`, `tc` or `wg` that takes longer is killed, and raises CommandError.
 KILLED_WAIT_S = 0.5  # A process that hangs in the kernel does not exit when it is killed.
@@ -137,7 +138,7 @@ async def start_program(
         asyncio.create_subprocess_exec(*prefix, *command, stdin=stdin, env=env, start_new_session=True)
     )
     try:
-        return await asyncio.shield(starting)
+        return await shielded(starting)
     except asyncio.CancelledError:
         while not starting.done():
             with contextlib.suppress(asyncio.CancelledError):

@@ -45,6 +45,7 @@ from raftstore.store.storage.worker import CLOSE_MAX_S
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import is_authority_of_format_1
 from raftstore.system.clock import Clock
+from raftstore.system.tasks import shielded
 from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
@@ -116,7 +117,7 @@ class Runtime(ServingNode):
         knows_format_1 = conversion is not None or (cluster_map is not None and is_converted(cluster_map.cluster_id))
         opening = loop.run_in_executor(self.file_threads, lambda: self.audit.open(is_converted=knows_format_1))
         try:
-            await asyncio.shield(opening)
+            await shielded(opening)
             self.audit.skip_to(machine.event_seq, machine.index, machine.head)
             await self._open_core(machine)
         except BaseException:
@@ -215,7 +216,7 @@ class Runtime(ServingNode):
         async with self._opening:  # A start that was cancelled releases everything first.
             if self._stop_task is None:
                 self._stop_task = asyncio.get_running_loop().create_task(self._stop(drain, may_say_goodbye))
-        await asyncio.shield(self._stop_task)
+        await shielded(self._stop_task)
 
     async def _stop(self, drain: bool, may_say_goodbye: bool) -> None:
         if not self.is_open:

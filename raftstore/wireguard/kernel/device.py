@@ -15,6 +15,7 @@ from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
 from raftstore.system import error_texts
 from raftstore.system.priority import at_normal_priority
 from raftstore.system.programs import CommandError, run
+from raftstore.system.tasks import shielded
 from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.kernel.placeholder import PLACEHOLDER_KEYS
 from raftstore.wireguard.kernel.state import Link
@@ -286,7 +287,7 @@ class Batches(Generic[T]):
             self._unfinished += 1
             self._next = asyncio.get_running_loop().create_task(self._run(self._items))
         self._items.append(item)
-        await asyncio.shield(self._next)
+        await shielded(self._next)
 
     async def _run(self, items: list[T]) -> None:
         async with self._lock:

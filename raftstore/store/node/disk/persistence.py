@@ -52,6 +52,7 @@ from raftstore.store.storage.worker import CLOSE_MAX_S, BaseStorageWorker
 from raftstore.system.clock import Clock
 from raftstore.system.descriptors import ADVICE, RESERVE
 from raftstore.system.disk import Disk, OsDisk
+from raftstore.system.tasks import shielded
 from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
@@ -165,7 +166,7 @@ class Persistence:
             self.files = PinnedDisk(self.files, self._directory, self._node.fail_soon)
         opening = self._in_thread(self._open_store)
         try:
-            store, recovered = await asyncio.shield(opening)
+            store, recovered = await shielded(opening)
             for event in recovered.events:
                 self._node.report(event.kind, f"{event.file}, at offset {event.offset}: {event.detail}")
             machine = await self._in_thread(lambda: self._restore(recovered.snapshot))

@@ -32,6 +32,7 @@ from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving.server import LastValueNotSavedError
 from raftstore.store.ownership.transitions import standing
+from raftstore.system.tasks import shielded
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -265,7 +266,7 @@ class Unreleased:
             entry.call = asyncio.get_running_loop().create_task(self._call(entry))
         call = entry.call
         try:
-            await asyncio.shield(call)
+            await shielded(call)
         except asyncio.CancelledError:
             call.add_done_callback(partial(self._report_failure, entry.handle.session_id))
             raise
