@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from jepsen_like.tunnel.user import ARRIVES_S
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import INNER_NETWORKS, PORT, GatewayNetwork
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.client_file import configuration
 from raftstore.wireguard.clients.keys import new_key, public_key
-from raftstore.wireguard.probe.protocol import CookieReceived, Initiator
+from raftstore.wireguard.probe.protocol import CookieReceived, Established, Initiator
 from tests.wireguard.rig import sh
 
 OUTER = {4: "203.0.113.1", 6: "fd01::1"}
@@ -129,6 +130,21 @@ class PlainServer:
             finally:
                 is_over.set()
                 thread.join()
+        self._wait_until_calm()
+
+    def _wait_until_calm(self):
+        """The kernel stays under load for a second with all its devices, so other servers would send cookies too."""
+        client = self.add_client()
+
+        def needs_no_cookie():
+            initiator = client.initiator()
+            with self.connect() as udp, contextlib.suppress(TimeoutError):  # A full queue drops initiations.
+                udp.settimeout(0.2)
+                udp.send(initiator.initiation(time.time_ns()))
+                return initiator.receive(udp.recv(2_000), time.time_ns()) == Established()
+            return False
+
+        wait_until(needs_no_cookie, poll_s=0.2)
 
     def close(self):
         self.net.close()
