@@ -3,17 +3,17 @@
 The runner gets stub steps and a repository of its own here, so the real script needs no switch that skips its checks.
 """
 
+import fcntl
 import hashlib
 import os
 import re
 import runpy
-import select
 import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -54,6 +54,7 @@ class Rig:
         (self.project / "dist" / "previous").touch()
         shutil.copy(ROOT / ".gitignore", self.project)
         os.mkfifo(folder / "pipe")
+        os.mkfifo(folder / "hold")
         self.git("init")
         self.commit()
         self.let(**dict.fromkeys(ALL, ""))
@@ -86,19 +87,18 @@ class Rig:
     @contextmanager
     def held_in_check(self) -> Iterator[tuple[subprocess.Popen[str], int]]:
         """Yield a runner, and the process id of its step `check`, which waits. Both have ended afterwards."""
-        self.let(check='echo $$ >"$rig/pipe"; exec sleep infinity')
+        hold = os.open(self.folder / "hold", os.O_RDWR)  # The step waits until this is closed.
+        self.let(check='{ echo $$ >"$rig/pipe"; exec cat; } <"$rig/hold"')
         with self.start("check") as runner:
             pid = int((self.folder / "pipe").read_text())
-            step = os.pidfd_open(pid)
             self.let(check="")
             try:
                 yield runner, pid
             finally:
-                with suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(step, signal.SIGKILL)
-                select.select([step], [], [])
-                os.close(step)
+                os.close(hold)
                 self.output = runner.communicate()[0]
+                with (self.project / "build" / "release" / "lock").open() as lock:
+                    fcntl.flock(lock, fcntl.LOCK_EX)  # The step holds it until it has ended.
 
     def outcome(self, name: str) -> str:
         """Return what the last table says about a step."""
