@@ -201,6 +201,13 @@ class RemoteWorker(HandleHolder):
             try:
                 async with asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S):
                     problem = await handle.answer
+            except TimeoutError:
+                # An answer in the same step counts. It has found this call waiting, so it has not offered the session.
+                if handle.is_released:
+                    return
+                if handle.answer.cancelled():
+                    raise
+                problem = handle.answer.result()
             finally:
                 handle.is_overdue = not handle.is_released
             if problem is not None:
