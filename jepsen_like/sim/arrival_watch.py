@@ -130,9 +130,12 @@ class ArrivalWatch:
         # Allowed by `SessionHandle.close`: "The client can reconnect within `reattach_window_ms`."
         if record.reason == "DETACHED":
             return True
+        # A leader that has just lost its majority does not know that yet, but its writes remain undecided.
         # Allowed by `SessionHandle.close`: "If the cluster cannot record the change now, the node retries in the
         # background."
-        if process.runtime.bindings.writes.is_leaving(record.session_id) and not process.core.raft.has_quorum:
+        bindings = process.runtime.bindings
+        cannot_record = not process.core.raft.has_quorum or bindings.undecided.in_flight(record.session_id)
+        if bindings.writes.is_leaving(record.session_id) and cannot_record:
             return True
         # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "The caller had given up, so the
         # node does not act for the session, unless `on_late_commit` accepts it."
@@ -145,7 +148,6 @@ class ArrivalWatch:
         # The client's call has ended the previous handle, and waits for the cluster to decide that one's write.
         # Allowed by docs/embed/embed.md, "Results and errors": "A call rides out an election and waits for a dead
         # owner's lease, within `timeout_ms`, about seven seconds by default."
-        bindings = process.runtime.bindings
         if record.session_id in bindings.calls_by_session and bindings.undecided.in_flight(record.session_id):
             return True
         events = [event for event in self._world.history if event.get("key") == record.session_id]

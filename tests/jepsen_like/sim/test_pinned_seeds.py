@@ -19,6 +19,7 @@ OPTIONS = {
     "workers-and-stalls": Options(extras=("short-stalls", "workers")),
     "workers-and-clones": Options(extras=("workers", "clone")),
     "workers-and-claims": Options(extras=("workers", "claims")),
+    "claims": Options(extras=("claims",)),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -43,6 +44,7 @@ SEEDS = {
     "workers-and-stalls": (791231289,),
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
+    "claims": (791233323,),
     "old-level": (920028, 130283147),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,
