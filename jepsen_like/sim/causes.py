@@ -25,6 +25,7 @@ from typing import Any
 from jepsen_like.sim.attaches import Attaches
 from jepsen_like.sim.modes import ModeWatch
 from jepsen_like.sim.process import Process
+from jepsen_like.sim.tunnels import Habit
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore.store.ownership.events import Event, event_as_dict
@@ -33,6 +34,7 @@ from raftstore.store.ownership.records import is_lost
 POLL_NS = 50 * MS
 STEADY_NS = 400 * MS  # Once a node has held its lease this long, the others have had time to renew theirs.
 RENEWAL_NS = 1_200 * MS  # time allowed to renew a session that was bound shortly before its expiry
+FIRST_RENEWAL_NS = RENEWAL_NS + 1_000 * MS  # the same for a new process, which first polls its data path
 BEGINS = ("SessionCreated", "Revived", "OwnerChanged")
 BINDING_EVENTS = (*BEGINS, "Reattached", "Resumed")  # the audit events that can give a session a binding
 
@@ -47,6 +49,7 @@ class Causes:
         self._judged: dict[str, int] = {}  # the last event number, by cluster
         self._troubled: set[str] = set()  # nodes that have had a kernel or disk fault
         self._without_lease_at: dict[str, int] = {}  # when each node was last without a lease
+        self._off_at: dict[str, int] = {}  # when each last had no process
         self._lost_at: dict[str, int] = {}  # when each was last down, or lacked a lease while another had one
         self._came: dict[str, tuple[str, int]] = {}  # the owner of each session, and since when
         self._bound_at: dict[str, int] = {}
@@ -68,6 +71,8 @@ class Causes:
         for machine in world.machine_list:
             if machine.disk.has_had_trouble:
                 self._troubled.add(machine.node_id)
+            if machine.process is None:
+                self._off_at[machine.node_id] = now
             if machine.process is None or not machine.process.has_lease:
                 self._without_lease_at[machine.node_id] = now
         is_one_steady = any(at < now - STEADY_NS for at in self._without_lease_at.values())
@@ -103,6 +108,8 @@ class Causes:
             self._judge_expiry(event)
         elif event["reason"] == "AUTOMATIC_FAILOVER" and self._world.plan.is_calm:
             self._judge_takeover(event)
+        if kind == "Expired":
+            self._excuse_lost_endpoint(session_id, event["owner"])
         if kind in BEGINS:
             self._judge_beginning(event)
             self._came[session_id] = event["owner"], now
@@ -146,6 +153,23 @@ class Causes:
         had_lease = self._without_lease_at[event["owner"]] < now - ttl_ns // 2
         if had_time and had_lease and not self._was_disconnected(event["session_id"], event["owner"]):
             self._violation("needless_end", event, "its client is connected, and its gateway has a lease")
+
+    def _excuse_lost_endpoint(self, session_id: str, owner: str) -> None:
+        """Make a listening client send again, if no gateway could renew its session. It must then still be served.
+
+        Allowed by docs/reference/wireguard-details.md, "Handshakes after a move": "A client whose session expires
+        before it is served again after a power failure gets no initiation, and must send first, as after the restart of
+        any WireGuard server."
+        """
+        could_be_taken_over = owner != self._world.kernels.without_gate
+        could_be_renewed = self._without_lease_at.get(owner, 0) < self._world.scheduler.now - FIRST_RENEWAL_NS
+        if self._mode is None or could_be_taken_over or could_be_renewed:
+            return
+        for client in self._mode.tunnels.clients.values():
+            since = client.unanswered_since
+            has_waited_since_failure = since is not None and since <= self._off_at.get(owner, 0)
+            if client.session_id == session_id and client.habit is Habit.LISTENS and has_waited_since_failure:
+                client.habit = Habit.TALKS
 
     def _was_disconnected(self, session_id: str, owner: str) -> bool:
         """Whether a hook without a gate dropped this client with its lease, and the client has not reconnected."""

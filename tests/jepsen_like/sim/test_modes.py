@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
 from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.scenes import calm
 from jepsen_like.sim.virtual_time import MS
+from raftstore.gateway.reconciler import Reconciler
 
 pytestmark = pytest.mark.slow
 
@@ -19,6 +22,16 @@ def test_a_client_that_goes_back_and_forth_is_noticed() -> None:
     plan = calm("rehash", "balanced", clients=2)(0)
     result = run_plan(plan, Options(mutant="proof-used-again"), lambda run: run.world.scheduler.run_until(12_000 * MS))
     assert "back_and_forth" in dict(result.found)
+
+
+def test_a_lost_endpoint_is_not_excused_if_its_gateway_had_time_to_renew(monkeypatch) -> None:
+    """A gateway without a gate loses power. Without the outage that follows, it is back before its sessions expire."""
+    plan = plan_of(831231340, Options(workload="gateway"))
+    plan = replace(plan, faults=tuple(fault for fault in plan.faults if fault.kind != "outage"))
+    assert run_plan(plan).valid is True
+
+    monkeypatch.setattr(Reconciler, "_bind_again", lambda *_: asyncio.sleep(1))
+    assert "has no tunnel" in dict(run_plan(plan).found).get("unserved", "")
 
 
 @pytest.mark.parametrize("mode", ["floating", "balanced"])
