@@ -72,6 +72,7 @@ class Connection(Accepted):
         self.has_asked_back = False  # see `ask_back`
         self.probed: Hello | None = None  # the answer, if this connection is a probe (duplicates.py)
         self._held: bytes | None = None  # what has arrived since `hold`
+        self._was_made = False
         self._is_closed = False
 
     # --- what asyncio calls
@@ -79,6 +80,7 @@ class Connection(Accepted):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the hello exchange. With TLS, the certificate has been verified by now."""
         self._transport = cast(asyncio.Transport, transport)
+        self._was_made = True
         peer = transport.get_extra_info("peername")
         self.address = f"{peer[0]}:{peer[1]}" if peer else "?"
         self.heard_ns = self._owner.clock.now_ns()
@@ -250,6 +252,15 @@ class Connection(Accepted):
         if not self._is_closed:
             self._transport.abort()
             self._finish(reason)
+
+    def abandon(self) -> None:
+        """End a connection whose dial was cancelled or has failed.
+
+        If it was made in the same step, uvloop closes its socket but never calls `connection_lost`.
+        """
+        if self._was_made:
+            self.close(LinkEvent.CLOSED_HERE)
+            self.connection_lost(self.lost)
 
     def doom(self, reason: LinkEvent) -> None:
         """Close the connection on the next event loop iteration. From now on `send` fails, and nothing is delivered.

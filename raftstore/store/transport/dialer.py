@@ -49,6 +49,7 @@ async def open_connection(links: PeerLinks, connection: Connection, resolved: Re
         await asyncio.get_running_loop().create_connection(lambda: connection, sock=sock, **tls)
     except BaseException:
         hang_up(sock)
+        connection.abandon()
         raise
 
 
