@@ -86,14 +86,17 @@ class Site(ExampleNetwork):
 
     def start_node(self, name):
         user = AS_USER if name == "witness" else AS_GATEWAY
-        process = ChildProcess(self.command(name, [*OWN_PROCESSES, *READ_ONLY, *user]))
+        log = self.directory / f"{name}.log"
+        process = ChildProcess(self.command(name, [*OWN_PROCESSES, *READ_ONLY, *user]), log=log)
         self.hosts[name].processes.append(process)
         return process
 
 
 @pytest.fixture
 def site(stack, tmp_path):
-    return Site(stack, tmp_path)
+    yield Site(stack, tmp_path)
+    for log in sorted(tmp_path.glob("*.log")):
+        print(f"--- {log.name}\n{log.read_text()}")  # pytest shows it if the test has failed.
 
 
 def test_a_download_survives_the_kill_of_everything_that_the_entry_point_started(site):

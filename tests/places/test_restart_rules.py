@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 
@@ -19,6 +20,17 @@ REPORTS_SIGNALS = f"""
     echo ready
     while true; do sleep 0.05; done
 """
+# Like `raftstore install`, this refuses to run twice at once, and writes its record before the other files.
+UNPACKS_SLOWLY = """
+    cd "$(dirname "$0")"
+    [ "$1" = install ] || { cat node/cluster.conf; exit 75; }
+    mkdir busy || exit 1
+    touch node/installed.json
+    echo unpacking >&2
+    until [ -e go-on ]; do sleep 0.05; done
+    [ -e node/cluster.conf ] || echo complete >node/cluster.conf
+    rmdir busy
+"""
 
 
 @pytest.fixture
@@ -27,7 +39,7 @@ def start(tmp_path):
     (tmp_path / "node").mkdir()
     (tmp_path / "node" / "installed.json").touch()
     entry_point = (ROOT / "deploy/entrypoint").read_text().replace("/tmp/raftstore", f"{tmp_path}/node")
-    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RAFTSTORE_BUNDLE": f"{tmp_path}/none"}
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RAFTSTORE_BUNDLE": f"{tmp_path}/bundle"}
 
     def kill(process):
         with contextlib.suppress(ProcessLookupError):
@@ -35,6 +47,7 @@ def start(tmp_path):
 
     def start(node, *arguments):
         for name, script in {"raftstore": node, "python": "echo vpn-1; echo --drain"}.items():
+            (tmp_path / name).unlink(missing_ok=True)  # A running shell may still be reading it.
             (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
             (tmp_path / name).chmod(0o755)
         # A test run in the background ignores some signals, and a shell cannot trap those.
@@ -79,3 +92,23 @@ def test_signals_reach_the_node(start, stop):
 def test_the_node_gets_the_options_of_install_and_those_of_the_container(start):
     entry_point = start('echo "$@"; exit 75', "--no-gate")
     assert entry_point.stdout.read() == "run --config /etc/raftstore/cluster.conf --node vpn-1 --drain --no-gate\n"
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later"),
+    [(["status"], []), ([], ["status"]), (["status"], ["status"])],
+    ids=["command and node", "node and command", "two commands"],
+)
+def test_an_entry_point_waits_while_another_unpacks_the_bundle(start, tmp_path, earlier, later):
+    (tmp_path / "bundle").touch()
+    (tmp_path / "node" / "installed.json").unlink()
+    first = start(UNPACKS_SLOWLY, *earlier)
+    assert first.stdout.readline() == "unpacking\n"
+    second = start(UNPACKS_SLOWLY, *later)
+    has_output, _, _ = select.select([second.stdout], [], [], 0.5)
+    assert not has_output, second.stdout.readline()
+
+    (tmp_path / "go-on").touch()
+    assert (first.wait(PATIENCE_S), second.wait(PATIENCE_S)) == (75, 75)
+    assert first.stdout.read() == "complete\n"
+    assert second.stdout.read() == ("complete\n" if later else "unpacking\ncomplete\n")
