@@ -113,6 +113,16 @@ async def test_obstacles_to_a_move_are_found_before_the_release() -> None:
         assert not heard and await nodes["vpn-1"].get("s") == session and nodes["vpn-1"].owns("s")
 
 
+async def test_a_removed_node_gets_no_session_although_its_lease_has_not_expired() -> None:
+    async with local_cluster(3, timing={"lease_ttl_ms": 20_000}) as nodes:
+        owner = next(node for node in nodes.values() if node.status()["role"] == "leader")
+        removed = next(node_id for node_id in nodes if node_id != owner.node_id)
+        await owner.attach("s", binding=HOME)
+        await owner.change_map(owner.cluster_map().without_member(removed))
+        answer = await owner._bridge.run(hand_over(owner._runtime, removed, HandOverRequest("s", 5)))
+        assert answer.reason == Reason.NODE_NOT_LIVE and owner.owns("s")
+
+
 async def test_a_session_that_is_not_released_stays_with_its_owner() -> None:
     """The caller gets the reason."""
     async with local_cluster(3) as nodes:

@@ -90,11 +90,13 @@ class Admission:
         return self.machine.cluster_map if self.is_open else None
 
     def is_node_live(self, node_id: str) -> bool:
-        """Return whether that node can be given sessions: it has joined, holds its lease and is not draining."""
+        """Return whether that node can be given sessions: it is a member, holds its lease and is not draining."""
         machine = self.machine
         node = machine.nodes.get(node_id)
         if node is None or node.left or node.draining:
             return False
+        if machine.cluster_map is not None and node_id not in machine.cluster_map.node_ids:
+            return False  # A lease outlasts the removal of its node.
         return bool(node.lease_until_ms > self.core.cluster_clock.now_ms())
 
     def post(self, task: Callable[[], object]) -> None:
