@@ -8,6 +8,9 @@ only a sweep in an entry that finds the owner lost may end it, so raising the le
 The audit trail does not show leases, so only the simulator can record the losses. It writes an event `owner_lost` for
 each entry in which the owner (`node`) of a live "terminate" session (`key`) is lost. The value has the session's
 `epoch` and `state_version`, and the entry's `index`, protocol `level` and cluster `members`.
+
+`raftstore recover` also applies entries that were never committed. A loss in its log is a `recovered_loss`, with the
+same fields. It explains the end of a session in the recovered trail, but says nothing about the lost cluster's answers.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ STALE_READ = "a read showed a session alive that had ended with its owner"
 UNFOUNDED = "a session was ended for the loss of an owner that was not lost"
 FINAL_LEVEL = 4  # the first protocol level at which a loss is final
 OWNER_LOST = "OWNER_LOST"
+RECOVERED_LOSS = "recovered_loss"
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
@@ -47,13 +51,15 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         for sight in sights.get(key, ()):
             if sight.epoch == loss["value"]["epoch"] and last_moment(sight) > loss["time"]:
                 errors.add(ACTED, f"{_words(loss)}, but {sight} acts for it")
-    in_entry = {(loss["key"], loss["value"]["state_version"], loss["value"]["index"]) for loss in losses}
+    causes = losses + [{**event, "f": "owner_lost"} for event in history if event["f"] == RECOVERED_LOSS]
+    ended = final_losses(causes)
+    in_entry = {(loss["key"], loss["value"]["state_version"], loss["value"]["index"]) for loss in causes}
     for event in filter(is_transition, merged(trails_of(finals_of(history, finals)))):
         before = (event["session_id"], event["state_version"] - 1)
         what = f"audit event {event['number']} is {event['event']}"
         if before in final and event["to_state"] != "TERMINATED":
             errors.add(SURVIVED, f"{_words(final[before])}, but {what}")
-        elif event["reason"] == OWNER_LOST and before not in final and (*before, event["index"]) not in in_entry:
+        elif event["reason"] == OWNER_LOST and before not in ended and (*before, event["index"]) not in in_entry:
             errors.add(UNFOUNDED, f"{event['session_id']}: {what} with {OWNER_LOST}, but {event['owner']} was not lost")
     stats = {"losses": len(losses), "final_losses": len(final)}
     return errors.verdict(NAME, stats, not_checked="" if losses else "no session with that policy has lost its owner")

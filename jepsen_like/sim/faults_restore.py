@@ -18,6 +18,7 @@ from typing import NamedTuple
 from jepsen_like.history_values import restore_value
 from jepsen_like.sim.disk import SimDisk
 from jepsen_like.sim.faults_members import COMES_BACK_MS, MemberFaults
+from jepsen_like.sim.losses import observing_recovery
 from jepsen_like.sim.process import SimMachine
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
@@ -63,7 +64,7 @@ def read_survivor(machine: SimMachine) -> Source:
         on_trouble=lambda *_: None,
         disk=disk,
     )
-    with stopped_node(node.data_dir, disk, trail) as saved:
+    with observing_recovery(machine.world.record), stopped_node(node.data_dir, disk, trail) as saved:
         trail.close(0)
         return Source(saved, disk)
 

@@ -7,12 +7,17 @@ observer reads the leases and the timestamp of each entry, and ignores the produ
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
 
+from jepsen_like.checkers.lost_owners import RECOVERED_LOSS
 from jepsen_like.checkers.trail import is_transition
+from jepsen_like.sim.defects import patched
+from raftstore.manage.backup import saving
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.store.ownership.records import TERMINATED
+from raftstore.store.storage.values import Entry
 
 ENDS_A_LEASE = ("NodeLeft", "LeaseEndedEarly")
 
@@ -28,8 +33,9 @@ class Holding(NamedTuple):
 class Losses:
     """Follows the log of one cluster, starting from the state after its first entry."""
 
-    def __init__(self, machine: StateMachine, record: Callable[..., object]) -> None:
+    def __init__(self, machine: StateMachine, record: Callable[..., object], kind: str = "owner_lost") -> None:
         self._record = record
+        self._kind = kind
         self._holdings = {
             one.session_id: Holding(one.owner, one.epoch, one.state_version)
             for one in sorted(machine.sessions.values())
@@ -69,7 +75,25 @@ class Losses:
         for session_id, holding in self._holdings.items():
             if holding.owner == node_id:
                 value = {"epoch": holding.epoch, "state_version": holding.version, **entry}
-                self._record("observer", "info", "owner_lost", key=session_id, value=value, node=node_id)
+                self._record("observer", "info", self._kind, key=session_id, value=value, node=node_id)
+
+
+def observing_recovery(record: Callable[..., object]) -> AbstractContextManager[None]:
+    """Record the losses in the log that `raftstore recover` applies. Its last entries may be uncommitted."""
+    apply_all = saving._apply_all
+
+    def apply_and_observe(machine: StateMachine, entries: list[Entry], trail: Any = None) -> tuple[int, int] | None:
+        losses = Losses(machine, record, RECOVERED_LOSS)
+        append = trail.append
+
+        def observe(index: int, first_number: int, events: list[Event], head: bytes) -> None:
+            losses.applied(machine, events)
+            append(index, first_number, events, head)
+
+        with patched(trail, "append", observe):
+            return apply_all(machine, entries, trail)
+
+    return patched(saving, "_apply_all", apply_and_observe)
 
 
 def _has_policy_terminate(machine: StateMachine, session_id: str) -> bool:

@@ -53,6 +53,13 @@ def test_below_level_4_only_a_sweep_that_finds_the_owner_lost_ends_the_session()
     assert kinds(loss(), finals=swept(8)) == []
 
 
+def test_a_loss_in_a_recovered_log_explains_only_the_end_of_its_own_session():
+    recovered = {**loss(), "f": lost_owners.RECOVERED_LOSS}
+    assert kinds(recovered, finals=swept(8)) == []
+    assert kinds({**recovered, "key": "other"}, finals=swept(8)) == [lost_owners.UNFOUNDED]
+    assert kinds(recovered, *op(200, 210, "ok", 1, value=session(2))) == []  # It may not have been committed.
+
+
 def test_a_run_on_real_nodes_is_not_checked():
     assert lost_owners.check([], {}, swept(7)).valid == "not checked"
 
