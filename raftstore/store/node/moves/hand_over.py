@@ -49,9 +49,16 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
         return HandOverAnswer(Reason.OWNERSHIP_CONFLICT, f"the session has just moved to {node.node_id}", stays_ms)
     if not node.is_node_live(to):
         return HandOverAnswer(Reason.NODE_NOT_LIVE, f"{to} is not accepting sessions", HAND_OVER_AGAIN_MS)
-    if asked.deadline_ms is not None and asked.deadline_ms < node.core.cluster_clock.now_ms():
+    if asked.deadline_ms is not None and _has_passed(node, asked.deadline_ms):
         return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
     return None
+
+
+def _has_passed(node: ServingNode, deadline_ms: int) -> bool:
+    """A partition delays requests and entries alike, so the usual estimate is behind just when a request is late."""
+    core = node.core
+    now_ns = core.clock.now_ns()
+    return deadline_ms < max(core.cluster_clock.at_ms(now_ns), core.replica.time_floor.at_ms(now_ns))
 
 
 async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
