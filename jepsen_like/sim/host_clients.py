@@ -303,6 +303,7 @@ class HostLoad(SimLoad):
         process, since = server.process, self.world.scheduler.now
         try:
             session = await server.host.get(client.key)
+            process = server.receiver_of(client.key, since) or process
             self._record_read(process, session, since)
             await asyncio.sleep(rng.choice(VERIFY_S))
             await self._reconnect(server, client, request, Verified(session, process.core.raft.cluster_id), rng)
@@ -344,11 +345,18 @@ class HostLoad(SimLoad):
     async def _bind(
         self, kind: str, server: Server, client: HostClient, call: Awaitable[SessionHandle], asked: dict[str, Any]
     ) -> None:
-        handle = await self._recorded(kind, server.process, client, call, asked)
+        receiver = partial(server.receiver_of, asked["binding"], self.world.scheduler.now)
+        handle = await self._recorded(kind, server.process, client, call, asked, receiver)
         server.serve(handle)
 
     async def _recorded(
-        self, kind: str, process: Process, client: HostClient, call: Awaitable[Any], asked: dict[str, Any]
+        self,
+        kind: str,
+        process: Process,
+        client: HostClient,
+        call: Awaitable[Any],
+        asked: dict[str, Any],
+        receiver: Callable[[], Process | None] = lambda: None,
     ) -> Any:
         f = "host_set" if kind == "set_value" else "host_call"
         entry = self._record(f, process, client.key, call=kind, **asked, outcome="info", until=None)
@@ -363,6 +371,8 @@ class HostLoad(SimLoad):
                 entry["got_value"] = text_of(result.value)
             return result
         finally:
+            if (received_by := receiver()) is not None:
+                entry["cluster"] = received_by.core.raft.cluster_id
             entry["until"] = self.world.scheduler.now + (self._lingers_ms() * MS if entry["outcome"] == "info" else 0)
             name = kind if asked.get("replace", True) else "claim"
             self.world.reached[f"{name} {entry.get('reason', entry['outcome'])}"] += 1

@@ -113,6 +113,10 @@ class Server(ABC):
         """What currently links the server to its node."""
         return self.process
 
+    def receiver_of(self, subject: str, since: int) -> Process | None:
+        """Return the process to which a worker has sent a call since then. `subject` is its binding, or its session."""
+        return None
+
     def _host_arguments(self) -> dict[str, Any]:
         return {
             "ttl_ms": self.options.ttl_ms,

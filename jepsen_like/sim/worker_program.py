@@ -51,8 +51,9 @@ class _SimHost(WorkerHost):
 
 
 class _SimLink(WorkerLink):
-    def __init__(self, process: Process, name: str) -> None:
+    def __init__(self, process: Process, name: str, on_call: Callable[[Process, Message], None]) -> None:
         super().__init__(process.node.asked_by(name))
+        self._on_call = on_call
         self._process = process
         self._refusals = 0
 
@@ -66,6 +67,7 @@ class _SimLink(WorkerLink):
         return answer
 
     def _start(self, request: Message, number: int | None, received_ns: int) -> None:
+        self._on_call(self._process, request)
         host = self._process.world.plan.host
         if host is not None and host.costs is not None:
             self._process.loop.spend(host.costs.call_ms * MS)
@@ -128,6 +130,7 @@ class WorkerProgram(Server):
         self._covered: list[Watched] = []  # the handles received since its last lapse
         self._orphans: list[Watched] = []  # the handles whose connection was lost before the server saw them
         self._opened_at: dict[str, int] = {}  # when it last received a handle, by session
+        self._receivers: dict[str, tuple[Process, int]] = {}  # who last got a call and when, by its subject
         bridge = Bridge(cast("asyncio.AbstractEventLoop", self._connection_loop), None, lambda: None)
         arguments = Options(**self._host_arguments())
         self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, arguments, lambda: bridge)
@@ -186,11 +189,21 @@ class WorkerProgram(Server):
         if process is None or process not in self._world.serving():
             raise ConnectionRefusedError("the node is not running")
         links: list[_SimLink] = []
-        process.loop.run(lambda: links.append(_SimLink(process, self.name)))
+        process.loop.run(lambda: links.append(_SimLink(process, self.name, self._note_receiver)))
         self.process, self.socket = process, SocketEnd(scheduler, self._connection_loop, protocol)
         join(self.socket, SocketEnd(scheduler, process.loop, links[0]))
 
     # --- recording -------------------------------------------------------------------------------------------
+    def _note_receiver(self, process: Process, request: Message) -> None:
+        if request["op"] in ("login", "reconnect", "get"):
+            subject = request["session_id"] if request["op"] == "get" else request["binding"]["transport_id"]
+            self._receivers[subject] = process, self._world.scheduler.now
+
+    def receiver_of(self, subject: str, since: int) -> Process | None:
+        """A call that waits in the worker may reach the node's next process, even in a restored cluster."""
+        process, received_at = self._receivers.get(subject, (None, 0))
+        return process if received_at >= since else None
+
     def _opened(self, watched: Watched) -> dict[str, Any]:
         is_orphan = watched.handle._remote.link is not self._worker._link
         (self._orphans if is_orphan else self._covered).append(watched)
