@@ -128,6 +128,7 @@ class Ending:
                     machine.wipe()
         # A membership change that is still in progress may need every node.
         world.scheduler.run_until(world.scheduler.now + CHANGE_MAX_MS * MS, lambda: not world.members_may_change)
+        self._recover_if_most_are_wrong()
         self._decide_who_is_wrong()
         self._minority = BrokenMinority(world)
         self._start_others()
@@ -140,6 +141,23 @@ class Ending:
             self._minority.repair()
         if self._converges() and self._hand_over() and self._are_clients_served():
             self._finals()
+
+    def _recover_if_most_are_wrong(self) -> None:
+        """Act as the operator if a corrupted leader has sent its state to so many nodes that the rest is no majority.
+
+        Allowed by docs/reference/never-two.md, "State divergence": "While nodes differ and no majority agrees, no lease
+        is renewed, because it is unknown which node is right."
+        Allowed by docs/reference/never-two.md, "State divergence": "A state and the copies that others received of it
+        as snapshots count as one vote."
+        """
+        world = self.world
+        corrupted = {machine.disk.store_id for machine in world.machine_list if machine.disk.is_wrong}
+        suspects = [process for process in world.serving() if process.core.replica.machine.origin in corrupted]
+        for survivor in world.serving():
+            wrong = [one.machine for one in suspects if one.node_id in survivor.core.agreement._differing]
+            if survivor not in suspects and len(wrong) > 1 and not world.can_spare(wrong):
+                self.faults.recover_from(survivor.machine)
+                return
 
     def _decide_who_is_wrong(self) -> None:
         """Act as the operator if a node has received a copy of a state since another one was corrupted.

@@ -221,6 +221,20 @@ class RestoreFaults(MemberFaults):
         self._until(rng, "restore", founder, lambda: self._begin(rng, founder, source), wait_ms)
 
     # --- the operator ----------------------------------------------------------------------------------------
+    def recover_from(self, survivor: SimMachine) -> None:
+        """Stop the whole cluster, recover it from this node, and give the others empty disks. All are left down."""
+        world = self.world
+        for machine in world.machine_list:
+            world.kill(machine)
+        source = read_survivor(survivor)
+        world.lose_cluster()
+        for machine in world.machine_list:
+            machine.aside = None
+            if machine is not survivor:
+                machine.wipe()
+        use_config(world, source.saved.cluster_map.node_ids)
+        self._above = begin_again(world, survivor, source, world.rng, self._above) + OPS_BETWEEN_MAX
+
     def _begin(self, rng: Random, founder: SimMachine, source: Source) -> None:
         """Restore the cluster, and have other nodes request the sessions of the absent ones."""
         self.world.kill(founder)
