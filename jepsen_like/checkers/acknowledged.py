@@ -29,6 +29,7 @@ LATE = "an op happened after its deadline"
 UNDONE = ("freeze", "thaw")  # what a refused migration may leave behind
 BY_ITSELF = "DRAIN"  # the reason of freezes that no caller requested
 AUTOMATIC = "AUTOMATIC_FAILOVER"  # the reason of failovers that no caller requested
+LAPSED = "LEASE_LAPSED"  # the reason with which a node without `on_arrival` detaches sessions after a gap in its lease
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
@@ -246,4 +247,8 @@ def _fits(op: Op, event: Event) -> bool:
         return bool(binding == event["detail"]) and (binding is not None or op.f != "resume" or op.type == "info")
     if op.f == "migrate":
         return bool(event["owner"] == op.args.get("to") or event["op"] == "freeze")
+    if op.f == "detach" and event["reason"] == LAPSED:
+        # Allowed by `SessionHost`: "Omit it if only the client can open a connection; such sessions then wait for
+        # `reconnect`."
+        return op.args.get("reason") in (None, LAPSED)
     return event["reason"] not in ("LATE_COMMIT", BY_ITSELF)

@@ -138,6 +138,26 @@ def test_automatic_transitions_are_attributed_to_no_op(either: Run) -> None:
         assert acknowledged.check(history + ask, TEST, either.finals).valid is True
 
 
+@pytest.mark.parametrize(
+    ("asked", "applied", "is_valid"),
+    [
+        ({"reason": "WORKER_LOST"}, "LEASE_LAPSED", True),
+        ({"reason": "WORKER_LOST"}, "WORKER_LOST", False),
+        ({"reason": "LEASE_LAPSED"}, "LEASE_LAPSED", False),
+        ({}, "LEASE_LAPSED", False),
+    ],
+)
+def test_only_its_reason_tells_a_refused_detach_from_the_nodes_own(either: Run, asked, applied, is_valid) -> None:
+    detached = {"event": "Detached", "op": "detach", "session_id": "s0", "node": "n1", "state_version": 4}
+    finals = {"n1": {"events": [either.finals["n1"]["events"][0] | detached | {"reason": applied}]}}
+    call = {"process": 1, "f": "detach", "key": "s0", "node": "n1", "time": 0, "index": 0}
+    history = [
+        call | {"type": "invoke", "value": {"expected_version": 3, **asked}},
+        call | {"type": "fail", "value": {"reason": "NO_QUORUM", "session": None}},
+    ]
+    assert acknowledged.check(history, TEST, finals).valid is is_valid
+
+
 # -- anything ----------------------------------------------------------------------------------------------------------
 
 
