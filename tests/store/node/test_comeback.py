@@ -131,8 +131,8 @@ async def test_without_a_listening_program_the_operator_is_warned():
         await until(lambda: verdict(views()).condition is Condition.OK)
 
 
-def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
-    """Restore a lease in virtual time, and return whether the node acts for its session again and reports that."""
+def node_with_a_session(incarnation=INCARNATION):
+    """Return a stand-in for a node, its `Comeback`, and the list of the sessions that are reported to its program."""
     rig = ReplicaRig()
     rig.do(REQUESTS.create("s", HOME, None, None, None))
     named = []
@@ -147,17 +147,22 @@ def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
         core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
     )
     server = CallbackServer(node, SimpleNamespace(on_assigned=True, assigned=named.extend))
+    return node, Comeback(node, server, named.append), named
+
+
+def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
+    """Restore a lease in virtual time, and return whether the node acts for its session again and reports that."""
+    node, comeback, named = node_with_a_session(incarnation)
 
     async def main():
-        comeback = Comeback(node, server, named.append)
         comeback.tick()
-        rig.owned.fence()
+        node.owned.fence()
         comeback.tick()
-        lease.may_act = keeps_lease
+        node.core.lease.may_act = keeps_lease
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
     asyncio.run(main())
-    assert bool(named) == ("s" in rig.owned)
+    assert bool(named) == ("s" in node.owned)
     return bool(named)
 
 
@@ -170,6 +175,23 @@ def test_a_session_comes_back_only_to_the_process_that_has_bound_it():
 def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are_reported():
     """The program would set its data path up for a client whom another node may take over at any moment."""
     assert not comes_back(keeps_lease=False)
+
+
+@pytest.mark.parametrize("obstacle", ["release", "no quorum"])
+async def test_a_decision_that_is_not_possible_yet_is_made_later(obstacle):
+    node, comeback, named = node_with_a_session()
+    node.owned.fence()
+    node.core.raft.has_quorum = obstacle != "no quorum"
+    if obstacle == "release":
+        node.owned.begin_release("s")
+    comeback.reconsider(node.machine.sessions["s"])
+    assert not named and "s" not in node.owned
+
+    node.core.raft.has_quorum = True
+    if obstacle == "release":
+        node.core.replica.end_giving_up("s")
+    await until(lambda: named)
+    assert "s" in node.owned
 
 
 async def test_only_unwanted_losses_count_as_fenced():

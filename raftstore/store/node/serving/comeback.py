@@ -27,7 +27,7 @@ from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.store.ownership.transitions import standing
 
-UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giving up when its lease came back
+UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giving up when it could have come back
 
 
 class Comeback:
@@ -40,6 +40,7 @@ class Comeback:
         self._assigned = assigned
         self._gaps_seen: int | None = None  # None before the first lease
         self._task: asyncio.Task[None] | None = None
+        self._postponed: dict[str, None] = {}  # sessions to reconsider. A timer runs while there are any.
         self._late: OrderedDict[str, int] = OrderedDict()  # the versions of bindings that the program has not accepted
 
     def tick(self) -> None:
@@ -63,12 +64,27 @@ class Comeback:
         elif reason == TTL_EXPIRED and self._server.follows_gaps() and self._may_act():
             for session_id, _ in lost:  # A renewal may have arrived late.
                 if record := living(self._node, session_id, self._node.node_id):
-                    self._name(record)
+                    self.reconsider(record)
 
     def reconsider(self, record: SessionRecord) -> None:
-        """Decide again about a session that is not being served, because a write has voided its queued detach."""
-        if self._may_act():
-            self._name(record)
+        """Decide again about a session that is not being served, as when a write has voided its queued detach.
+
+        The decision waits while the node is giving the session up, because that may fail, and while it has no quorum.
+        """
+        core = self._node.core
+        if not core.lease.may_act or core.is_stopping:
+            return  # The next lease starts over with all sessions.
+        if core.raft.has_quorum and self._name(record):
+            return
+        if not self._postponed:
+            asyncio.get_running_loop().call_later(UNDECIDED_AGAIN_S, self._reconsider_postponed)
+        self._postponed[record.session_id] = None
+
+    def _reconsider_postponed(self) -> None:
+        postponed, self._postponed = self._postponed, {}
+        for session_id in postponed:
+            if record := living(self._node, session_id, self._node.node_id):
+                self.reconsider(record)
 
     def cancel(self) -> None:
         """Stop reporting sessions."""
