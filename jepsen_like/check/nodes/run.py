@@ -41,6 +41,7 @@ class NodeCheck:
         self.asleep: set[str] = set()  # nodes that get no packets, because they are paused or about to be
         self.attaches = 0
         self._rng = random.Random(f"{seed}:moves")
+        self._first_login = asyncio.Lock()
         self._watches: dict[ProbedClient, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -130,7 +131,7 @@ class NodeCheck:
         """Attach a client at this node, or at a random one. Like a real client, it retries until it succeeds."""
 
         async def keep_trying() -> None:
-            while not await client.attach(to or self._rng.choice(self.awake())):  # noqa: ASYNC110 - a retry loop
+            while not await self._attach(client, to):  # noqa: ASYNC110 - a retry loop
                 await asyncio.sleep(ROUND_PAUSE_S)
             self._check_session_is_unique(client)
             client.is_attaching = False
@@ -139,6 +140,20 @@ class NodeCheck:
         if not client.is_attaching:
             client.is_attaching = True
             self.spawn(keep_trying())
+
+    async def _attach(self, client: ProbedClient, to: str | None) -> bool:
+        """Try once. The clients take turns until one of them has a session.
+
+        Of overlapping logins as one user, only the last may get an answer. It takes two to show a shared session.
+        """
+
+        async def attempt() -> bool:
+            return await client.attach(to or self._rng.choice(self.awake()))
+
+        async with self._first_login:
+            if not any(other.session_id for other in self.clients):
+                return await attempt()
+        return await attempt()
 
     def _check_session_is_unique(self, client: ProbedClient) -> None:
         """Clients that share a session would take it from each other, and a correct node would fail the check."""
