@@ -98,6 +98,7 @@ async def test_without_a_majority_the_file_applies_and_is_committed_later(runnin
     async with running() as site:
         await site.stop("vpn-2", "vpn-3")
         await until(lambda: site.nodes["vpn-1"].status()["leader"] is None)
+        await asyncio.sleep(10)  # This puts the virtual clock well ahead of the one that certificates go by.
         with monkeypatch.context() as patch:
             patch.setattr("raftstore.manage.certificates.revocation.REVOKE_RETRY_MAX_S", 0)
             told = await site.type("cert", "revoke", "alice", "vpn-2", "vpn-3")
@@ -126,6 +127,7 @@ async def test_without_a_majority_the_file_applies_and_is_committed_later(runnin
         assert await site.refusing("alice") == ["vpn-1"], "the cluster cannot undo a line of the file"
 
 
+@pytest.mark.real_clock  # The second revocation waits for the next second of the clock that certificates go by.
 async def test_other_changes_and_other_roles_leave_revocations_alone(running):
     async with running(1) as site:
         node = site.nodes["vpn-1"]

@@ -63,11 +63,10 @@ async def revoke_certificates(cluster: Cluster, names: Iterable[str], *, progres
     for name in names:
         certs.client_uri(config.cluster, name, certs.READ)  # This raises TransportError if the name is invalid.
     in_file = certs.read_revoked(config.ca_path)
-    if any(in_file.get(name) == int(time.time()) for name in names):
-        await asyncio.sleep(
-            1
-        )  # A certificate issued since then is valid from this very second, and must be revoked too.
-    now_s = int(time.time())
+    if any(in_file.get(name) == int(_now_s()) for name in names):
+        # A certificate issued since then is valid from this very second, and must be revoked too.
+        await asyncio.sleep(1)
+    now_s = int(_now_s())
     certs.add_revoked(config.ca_path, names, datetime.fromtimestamp(now_s, UTC))
     return await _share(cluster, dict.fromkeys(names, now_s), progress)
 
@@ -84,7 +83,7 @@ async def share_revocations(cluster: Cluster, names: Iterable[str] = (), *, prog
     found = read_revocations(ca_path)
     if found.problems:
         raise ProcedureError(f"{found.problems[0]}. Fix that first.")
-    now_s = time.time()
+    now_s = _now_s()
     dated = {name: math.ceil(before) for name, before in found.before.items() if 0 < before <= now_s}
     chosen = names or sorted(dated)
     lacking = [name for name in chosen if name not in dated]
@@ -118,7 +117,7 @@ async def revoked_for_issuing(cluster: Cluster, names: Iterable[str]) -> dict[st
     Certificates are usually backdated, so a revocation made on another machine would apply to them. A lying node can
     only delay the start of a certificate slightly.
     """
-    now_s = int(time.time())
+    now_s = int(_now_s())
     earliest = dict.fromkeys(names, 0)
     for answer in (await _ask(cluster, cluster.config.nodes)).values():
         for name, known in earliest.items():
@@ -127,6 +126,11 @@ async def revoked_for_issuing(cluster: Cluster, names: Iterable[str]) -> dict[st
             elif isinstance(answer, Forbidden):  # The caller is revoked, so it cannot learn who else is.
                 earliest[name] = max(known, now_s)
     return earliest
+
+
+def _now_s() -> float:
+    """Read the time as certificates do, because a new one is valid from the time of its name's revocation."""
+    return datetime.now(UTC).timestamp()
 
 
 def _listed(names: Iterable[str]) -> list[str]:
