@@ -48,6 +48,10 @@ class StallFaults(FaultBase):
 def _outlasts(process: Process, ms: int) -> bool:
     """Whether the process has a short lease with its full reserve, and a logged lease that lasts `ms` longer."""
     core = process.core
+    # Allowed by docs/reference/never-two.md, "The short lease": "It forgets its logged lease then, and also when it
+    # installs a snapshot." Such a lease is void at once, although its expiry stays in place until the next tick.
+    if core.lease.logged.early_ends != core.replica.early_ends:
+        return False
     short_lease_ms = core.replica.machine.params["short_lease_ms"]
     has_reserve = 0 < short_lease_ms // 2 < core.lease.remaining_ms()
     return bool(has_reserve and core.lease.logged.until_ns > core.clock.now_ns() + ms * MS)
