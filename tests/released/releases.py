@@ -19,6 +19,7 @@ RELEASES = [
     Release("c71e050"),  # Values and the short lease have changed its snapshots, and how a node ends its lease.
     Release("bda11cc", has_workers=True),  # Its snapshots and audit files have version 5.
     Release("50df361", has_new_data_format=False, has_workers=True),
+    Release("ecaf262", has_new_data_format=False, has_workers=True),
 ]
 
 ROLLING = [release for release in RELEASES if not release.needs_upgrade]
