@@ -13,6 +13,7 @@ import uvloop
 
 from raftstore.local import local_cluster
 from raftstore.system.clock import SystemClock
+from tests.plugins.virtual_clock.seeds import seeded_nodes
 
 LONG_S = 200
 WORK_S = 0.05
@@ -115,3 +116,14 @@ async def test_the_marker_gives_nodes_the_real_clock_and_uvloop():
         assert isinstance(nodes["vpn-1"]._bridge.loop, uvloop.Loop)
     before_s, now_s, after_s = time.perf_counter(), time.monotonic(), time.perf_counter()
     assert before_s <= now_s <= after_s
+
+
+async def test_nodes_get_their_election_timeouts_from_the_id_of_the_test(request):
+    async def incarnations():
+        async with local_cluster(3) as nodes:
+            return {node._runtime.incarnation for node in nodes.values()}
+
+    first, second = await incarnations(), await incarnations()
+    assert len(first | second) == 6
+    with seeded_nodes(request.node.nodeid):
+        assert await incarnations() == first

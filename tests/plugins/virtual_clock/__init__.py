@@ -6,6 +6,7 @@ no election and ends no lease, and a test that waits for a timeout is over at on
 - `clock.py` decides when time moves.
 - `patches.py` connects the standard library to it, and replaces uvloop with asyncio's loop.
 - `pacer.py` moves it while a test waits for a child process or in a blocking call.
+- `seeds.py` fixes the nodes' election timeouts.
 
 The clock restarts from the real time with each file, and wherever it changes within one. So tests that share running
 nodes through a fixture must all use the same clock.
@@ -14,12 +15,14 @@ nodes through a fixture must all use the same clock.
 from __future__ import annotations
 
 from collections.abc import Generator
+from contextlib import nullcontext
 
 import pytest
 
 from tests.plugins.virtual_clock import patches
 from tests.plugins.virtual_clock.clock import CLOCK
 from tests.plugins.virtual_clock.pacer import Pacer
+from tests.plugins.virtual_clock.seeds import seeded_nodes
 
 patches.install()
 
@@ -37,7 +40,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
         item.config.stash[PACER] = Pacer()
     CLOCK.skipped_ns = 0  # A certificate that is issued too far in the future would not be valid yet.
     try:
-        return (yield)
+        with seeded_nodes(item.nodeid) if is_virtual(item) else nullcontext():
+            return (yield)
     finally:
         if CLOCK.is_on and (nextitem is None or nextitem.path != item.path or not is_virtual(nextitem)):
             item.config.stash[PACER].stop()
