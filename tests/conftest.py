@@ -44,7 +44,8 @@ PROCESSES_MAX = 12  # More would not help, because the slowest file then determi
 # that only compute. If all processes waited at the same time, the CPUs would be idle.
 FIRST = (
     "places/test_image.py",
-    "jepsen_like/sim/test_mutants.py",
+    "released",
+    "jepsen_like/sim/test_fleet.py",
     "jepsen_like/runner/test_real.py",
     "store/admin/test_openapi.py",
     "jepsen_like/check/test_fixture.py",
@@ -70,6 +71,14 @@ QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
 # The tests of one file run in one process, because they may share fixtures. The tests in these files are distributed
 # individually.
 DEALT_OUT = ("sim/test_pinned_seeds.py",)
+DEPRECATIONS = ("DeprecationWarning", "PendingDeprecationWarning", "cryptography.utils.CryptographyDeprecationWarning")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Only report deprecations, because any new version of a dependency can add one. The checks in .ci fail on them."""
+    if not os.environ.get("RAFTSTORE_FAIL_DEPRECATED"):
+        for category in DEPRECATIONS:
+            config.addinivalue_line("filterwarnings", f"default::{category}")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -121,7 +121,7 @@ def test_the_code_names_only_files_that_exist() -> None:
 
 
 def test_the_page_of_the_models_lists_every_rule() -> None:
-    """This says nothing about the models. `docs/internals/model/check` checks those, and `.ci/run` starts it."""
+    """This says nothing about the models. `docs/internals/model/check` checks those, and `.ci/deep` starts it."""
     page = (ROOT / "docs/internals/model/README.md").read_text()
     listed = []
     for model, rules in re.findall(r"\| rule of `(\w+)\.tla`(.*?)(?:\n\n|\Z)", page, re.DOTALL):

@@ -13,7 +13,7 @@ from random import Random
 from jepsen_like.sim.plan import Moment, Plan
 from raftstore.config.tables import BALANCED, FLOATING, GATEWAY_LEASE_MS, GATEWAY_TIMING, MODES, SHARED
 
-STREAM = "gateways 67"  # This name keeps the regression seeds in `.ci/run` ordinary runs.
+STREAM = "gateways 67"  # This name keeps the pinned seeds ordinary runs.
 MODE_STREAM = "mode 1017612"  # This name keeps those seeds in the `shared` mode.
 DRAIN_STREAM = "drains 5"  # This name keeps the plain drains of those seeds.
 VARIED_DRAINS = 0.5  # the share of seeds in which operators also force drains, undo them, and do not wait

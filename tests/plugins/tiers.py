@@ -1,30 +1,32 @@
 """Decides which tests are quick, and runs only those unless more are asked for.
 
 A test is slow if it has the marker `slow` or `real_clock`, or if tests/expensive.txt lists it. Plain `pytest` leaves
-those out. It runs them if files or folders are named, or if `-m` selects them. So `pytest tests` runs all, and
-`pytest -m slow` runs the rest.
+those out. It runs them if files or folders are named, or if `-m` or `--part` selects them. So `pytest tests` runs all,
+and `pytest -m slow` runs the rest.
 """
 
 from __future__ import annotations
 
 import functools
 import re
-import zlib
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
 EXPENSIVE = ROOT / "tests" / "expensive.txt"
-TURNS = 3  # With --turn, one in this many of the tests that take turns runs.
 
 MARKED_AS_A_WHOLE = re.compile(r"^pytestmark = \[?pytest\.mark\.(slow|real_clock)\b", re.MULTILINE)
 
 
+def entries_of(file: Path) -> frozenset[str]:
+    """Read a list of tests. Each entry is a file, a test function, or one case of it."""
+    return frozenset(line for line in file.read_text().splitlines() if line and not line.startswith("#"))
+
+
 @functools.cache
 def expensive() -> frozenset[str]:
-    """The entries of the list. Each is a file, a test function, or one case of it."""
-    return frozenset(line for line in EXPENSIVE.read_text().splitlines() if line and not line.startswith("#"))
+    return entries_of(EXPENSIVE)
 
 
 def names_of(nodeid: str) -> set[str]:
@@ -37,20 +39,7 @@ def names_nothing(config: pytest.Config) -> bool:
 
 
 def leaves_out_slow(config: pytest.Config) -> bool:
-    return names_nothing(config) and not config.getoption("markexpr")
-
-
-def has_turn(item: pytest.Item, turn: int) -> bool:
-    return not item.get_closest_marker("takes_turns") or (zlib.crc32(item.nodeid.encode()) + turn) % TURNS == 0
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--turn",
-        metavar="NUMBER",
-        type=int,
-        help="Of the tests against releases before the last, run only the share that this number picks.",
-    )
+    return names_nothing(config) and not config.getoption("markexpr") and not config.getoption("part")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -69,8 +58,6 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if leaves_out_slow(config):
         items[:] = [item for item in items if not item.get_closest_marker("slow")]
-    if (turn := config.getoption("turn")) is not None:
-        items[:] = [item for item in items if has_turn(item, turn)]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -6,7 +6,6 @@ import pytest
 
 from tests.gateway.gate_rig import site  # noqa: F401
 from tests.released import trees
-from tests.released.releases import RELEASES
 
 TEST_TIMEOUT_S = 900  # Each test starts many processes one after the other, which is slow on a busy machine.
 
@@ -30,5 +29,3 @@ def pytest_make_parametrize_id(val):
 def pytest_itemcollected(item):
     item.add_marker(pytest.mark.real_clock)
     item.add_marker(pytest.mark.timeout(TEST_TIMEOUT_S))
-    if any(release.commit in item.name for release in RELEASES[:-1]):
-        item.add_marker(pytest.mark.takes_turns)

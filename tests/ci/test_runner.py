@@ -1,13 +1,13 @@
-"""deploy/release resumes where it has stopped, and fills dist/ only when every step has passed for the commit.
+"""The runner reuses exactly the results that are still valid, and fills dist/ only when every step has passed.
 
-The runner gets stub steps and a repository of its own here, so the real script needs no switch that skips its checks.
+The runner gets stub steps and a repository of its own here, so the real scripts need no switch that skips a check.
 """
 
 import fcntl
 import hashlib
+import json
 import os
 import re
-import runpy
 import shutil
 import signal
 import subprocess
@@ -20,25 +20,32 @@ import pytest
 
 pytestmark = pytest.mark.real_clock
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 ALL = ["build", "check", "deep", "other"]
 
 # Each step notes that it ran, and then does what the test has put into the file with its name.
 STUBS = """
-import os, sys
+import json, os, sys
 from pathlib import Path
-from release_runner import Step, main
+from checks.dist import release
+from checks.record import Record, Step
+from checks.runner import main
+from checks.source import Source
 
 def stub(name, script="", **options):
+    options |= json.loads(os.environ["OPTIONS"]).get(name, {})
     return Step(name, "a stub", f'echo {name} >>"$rig/ran"; source "$rig/{name}"; {script}', **options)
 
 steps = [
     stub("build", 'mkdir "$out/dist"; echo $commit >"$out/dist/package"'),
-    stub("check", 'test -e "$kept/build/dist/package"', needs=["build"], is_guest="GUESTS" in os.environ),
-    stub("deep", needs=["check"], is_guest="GUESTS" in os.environ),
-    stub("other", checks=[lambda: os.environ.get("OBSTACLE")], is_guest="GUESTS" in os.environ),
+    stub("check", 'test -e "$kept/build/dist/package"', needs=["build"]),
+    stub("deep", needs=["check"]),
+    stub("other", checks=[lambda: os.environ.get("OBSTACLE")]),
 ]
-sys.exit(main(Path.cwd(), steps, os.environ))
+if os.environ["SCRIPT"] == "release":
+    sys.exit(release(Path.cwd(), steps, os.environ, None))
+options = {"resumes": False, "fails_fast": True} if os.environ["SCRIPT"] == "run" else {}
+sys.exit(main("stub", None, Record(Source.working_tree(Path.cwd()), steps), os.environ, **options))
 """
 
 
@@ -48,7 +55,9 @@ class Rig:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.project = folder / "project"
-        self.environment = {**os.environ, "rig": str(folder), "PYTHONPATH": str(ROOT / "deploy"), "TMPDIR": str(folder)}
+        self.environment = {**os.environ, "rig": str(folder), "PYTHONPATH": str(ROOT / ".ci"), "TMPDIR": str(folder)}
+        self.script = "release"  # or "run" or "deep"
+        self.options = {"build": {"is_per_commit": True}}  # further fields of the steps
         self.output = ""
         (self.project / "dist").mkdir(parents=True)
         (self.project / "dist" / "previous").touch()
@@ -73,6 +82,7 @@ class Rig:
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         (self.folder / "ran").write_text("")
+        self.environment |= {"SCRIPT": self.script, "OPTIONS": json.dumps(self.options)}
         command = [sys.executable, "-c", STUBS, *arguments]
         return subprocess.Popen(
             command, cwd=self.project, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -97,7 +107,7 @@ class Rig:
             finally:
                 os.close(hold)
                 self.output = runner.communicate()[0]
-                with (self.project / "build" / "release" / "lock").open() as lock:
+                with (self.project / "build" / "checks" / "lock").open() as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX)  # The step holds it until it has ended.
 
     def outcome(self, name: str) -> str:
@@ -198,32 +208,76 @@ def test_a_second_run_is_refused_while_a_step_lives_even_if_its_runner_was_kille
     assert rig.run() == (0, ["check", "deep"])  # That `check` had passed before counts no longer.
 
 
-def test_only_guests_run_beside_each_other(rig: Rig) -> None:
+def test_only_steps_that_can_share_the_machine_run_beside_each_other(rig: Rig) -> None:
     def events() -> list[str]:
         return re.findall(r"^((?:===|---) \w+)", rig.output, re.MULTILINE)
 
     rig.run()
     assert events() == [f"{mark} {name}" for name in ALL for mark in ("===", "---")]
-    rig.environment["GUESTS"] = "yes"
+    rig.options = {name: {"shares_machine": True} for name in ["check", "deep", "other"]}
     rig.run(*ALL)
     assert events()[:6] == ["=== build", "--- build", "=== check", "--- check", "=== deep", "=== other"]
 
 
-def test_the_real_steps_are_valid_and_need_only_earlier_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(ROOT / "deploy")
-    needed: dict[str, set[str]] = {}
-    for step in runpy.run_path(str(ROOT / "deploy" / "release"))["STEPS"]:
-        subprocess.run(["bash", "-n", "-c", step.script], check=True)
-        assert step.name not in needed
-        assert set(step.needs) <= set(needed)
-        needed[step.name] = set(step.needs).union(*(needed[name] for name in step.needs))
-    assert all("tools" in names for name, names in needed.items() if name != "tools")
+def test_a_step_that_takes_too_long_has_failed(rig: Rig) -> None:
+    rig.options["other"] = {"timeout_s": 0}
+    rig.let(other="exec sleep infinity")
+    assert rig.run("other")[0] == 1
+    assert rig.outcome("other") == "FAILED: it took too long"
 
 
-@pytest.mark.parametrize("program", ["/no/such/python", "/bin/true"])
-def test_nothing_else_stands_in_for_the_newest_python(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(ROOT / "deploy")
-    monkeypatch.setenv("NEWEST_PYTHON", program)
-    script = runpy.run_path(str(ROOT / "deploy" / "release"))
-    assert program in script["newest_python"]()
-    assert f"3.11 to {script['NEWEST']}" in (ROOT / "README.md").read_text()
+def test_the_checks_of_a_change_reuse_nothing_and_stop_at_a_failure(rig: Rig) -> None:
+    rig.script = "run"
+    assert rig.run() == (0, ALL)
+    assert rig.run() == (0, ALL)
+    rig.let(check="false")
+    assert rig.run() == (1, ["build", "check"])
+    assert rig.outcome("other") == "not run"
+    assert rig.dist() == ["previous"]
+
+
+def test_a_result_is_valid_until_a_file_changes_that_the_step_or_what_it_needs_depends_on(rig: Rig) -> None:
+    rig.script = "deep"
+    rig.options = {
+        "build": {"ignores": ["*"]},
+        "check": {"ignores": ["*.md", "!recipe.md"]},
+        "deep": {"ignores": ["*"]},
+    }
+    assert rig.run() == (0, ALL)
+    (rig.project / "page.md").touch()
+    assert rig.run() == (0, ["other"])
+    recipe = rig.project / "recipe.md"
+    for change in (recipe.touch, lambda: recipe.write_text("new"), lambda: recipe.chmod(0o755), recipe.unlink):
+        change()
+        assert rig.run() == (0, ["check", "deep", "other"])
+    assert rig.run() == (0, [])
+    assert rig.run("--fresh") == (0, ALL)
+
+
+def test_a_reproducible_step_voids_no_result(rig: Rig) -> None:
+    rig.options["build"] = {"is_reproducible": True}
+    rig.run()
+    assert rig.run("build") == (0, ["build"])
+    assert rig.run() == (0, [])
+
+
+def test_steps_see_the_working_tree_as_it_was_at_the_start(rig: Rig) -> None:
+    rig.script = "deep"
+    (rig.project / "new file").write_text("before")
+    rig.let(build='echo after >"$rig/project/new file"', other='grep before "$source/new file"')
+    assert rig.run() == (0, ALL)
+    assert "with uncommitted changes" in rig.output
+    assert rig.git("status", "--porcelain") == '?? "new file"'
+    assert rig.run() == (1, ALL)
+
+
+def test_a_release_reuses_checks_of_the_same_files_but_builds_from_its_own_commit(rig: Rig) -> None:
+    rig.script = "deep"
+    (rig.project / "fix.py").touch()
+    rig.run()
+    rig.script = "release"
+    rig.run("--list")
+    assert rig.outcome("other") == "not run since its inputs changed"
+    rig.commit()
+    assert rig.run() == (0, ["build", "check", "deep"])
+    assert (rig.project / "dist" / "package").read_text().strip() == rig.git("rev-parse", "HEAD")

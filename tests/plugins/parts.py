@@ -1,0 +1,110 @@
+"""Divides all tests into parts. `pytest --part NAME` runs one, as does the step of that name in .ci/run or .ci/deep.
+
+.ci/run has the tests on the virtual clock, and those on the real clock that tests/real_clock.txt lists. The others
+belong to a step of .ci/deep, by their folder.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import pytest
+
+from tests.plugins.tiers import ROOT, entries_of, names_nothing, names_of
+from tests.released.releases import RELEASES
+
+QUICK = "quick"
+VIRTUAL_CLOCK = "virtual-clock"
+REAL_CLOCK = "real-clock"
+
+LIST = "tests/real_clock.txt"
+SEEDS = "jepsen_like/sim/test_pinned_seeds.py"
+
+# Each part with the beginnings of its tests' ids, below tests/. The first match counts.
+ON_ANY_CLOCK = {
+    "false-alarms": [f"{SEEDS}::test_a_seed_that_raised_a_false_alarm_passes"],
+    "pinned-seeds": [SEEDS],
+    "podman": ["places/test_image.py"],
+    "releases": ["released/"],
+    "systemd": ["systemd/"],
+}
+ON_THE_REAL_CLOCK = {
+    "store-tests": ["client/", "compat/", "config/", "integration/", "members/", "routing/", "store/", "system/"],
+    "gateway-tests": ["gateway/", "hook/", "wireguard/"],
+    "tool-tests": [
+        "ci/",
+        "cli/",
+        "doctor/",
+        "install/",
+        "manage/",
+        "page/",
+        "places/",
+        "plugins/",
+        "testing/",
+        "test_",
+    ],
+    "example-tests": ["examples/"],
+    "jepsen-tests": ["jepsen_like/"],
+}
+PARTS = [QUICK, VIRTUAL_CLOCK, REAL_CLOCK, *ON_ANY_CLOCK, *ON_THE_REAL_CLOCK]
+
+
+@functools.cache
+def listed() -> frozenset[str]:
+    return frozenset(entry.replace("LAST_RELEASE", RELEASES[-1].commit) for entry in entries_of(ROOT / LIST))
+
+
+def look_up(table: dict[str, list[str]], nodeid: str) -> str | None:
+    name = nodeid.removeprefix("tests/")
+    return next((part for part, beginnings in table.items() if name.startswith(tuple(beginnings))), None)
+
+
+def part_of(nodeid: str, markers: set[str]) -> str | None:
+    """Return the one part that has this test, or None if its folder is missing from the tables."""
+    if "real_clock" in markers and names_of(nodeid) & listed():
+        return REAL_CLOCK
+    if part := look_up(ON_ANY_CLOCK, nodeid):
+        return part
+    if "real_clock" in markers:
+        return look_up(ON_THE_REAL_CLOCK, nodeid)
+    return VIRTUAL_CLOCK if "slow" in markers else QUICK
+
+
+def all_files() -> list[str]:
+    return sorted(file.relative_to(ROOT).as_posix() for file in ROOT.glob("tests/**/test_*.py"))
+
+
+def files_of(part: str) -> list[str]:
+    """Return the files that can have tests of this part. Every process imports every file that it collects."""
+    if part == REAL_CLOCK:
+        return sorted({entry.partition("::")[0] for entry in listed()})
+    if part in (QUICK, VIRTUAL_CLOCK):
+        return [file for file in all_files() if not look_up(ON_ANY_CLOCK, file)]
+    beginnings = tuple(f"tests/{name.partition('::')[0]}" for name in (ON_ANY_CLOCK | ON_THE_REAL_CLOCK)[part])
+    return [file for file in all_files() if file.startswith(beginnings)]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", choices=PARTS, help="Run the tests of this step of .ci/run or .ci/deep.")
+
+
+def takes_whole_part(config: pytest.Config) -> bool:
+    return bool(config.getoption("part")) and names_nothing(config)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionstart(session: pytest.Session) -> None:
+    config = session.config
+    if takes_whole_part(config):
+        config.args = [str(ROOT / file) for file in files_of(config.getoption("part"))]
+
+
+@pytest.hookimpl(tryfirst=True)  # before -k leaves tests out
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if (part := config.getoption("part")) is None:
+        return
+    items[:] = [item for item in items if part_of(item.nodeid, {mark.name for mark in item.iter_markers()}) == part]
+    if part == REAL_CLOCK and takes_whole_part(config):
+        found = {name for item in items for name in names_of(item.nodeid)}
+        if stale := sorted(listed() - found):
+            raise pytest.UsageError(f"{LIST} names no test on the real clock with {', '.join(stale)}")
