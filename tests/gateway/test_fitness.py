@@ -157,6 +157,18 @@ async def test_a_half_installed_client_does_not_close_the_gate_for_the_others():
         assert not path.has_given_up
 
 
+async def test_a_session_is_renewed_while_its_repair_hangs_in_the_data_path():
+    """If it expired, its client would have to leave, and would keep the gate closed for all others."""
+    async with gateways(1, sessions={"ttl_default_ms": 8_000, "ttl_max_ms": 8_000}) as (path,):
+        path.may_carry.clear()
+        await change(path.node, {"client/alice": b"alice"})
+        await until(lambda: "alice" in path.busy)
+        before = await path.node.get("alice")
+        after = await until_session(path, "alice", lambda session: session != before)
+        assert after.expires_at_ms > before.expires_at_ms
+        assert path.node.owns("alice", before.epoch) and "alice" in path.busy
+
+
 async def test_a_data_path_that_is_busy_with_clients_does_not_hang():
     async with gateways(1) as (path,):
         await serve([path], "alice")

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import pytest
 
+from raftstore import SessionState
 from raftstore.gateway import standby
 from raftstore.gateway.standby import StandbyStage
 from raftstore.members import LEVEL_MAX
+from raftstore.protocol.gateway_names import ADDRESS
+from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.gateway.floating_rig import NAMES, holder, move_address
 from tests.gateway.standby_rig import site
-from tests.support.data_path import change, cut_off
+from tests.support.data_path import change, cut_off, until_session
 
 
 def has_endpoints(path):
@@ -42,6 +45,37 @@ async def test_a_client_whose_entry_has_not_settled_leaves_before_the_gate_opens
         assert sorted(successor.kernel) == sorted(name for name, _ in successor.called) == NAMES[1:]
 
 
+async def test_an_address_that_arrives_before_it_has_settled_is_announced_without_waiting_for_a_round():
+    """That happens at a gateway that has just started. All clients are cut off until the announcement."""
+    async with site() as (cloud, (first, *others)):
+        await until(lambda: all(map(has_endpoints, others)))
+        for path in others:
+            path.engine.table.settled_ns[ADDRESS] += 10**15
+        cut_off([first, *others], first)
+        successor = await until(lambda: next((path for path in others if path.node.owns(ADDRESS)), None))
+        await until(lambda: all(map(successor.node.owns, NAMES)))
+        assert cloud.at == first.node.node_id
+
+        successor.engine.reconciler._agenda.next_round = lambda *_: []
+        # The repairs that the takeover itself has triggered are over by then.
+        successor.engine.table.settled_ns[ADDRESS] = SystemClock.now_ns() + 2 * 10**9
+        await until(lambda: cloud.at == successor.node.node_id, "the address is announced")
+
+
+async def test_a_takeover_ends_the_session_of_a_warm_client_that_has_just_been_removed():
+    async with site() as (_, (first, *others)):
+        removed = NAMES[0]
+        await until(lambda: all(map(has_endpoints, others)))
+        first.may_release.clear()  # So the holder cannot end the session itself.
+        for path in others:
+            path.engine.standby.note_entry = lambda session_id: None  # The takeover comes before its next update.
+        await change(first.node, {f"client/{removed}": None})
+        cut_off([first, *others], first)
+        successor = await until(lambda: next((path for path in others if path.called), None))
+        ended = await until_session(successor, removed, lambda session: session.state is SessionState.TERMINATED)
+        assert (ended.owner, ended.reason) == (successor.node.node_id, "REMOVED")
+
+
 @pytest.mark.parametrize("cools", [True, False])
 async def test_in_a_planned_move_the_gate_opens_before_the_address_is_announced(cools):
     """That way no client waits for the warm ones to leave. If the fast path fails, they are released one by one."""
@@ -62,6 +96,25 @@ async def test_a_standby_follows_the_table():
     async with site() as (_, (first, second, _)):
         await change(first.node, {"client/c0": None, "client/c1": b"changed", "client/new": b"new"})
         await until(lambda: second.has_warm([*NAMES[1:], "new"]) and second.warm_clients["c1"].entry == b"changed")
+
+
+async def test_a_stream_of_removals_does_not_starve_a_new_warm_client():
+    async with site() as (_, (first, second, _)):
+        await until(lambda: has_endpoints(second))
+        remaining = list(NAMES)
+        cool = second.cool
+
+        async def cool_until_the_next_removal(session_ids):
+            await cool(session_ids)
+            if remaining and "new" not in second.warm_clients:
+                name = remaining.pop()
+                await change(first.node, {f"client/{name}": None})
+                await until(lambda: name not in second.engine.table.entries)
+
+        second.cool = cool_until_the_next_removal
+        await change(first.node, {f"client/{remaining.pop()}": None, "client/new": b"new"})
+        await until(lambda: "new" in second.warm_clients)
+        assert remaining, "it has waited until nobody was left to remove"
 
 
 @pytest.mark.parametrize("lacks", ["a gate", "the level"])

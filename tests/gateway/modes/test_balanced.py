@@ -77,6 +77,18 @@ async def test_a_proof_moves_a_client_immediately_and_is_used_once():
         assert second.next_step("alice", await second.node.get("alice")) is None
 
 
+async def test_a_fetch_consumes_its_proof_before_the_client_is_installed():
+    """Another gateway may fetch the client in between, and the old proof would pull it back."""
+    async with site() as (_, second, _):
+        sessions = second.engine.reconciler._sessions
+        async with sessions.lock("alice"):  # The installation waits for it.
+            second.listener.proofs["alice"] = AWAY
+            await until(lambda: second.node.owns("alice"))
+            await second.listener.has_looked()
+            assert "alice" not in second.installed
+            assert second.engine.mode.fetch_with(await second.node.get("alice")) is None
+
+
 async def test_hints_move_no_client_and_cause_one_round_of_handshakes_per_epoch():
     async with site() as paths:
         first, second, third = paths
