@@ -138,15 +138,25 @@ async def test_a_session_that_is_not_released_stays_with_its_owner() -> None:
         assert nodes["vpn-1"].owns("s")
 
 
-async def test_a_client_that_comes_back_during_its_release_does_not_spoil_the_move() -> None:
+@pytest.mark.parametrize("is_in_callback", [False, True])
+async def test_a_client_that_comes_back_during_its_release_does_not_spoil_the_move(is_in_callback: bool) -> None:
     """Its VPN has dropped it, so it connects again. A new binding would invalidate the version that the move names."""
     async with local_cluster(3) as nodes:
         owner = nodes["vpn-1"]
         session = await owner.attach("s", binding=HOME)
+        is_releasing = asyncio.Event()
+
+        async def come_back() -> Rejected:
+            await is_releasing.wait()
+            return await refusal(owner, timeout_ms=500)
+
+        # A separate rule refuses the callback's own calls, so only another task tests the wait in `attach`.
+        call = come_back() if is_in_callback else asyncio.create_task(come_back())
         refusals: list[Rejected] = []
 
         async def release(session: Session) -> None:
-            refusals.append(await refusal(owner, timeout_ms=500))
+            is_releasing.set()
+            refusals.append(await call)
 
         owner.on_release(release)
         moved = await owner.migrate("s", expected_version=session.state_version, to="vpn-2", timeout_ms=PATIENCE_MS)
@@ -154,6 +164,25 @@ async def test_a_client_that_comes_back_during_its_release_does_not_spoil_the_mo
         assert [(refused.reason, bool(refused.retry_after_ms)) for refused in refusals] == [
             (Reason.SESSION_FROZEN, True)
         ]
+
+
+async def test_a_call_keeps_waiting_for_its_turn_if_a_timer_fires_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the node's clock says when the call has timed out."""
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        turns = node._runtime.turns
+        take = turns.take
+        waits: list[float] = []
+
+        def take_with_a_fast_timer(session_id: str, within_s: float, nonce: int | None) -> Any:
+            waits.append(within_s)
+            return take(session_id, within_s / 2, nonce)
+
+        async with take("s"):
+            monkeypatch.setattr(turns, "take", take_with_a_fast_timer)
+            call = asyncio.create_task(node.attach("s", binding=HOME, timeout_ms=2_000))
+            await until(lambda: len(waits) > 1 or call.done())
+        assert (await call).binding == HOME
 
 
 async def test_a_lost_owner_keeps_the_session_until_its_lease_has_ended() -> None:

@@ -7,6 +7,7 @@ import pytest
 from raftstore import Binding, OutcomeUnknown, Reason, Rejected, Session, local_cluster
 from raftstore.client.reading import raise_outcome
 from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.moves.fetch import Fetch
 from raftstore.store.node.moves.hand_over import hand_over
 from raftstore.testing.waiting import until
 
@@ -134,6 +135,28 @@ async def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
         assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, owner.node_id)
 
 
+@pytest.mark.parametrize(("is_overtaken", "error"), [(True, Rejected), (False, OutcomeUnknown)])
+async def test_a_call_that_cannot_outwait_its_request_is_refused_if_that_becomes_void(is_overtaken, error, monkeypatch):
+    """The owner is silent, and the log does not pass the request's deadline in time."""
+    is_waiting = asyncio.Event()
+
+    async def wait_forever(self, time_ms):
+        is_waiting.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Fetch, "_let_log_pass", wait_forever)
+    async with local_cluster(3, timing=CALM) as nodes:
+        owner, other, _ = nodes.values()
+        await owner.create("s", binding=address(1))
+        owner._runtime.core.exchange.on_hand_over = lambda *request: None
+        call = asyncio.create_task(other.attach("s", binding=address(7), nonce=7, timeout_ms=1_000))
+        await until(is_waiting.is_set)
+        if is_overtaken:
+            await attach(owner, "s", 8)
+        with pytest.raises(error):
+            await call
+
+
 async def test_a_node_that_has_missed_events_does_not_claim_that_a_silent_owner_did_nothing():
     """A snapshot does not show whether the session was frozen in between."""
     async with local_cluster(3, timing=CALM) as nodes:
@@ -158,6 +181,25 @@ async def test_an_owner_does_not_obey_a_request_for_another_epoch():
         again = await owner.create("s", binding=address(1), expected_version=2)
         answer = await owner._bridge.run(hand_over(owner._runtime, "vpn-2", HandOverRequest("s", 5, epoch=1)))
         assert answer.reason == Reason.SESSION_FROZEN and await owner.get("s") == again
+
+
+async def test_an_owner_releases_nothing_for_an_expired_request_that_follows_a_delayed_entry():
+    """A partition delays both, and the entry sets the owner's estimate of cluster time back."""
+
+    async def ask_late(runtime):
+        clock = runtime.core.cluster_clock
+        sent_ms = clock.now_ms() - 2_000
+        clock.anchor(sent_ms)
+        return await hand_over(runtime, "vpn-2", HandOverRequest("s", 5, deadline_ms=sent_ms + 1_000))
+
+    async with local_cluster(3, timing=CALM) as nodes:
+        owner, released = nodes["vpn-1"], []
+        owner.on_release(released.append)
+        await owner.create("s", binding=address(1))
+        await until(lambda: owner.status()["cluster_time_ms"] > 2_000)
+        answer = await owner._bridge.run(ask_late(owner._runtime))
+        assert answer.reason == Reason.REQUEST_EXPIRED
+        assert not released
 
 
 @pytest.mark.plain

@@ -57,6 +57,28 @@ async def test_the_sessions_that_are_still_here_come_back_and_no_others():
         assert node.status()["sessions_unserved"] == 0 and node.explain("stays")["unserved"] is None
 
 
+@pytest.mark.plain
+async def test_a_session_that_is_bound_just_before_the_lease_returns_is_reported():
+    """`owns` was false when its caller got the answer, so the program has not begun to serve it."""
+    async with local_cluster(3, timing=SHORT_LEASE) as nodes:
+        node = a_follower(nodes)
+        core, named = node._runtime.core, []
+        node.on_assigned(named.append)
+        session = await node.create("s", binding=HOME)
+        extend = core.lease._extend
+
+        def bind_first(until_ns):
+            if until_ns > core.clock.now_ns():
+                del core.lease._extend
+                core.replica.confirm(core.replica.machine.sessions["s"])
+            extend(until_ns)
+
+        async with outage(node, nodes):
+            core.lease._extend = bind_first
+        await until(lambda: named, "the session is reported")
+        assert named == [session] and node.owns("s")
+
+
 async def test_a_session_that_waits_to_be_resumed_is_reported_again():
     """The program could not resume it when it arrived."""
     async with local_cluster(3, timing=SHORT_LEASE, sessions={"freeze_timeout_ms": 60_000}) as nodes:

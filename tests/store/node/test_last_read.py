@@ -8,6 +8,7 @@ from raftstore import Reason, Rejected, SessionHost, Unavailable, local_cluster
 from tests.support.virtual_cluster import BINDING
 
 pytestmark = pytest.mark.usefixtures("without_tls")
+TIMEOUT_MS = 2_000
 SETTINGS = {"sessions": {"freeze_timeout_ms": 600_000}, "timing": {"lease_ttl_ms": 10_000}}
 
 
@@ -30,7 +31,7 @@ def let_later_reads_time_out(node):
 
 
 @pytest.mark.parametrize("call", ["attach", "login"])
-async def test_the_refusal_names_the_obstacle(call):
+async def test_the_refusal_names_the_obstacle_and_does_not_come_before_the_deadline(call):
     async with local_cluster(3, **SETTINGS) as nodes:
         first, second, third = nodes.values()
         second.on_assigned(lambda session: None)
@@ -38,6 +39,9 @@ async def test_the_refusal_names_the_obstacle(call):
         await first.create("s", binding=BINDING)
         await first.migrate("s", expected_version=1, to="vpn-2")
         let_later_reads_time_out(third)
+        clock = third._runtime.clock
+        deadline_ns = clock.now_ns() + TIMEOUT_MS * 1_000_000
         with pytest.raises(Rejected) as refused:
-            await bind("s", binding=BINDING, timeout_ms=2_000)
+            await bind("s", binding=BINDING, timeout_ms=TIMEOUT_MS)
         assert refused.value.reason is Reason.OWNER_STILL_LIVE
+        assert clock.now_ns() >= deadline_ns

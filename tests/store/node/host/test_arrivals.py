@@ -14,6 +14,7 @@ from tests.store.node.host.rig import (
     PATIENCE_MS,
     SHORT_LEASE,
     Server,
+    address,
     both_hosts,
     cut_off,
     is_in_state,
@@ -88,3 +89,21 @@ async def test_an_arrival_that_the_program_never_gets_does_not_lift_a_veto(is_wo
                 await server.reconnect(counter=counter)
             assert failure.value.reason is Reason.NOT_RELEASED
         assert set(released) == {handle}
+
+
+async def test_a_session_arrives_if_its_close_loses_to_a_reconnect_that_has_timed_out():
+    async with servers(1, reaches_clients=True) as (server,):
+        old = await server.login()
+        roamed = address()
+        with held(server, ops.reconnect) as reconnects:
+            reconnect = asyncio.create_task(server.reconnect(binding=roamed, counter=1, timeout_ms=1_000))
+            await reconnects.wait()
+            ticket = reconnects.tickets.pop()
+        with held(server, ops.detach) as detaches:
+            close = asyncio.create_task(old.close())
+            await detaches.wait()
+            server.node._call(lambda runtime: runtime.submit(ticket))
+            with pytest.raises(OutcomeUnknown):  # It gets no handle while the detach is undecided.
+                await reconnect
+        await close
+        assert (await server.arrival()).session.binding == roamed

@@ -6,6 +6,7 @@ import base64
 import pytest
 
 from raftstore import InvalidArgument, SessionState, WorkerHost
+from raftstore.store.node.host.handles import REPLACED
 from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import bare
@@ -152,6 +153,28 @@ async def test_a_veto_shows_in_the_status_until_the_release_succeeds(is_worker, 
         await until(lambda: "OSError: the peer is still there" in caplog.text)
         is_busy = False
         assert await server.reconnect(counter=1) and not server.node.status()["unreleased"]
+
+
+async def test_a_release_that_fails_after_its_caller_has_stopped_waiting_is_reported(caplog):
+    may_fail = asyncio.Event()
+
+    async def on_release(handle):
+        await may_fail.wait()
+        raise OSError("the peer is still there")
+
+    async def release_impatiently(bindings):
+        bindings.end("alice", REPLACED)
+        async with asyncio.timeout(0.1):
+            await bindings.unreleased.release("alice")
+
+    async with servers(1, on_release=on_release) as (server,):
+        await server.login()
+        with pytest.raises(TimeoutError):
+            await server.node._bridge.run(release_impatiently(server.node._runtime.bindings))
+        may_fail.set()
+        [unreleased] = await until(lambda: server.node.status()["unreleased"], "the status shows the failure")
+        assert "the peer is still there" in unreleased["problem"]
+        assert "keeps session alice" in caplog.text
 
 
 async def test_an_empty_problem_is_a_veto_and_the_log_says_to_omit_it(caplog):
