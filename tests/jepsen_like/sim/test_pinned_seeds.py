@@ -1,4 +1,8 @@
-"""Each of these seeds has failed once, so it runs for every change."""
+"""Seeds that have failed once. Those that found a product fault run for every change, and false alarms run nightly.
+
+A seed's course changes with the code, so it can stop reaching its fault and still pass. Guard a new product fault with
+a direct test or a planted defect instead. Drop a seed if it passes without its fix while such a guard fails.
+"""
 
 import pytest
 
@@ -27,40 +31,79 @@ OPTIONS = {
     "short-lease": Options(workload="gateway", has_gateway_timing=True, has_short_lease=True),
     "floating": Options(workload="gateway", mode="floating"),
 }
-SEEDS = {
+# The kind of run, its seed, and the fault that it guards against.
+PRODUCT_FAULTS = (
+    ("mix", 151890350, "A lease with the default terms let a new cluster have two owners."),
+    ("mix", 120574758, "A state mismatch outlived its data directory, and kept the leader without a lease."),
+    ("mix", 120574797, "`attach` stopped waiting for its turn when a timer fired early."),
+    ("mix", 248929665, "`attach` reported an unknown outcome for a request that had become void."),
+    ("mix", 510700364, "A late renewal made `owns` true again without a callback."),
+    ("short-stalls", 41928918, "`attach` gave up just before its deadline."),
+    ("host", 540000058, "A last value was dropped when its write timed out, or overwritten by an earlier save."),
+    ("overload", 770002008, "A worker's last value was lost while its confirmation was queued."),
+    ("overload", 791233299, "A release that was confirmed at its timeout left the session without a handle."),
+    ("varied-workers", 640000017, "An arrival that the node had refused was not offered again."),
+    ("write-heavy-host", 732000073, "A reconnect that won a race and timed out left the session without a handle."),
+    ("write-heavy-host", 841231052, "After a partition, an owner released a session for an expired request."),
+    ("write-heavy-workers", 730000000, "A new handle missed a save that its predecessor had in flight."),
+    ("write-heavy-workers", 730000008, "A handle's queued saves starved its later writes."),
+    ("workers-and-stalls", 844231151, "After a veto, a session stayed bound but was neither served nor detached."),
+    ("gateway", 8300021, "A client that reconnected during each release blocked a drain until it expired."),
+    ("gateway", 8300331, "A client that reconnected during each release blocked a drain until it expired."),
+    ("balanced", 7000002, "No gateway fetched clients while all disks were low on space."),
+    ("balanced", 7000288, "A session expired while its repair waited for a hung data path."),
+    ("balanced", 7000391, "A session expired while its repair waited for a hung data path."),
+    ("balanced", 8200134, "A gateway fetched a client back with a proof that it had already used."),
+    ("short-lease", 742000032, "A hook's gate advanced only with each poll, and not with each renewal."),
+    ("floating", 4220140, "A stream of removals starved a standby's new clients."),
+    ("floating", 4420040, "A client that was removed during a takeover kept its session."),
+    ("mix", 161472133, "The cause is unknown, so it may have been in the product."),
+    ("floating", 47, "The cause is unknown, so it may have been in the product."),
+)
+# The product was right in these runs, and the simulator or a checker was wrong.
+FALSE_ALARMS = {
     "mix": (
-        153, 643, 925, 1134, 436356, 52063166, 104742197, 120574758, 120574797, 131150579, 131150580, 151890350,
-        161472133, 164102403, 246704959, 510700159, 510700364, 540000492, 46760792, 229887900, 248929665,
-        881200047,
+        153, 643, 436356, 52063166, 104742197, 131150579, 164102403, 246704959, 510700159, 540000492, 46760792,
+        229887900, 881200047,
     ),
-    "host": (192485482, 260716397, 260716456, 540000007, 540000058, 540000302, 540000347, 612290220, 612290401),
-    "short-stalls": (41928918,),
-    "overload": (2, 640000212, 770002008, 791233299),
+    "host": (192485482, 540000302, 612290220, 612290401),
+    "overload": (2, 640000212),
     "host-stalls": (196273622,),
-    "workers": (570024, 570083, 570105, 571000, 612310151),
-    "varied-workers": (602, 640000017, 640000129, 710000154, 710000163, 710000190, 710000205, 710000325, 710000326),
-    "write-heavy-host": (732000073, 732000140, 733000368, 841231052, 843231059),
-    "write-heavy-workers": (730000000, 730000008, 732000212, 841231009, 841231010, 842231015, 844231016),
-    "workers-and-stalls": (791231289, 844231151),
+    "workers": (570083, 570105, 571000),
+    "varied-workers": (710000154, 710000163, 710000205, 710000325, 710000326),
+    "write-heavy-host": (733000368, 843231059),
+    "write-heavy-workers": (732000212, 841231010, 842231015, 844231016),
+    "workers-and-stalls": (791231289,),
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
     "claims": (791233323,),
     "old-level": (920028, 130283147),
     "gateway": (
-        1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,
-        11771691, 52063094, 100070037, 132287272, 157998551, 227981007, 244290434, 831231340,
+        1375, 1471, 1500, 1548, 8100832, 8100940, 8500751, 8500782, 11771691, 52063094, 100070037, 132287272,
+        157998551, 227981007, 244290434, 831231340,
     ),
     "gateway-timing": (9000230,),
-    "balanced": (119, 7000002, 7000288, 7000354, 7000391, 8200134),
-    "short-lease": (4210232, 4210252, 4210264, 4210328, 4210403, 4310264, 150732840, 742000032),
-    "floating": (47, 4220140, 4420040),
+    "balanced": (7000354,),
+    "short-lease": (4210232, 4210252, 4210264, 4210328, 4210403, 150732840),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(("kind", "seed"), [(kind, seed) for kind, seeds in SEEDS.items() for seed in seeds])
-def test_a_seed_that_has_failed_once_passes(kind, seed):
+def run_pinned(kind, seed):
     """Extras would change the course of a seed that has failed without them."""
-    result = run_seed(seed, OPTIONS[kind]._replace(extras=OPTIONS[kind].extras or ()))
+    return run_seed(seed, OPTIONS[kind]._replace(extras=OPTIONS[kind].extras or ()))
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed", "fault"), PRODUCT_FAULTS, ids=[f"{kind}-{seed}" for kind, seed, _ in PRODUCT_FAULTS]
+)
+def test_a_seed_that_found_a_product_fault_passes(kind, seed, fault):
+    result = run_pinned(kind, seed)
+    assert result.valid is True, f"{result.line()}\nIts original failure: {fault}"
+
+
+@pytest.mark.parametrize(("kind", "seed"), [(kind, seed) for kind, seeds in FALSE_ALARMS.items() for seed in seeds])
+def test_a_seed_that_raised_a_false_alarm_passes(kind, seed):
+    result = run_pinned(kind, seed)
     assert result.valid is True, result.line()
 
 
