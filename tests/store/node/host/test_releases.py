@@ -6,6 +6,7 @@ import base64
 import pytest
 
 from raftstore import InvalidArgument, SessionState, WorkerHost
+from raftstore.client.worker.held import HeldHandles
 from raftstore.store.node.host.handles import REPLACED
 from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
@@ -175,6 +176,24 @@ async def test_a_release_that_fails_after_its_caller_has_stopped_waiting_is_repo
         [unreleased] = await until(lambda: server.node.status()["unreleased"], "the status shows the failure")
         assert "the peer is still there" in unreleased["problem"]
         assert "keeps session alice" in caplog.text
+
+
+async def test_a_worker_does_not_retry_a_failed_release_once_the_session_has_a_new_handle(monkeypatch):
+    """The retry could tear down the new binding. The node's `forget` event may come too late to prevent it."""
+    monkeypatch.setattr(HeldHandles, "forget", lambda self, link, number: None)
+    released = []
+
+    def on_release(handle):
+        released.append(handle)
+        if handle is old:
+            raise OSError("the peer is still there")
+
+    async with servers(1, on_release=on_release, is_worker=True, reaches_clients=True) as (server,):
+        old = await server.login()
+        server.node._call(lambda _: lose_all(server))
+        new = await server.arrival()
+        released.clear()
+    assert released == [new]
 
 
 async def test_an_empty_problem_is_a_veto_and_the_log_says_to_omit_it(caplog):
