@@ -74,6 +74,14 @@ class ThrownOut(NamedTuple):
     released: str
 
 
+class Omission(NamedTuple):
+    """Two successive lists of a hook, between these times, lacked a client that it had acquired."""
+
+    client: str
+    begin_ns: int
+    end_ns: int
+
+
 class Account:
     """Everything that is known about the data path of one gateway."""
 
@@ -111,6 +119,9 @@ class Account:
         self._gone: set[tuple[str, str]] = set()
         self._last_release = (0, "")  # when the last `release` call ended, and its client
         self._excused: set[str] = set()
+        self._hook_listed_ns = 0  # when a hook's last successful `list` was requested
+        self._omissions: list[Omission] = []
+        self._unlisted_ns: dict[str, int] = {}  # the clients that a hook's last list lacked, and when it was requested
 
     # --- what comes in ------------------------------------------------------------------------------------------------
     def take(self, note: Note) -> None:
@@ -132,6 +143,8 @@ class Account:
                 self.blocked[note["text"]] += 1
             case "listed":
                 self._listed(set(note["clients"]), note["asked"], note["at"])
+            case "connections":
+                self._hook_listed(set(note["clients"]), note["asked"], note["at"])
             case "tick":
                 self.tick = note
                 self.owned_ns |= dict.fromkeys(note["owns"].items(), note["at"])
@@ -237,6 +250,14 @@ class Account:
         for client in self._released_ns.keys() - clients:
             self._miss(client, ENDPOINTS, asked_ns)
 
+    def _hook_listed(self, clients: set[str], asked_ns: int, answered_ns: int) -> None:
+        self.successes["list"] += 1
+        self._hook_listed_ns = asked_ns
+        missing = self._carried_ns.keys() - clients
+        for client in missing & self._unlisted_ns.keys():
+            self._omissions.append(Omission(client, self._unlisted_ns[client], answered_ns))
+        self._unlisted_ns = dict.fromkeys(missing, asked_ns)
+
     def _released_since(self, since_ns: int) -> str | None:
         """Return a client whose release was in flight at some moment after this time."""
         ended_ns, last = self._last_release
@@ -308,6 +329,13 @@ class Account:
         is_in = self._carried_ns.get(client, 0) > self._began_ns or ("carry", client) in self.calls
         return is_in and self.tick["has_lease"] and self.tick["at"] > since_ns
 
+    def proven_omissions(self) -> Iterator[Omission]:
+        """Yield the omissions during all of which a witness shows the client in the VPN."""
+        for omission in self._omissions:
+            spans = self._spans.get(omission.client, ())
+            if any(span.first_answered <= omission.begin_ns and omission.end_ns <= span.last_asked for span in spans):
+                yield omission
+
     def was_probed(self, clients: Iterable[str], since_ns: int) -> bool:
         """Return whether the probe, if there is one, was asked about all these clients after this time."""
         return not self.has_probe or all(self._probed_ns.get(client, 0) > since_ns for client in clients)
@@ -315,6 +343,10 @@ class Account:
     def was_shut(self, at_ns: int) -> bool:
         """Return whether the gate was not known to be open at this time."""
         return not any(opened_ns <= at_ns < shut_ns for opened_ns, shut_ns in self._open)
+
+    def has_hook_listed(self, clients: Iterable[str], since_ns: int) -> bool:
+        """Return False until a list from after this time has all of these clients that the hook has acquired."""
+        return self._hook_listed_ns > since_ns and self._unlisted_ns.keys().isdisjoint(clients)
 
     def was_listed(self, since_ns: int) -> bool:
         """Return whether an `endpoints` call that started after this time has returned."""

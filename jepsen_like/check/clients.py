@@ -1,15 +1,23 @@
 """Adds, moves and removes clients. Each method makes one attempt, and raises RaftstoreError if that fails.
 
-Every request names the version it is based on, so one that was queued at a paused node cannot undo a later one.
+Every request names its version or epoch, so one that was queued at a paused node cannot undo a later one.
 """
 
 from __future__ import annotations
+
+import itertools
 
 from jepsen_like.check.gateways import Gateways
 from raftstore import Binding, RaftstoreError, Reason, Rejected, Session, SessionState
 from raftstore.client import Client
 
-ARRIVED = Binding("check", "udp", "127.0.0.1:9")  # the apparent address of a hook's clients
+REMOTE = "127.0.0.1:9"  # the apparent address of a hook's clients
+LOGIN_TIMEOUT_MS = 2_000
+
+
+def is_connection_at(node: str, binding: Binding) -> bool:
+    """Return whether a client has logged in at this gateway with this binding."""
+    return binding.transport_id.startswith(f"{node}-")
 
 
 class BaseClients:
@@ -56,30 +64,41 @@ class TableClients(BaseClients):
 
 
 class HookClients(BaseClients):
-    """The clients of a hook. No VPN admits them, so each one arrives at one gateway and is moved to another.
+    """The clients of a hook. They log in by `attach`, and `hook_process.py` then connects them."""
 
-    The second gateway calls `acquire` under the same locks as in production.
-    """
+    def __init__(self, gateways: Gateways) -> None:
+        super().__init__(gateways)
+        self._numbers = itertools.count(1)
 
     async def arrive(self, client: str, turn: int) -> None:
-        """Connect a client that no gateway serves. `turn` chooses among the gateways."""
+        """Connect a client at the owner of its session. If that is out of reach, `turn` chooses among the gateways."""
         session = await self.session(client)
-        is_new = session is None or session.state is SessionState.TERMINATED
-        version = None if session is None else session.state_version
-        async with self._api(None if session is None or is_new else session.owner) as api:
-            if version is None or is_new:
-                session = await api.create(client, binding=ARRIVED, expected_version=version)
-            else:
-                session = await api.reattach(client, expected_version=version, binding=ARRIVED)
-        others = [node for node in self._gateways.reachable() if node != session.owner]
-        if others:
-            await self.move(client, others[turn % len(others)])
+        reachable = self._gateways.reachable()
+        if not reachable:
+            raise RaftstoreError("every node is down, paused or cut off")
+        node = reachable[turn % len(reachable)]
+        if session is None or session.state is SessionState.TERMINATED:
+            async with self._api(node) as api:  # An `attach` that was queued could revive a removed client.
+                session = await api.create(client, expected_version=None if session is None else session.state_version)
+        await self._attach(session, session.owner if session.owner in reachable else node)
+
+    async def log_in(self, client: str, node: str | None = None) -> None:
+        """Let a client that has a session log in again, by default at its owner."""
+        if session := await self.session(client):
+            await self._attach(session, node or session.owner)
+
+    async def _attach(self, session: Session, node: str) -> None:
+        binding = Binding(f"{node}-{next(self._numbers)}", "udp", REMOTE)
+        async with self._api(node) as api:
+            await api.attach(
+                session.session_id, binding=binding, expected_epoch=session.epoch, timeout_ms=LOGIN_TIMEOUT_MS
+            )
 
     async def end(self, client: str) -> None:
         """Terminate the client's session as an operator would, through any node."""
         session = await self.session(client)
         async with self._api() as api:
             if session is None:  # A terminated session makes the cluster reject a `create` that is still in flight.
-                session = await api.create(client, binding=ARRIVED)
+                session = await api.create(client, binding=Binding("check", "udp", REMOTE))
             if session.state is not SessionState.TERMINATED:
                 await api.terminate(client, expected_version=session.state_version, operator=True)

@@ -107,8 +107,12 @@ class FaultInjector:
         for node in self._gateways.node_ids:
             await self.end(node)
 
+    def isolated(self) -> list[str]:
+        """Return the nodes that are cut off now."""
+        return [fault.node for fault in self.done if fault.kind == CUT_OFF and fault.end_ns is None]
+
     async def _cut(self) -> None:
-        alone = [fault.node for fault in self.done if fault.kind == CUT_OFF and fault.end_ns is None]
+        alone = self.isolated()
         await self._gateways.cut({(a, b) for a, b in both_ways(alone, self._gateways.node_ids) if a != b})
 
     def _begin(self, kind: str, node: str) -> None:

@@ -13,9 +13,10 @@ from jepsen_like.checkers import dual_owner
 TWO = "two gateways served one client"
 REMOVED = "a removed client was served"
 LINGERED = "a client was served after its release"
+UNLISTED = "a hook's list omitted a client"
 UNSERVED = "a client was not served in the end"
 REFUSED = "a call that the API allows has failed"
-KINDS = (TWO, REMOVED, LINGERED, UNSERVED, REFUSED)  # most severe first
+KINDS = (TWO, REMOVED, LINGERED, UNLISTED, UNSERVED, REFUSED)  # most severe first
 
 # After a removal, the gate opens for a new lease only once the client has left, so one lease would be enough.
 REMOVAL_LEASES = 2
@@ -57,7 +58,13 @@ class Judge:
     def findings(self, clients: Sequence[str]) -> list[Finding]:
         """Return the violations that no later event can undo."""
         two = [finding for client in clients for finding in self._two_gateways(client)]
-        return [*two, *self._served_after_removal(), *self._served_after_release(clients), *self._refused_calls()]
+        return [
+            *two,
+            *self._served_after_removal(),
+            *self._served_after_release(clients),
+            *self._omissions(),
+            *self._refused_calls(),
+        ]
 
     def _two_gateways(self, client: str) -> Iterator[Finding]:
         sights = [sight for account in self._accounts.values() for sight in account.sights(client)]
@@ -92,6 +99,12 @@ class Judge:
                     late = f"{_ms(asked_ns - released_ns)} after `release` returned"
                     sentence = f"{client} was {served} by {node} {late}, according to {witness}"
                     yield Finding(LINGERED, client, asked_ns, sentence, self._hint(node, client, asked_ns))
+
+    def _omissions(self) -> Iterator[Finding]:
+        for node, account in self._accounts.items():
+            for client, _, at_ns in account.proven_omissions():
+                sentence = f"{client} was in the VPN of {node}, but two successive lists did not show it as `up`"
+                yield Finding(UNLISTED, client, at_ns, sentence, hints.FOR_UNLISTED)
 
     def _refused_calls(self) -> Iterator[Finding]:
         for node, account in self._accounts.items():

@@ -16,6 +16,10 @@ FOR_REFUSAL = {
     ),
     "release": "`release` is not idempotent. It may be called for an absent client, and must succeed.",
 }
+FOR_UNLISTED = (
+    "`list` must print every connection that can pass packets, also that of an idle client which `acquire` has let in. "
+    "Otherwise the node detaches its session, and disconnects it."
+)
 _STEPS_OF_TWO_CARRIES = 9  # One of them may have been repeated.
 
 
@@ -90,6 +94,8 @@ def _for_lingering(
         f"`release` at {account.node} returned while {client} was still served. It must wait until packets have "
         "stopped, and raise an error if it cannot remove the client."
     )
+    if account.successes["reset"]:  # Only a hook has that call.
+        hint += " It must stop every connection of `session_id`, and not only the one that the binding names."
     if is_removed and account.successes["endpoints"]:
         hint += " The client had been removed, so `self.clients` no longer had its entry. Does `release` need that?"
     if is_changed:

@@ -10,18 +10,22 @@ processes of a machine share. Each note has its kind in `f` and its time in `at`
     refused                       An extra call of `what` for `client` failed repeatedly: `text`.
     blocked                       The user's code blocks the event loop, in the lines `text`.
     listed                        What `endpoints` returned: `clients`, and when it was `asked`.
+    connections                   The same for the clients that a hook's `list` has shown as `up`.
     tick                          The process is alive: `has_lease`, `why_not`, and the epochs that it `owns`.
     failed, gave-up               The process exits because its gateway could not start or has stopped: `text`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
+from jepsen_like.check.user_code import explain
 from raftstore.system.clock import SystemClock
 
 Note = dict[str, Any]
@@ -44,6 +48,22 @@ class JournalWriter:
 
     def note(self, f: str, **fields: Any) -> None:
         os.write(self._descriptor, json.dumps({"f": f, "at": now_ns(), **fields}).encode() + b"\n")
+
+
+@contextlib.contextmanager
+def noted_call(
+    journal: JournalWriter, what: str, client: object, session: object = None, **more: object
+) -> Iterator[None]:
+    """Journal the start and the result of a call into the data path."""
+    fields = {"what": what, "client": client, **more}
+    journal.note("call", **fields)
+    try:
+        yield
+    except BaseException as problem:
+        text = explain(problem) if isinstance(problem, Exception) else ""  # Cancellation is not a bug.
+        journal.note("error", text=text, **fields)
+        raise
+    journal.note("done", session=session, **fields)
 
 
 class JournalReader:

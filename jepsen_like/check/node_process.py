@@ -11,13 +11,14 @@ import inspect
 import json
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from jepsen_like.check.extra_calls import ExtraCalls
-from jepsen_like.check.journal import JournalWriter, now_ns, sum_of
+from jepsen_like.check.hook_process import CheckedHook
+from jepsen_like.check.journal import JournalWriter, noted_call, now_ns, sum_of
 from jepsen_like.check.loop_watch import watch_loop
 from jepsen_like.check.user_code import CouldNotCheck, explain, load
 from raftstore import ClusterConfig, Gateway, Node, Session, calm_collector
@@ -25,7 +26,6 @@ from raftstore.gate import Gate
 from raftstore.gateway import UserSpaceGate
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.data_path import SubclassPath
-from raftstore.gateway.hook_program import HookProgram
 from raftstore.hook import GatedPlace, Hook
 from raftstore.service import configure_logging
 from raftstore.stand_in import StandInGate, deadline_file
@@ -63,22 +63,6 @@ class WatchedGate(StandInGate):
     def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
         self._journal.note("attach")
         super()._attach(device, use, programs, **values)
-
-
-@contextlib.contextmanager
-def noted_call(
-    journal: JournalWriter, what: str, client: object, session: object = None, **more: object
-) -> Iterator[None]:
-    """Journal the start and the result of a call into the data path."""
-    fields = {"what": what, "client": client, **more}
-    journal.note("call", **fields)
-    try:
-        yield
-    except BaseException as problem:
-        text = explain(problem) if isinstance(problem, Exception) else ""  # Cancellation is not a bug.
-        journal.note("error", text=text, **fields)
-        raise
-    journal.note("done", session=session, **fields)
 
 
 class WatchedDataPath(SubclassPath):
@@ -151,20 +135,6 @@ class WatchedDataPath(SubclassPath):
                     await self._has_changed.wait()
 
 
-class WatchedProgram(HookProgram):
-    """Journals a hook's calls under the names of the corresponding gateway methods."""
-
-    def __init__(self, path: str, journal: JournalWriter) -> None:
-        super().__init__(path)
-        self._journal = journal
-
-    async def call(self, what: str, session: Mapping[str, object] | None = None) -> None:
-        client = None if session is None else session["session_id"]
-        is_carry = what == "acquire"
-        with noted_call(self._journal, "carry" if is_carry else what, client, session if is_carry else None):
-            await super().call(what, session)
-
-
 async def _make_gateway(node: Node, maker: Callable[..., Any], journal: JournalWriter) -> Gateway:
     gateway = maker(node)
     if inspect.isawaitable(gateway):
@@ -191,8 +161,7 @@ async def _make_gateway(node: Node, maker: Callable[..., Any], journal: JournalW
 
 def _make_hook(node: Node, program: str, journal: JournalWriter, *, has_gate: bool) -> Hook:
     open_gate = partial(WatchedGate, journal, deadline_file(node), is_attached=False)
-    hook = Hook(node, program, [GatedPlace("tun0")] if has_gate else [], open_gate)
-    hook._program = WatchedProgram(program, journal)
+    hook = CheckedHook(node, program, [GatedPlace("tun0")] if has_gate else [], open_gate, journal)
     journal.note("start", gate=has_gate, prefix="")
     return hook
 
@@ -236,6 +205,8 @@ async def _serve(order: Mapping[str, Any], journal: JournalWriter) -> None:
         tasks.append(asyncio.create_task(data_path.sample()))
         tasks.append(asyncio.create_task(data_path.release_absent(is_first_process=journal.is_first)))
         watch_loop(journal)
+    if isinstance(serving, CheckedHook):
+        tasks.append(asyncio.create_task(serving.sample()))
     failed = asyncio.create_task(serving.wait_failed())
     stopped = asyncio.create_task(stop.wait())
     await asyncio.wait((failed, stopped), return_when=asyncio.FIRST_COMPLETED)

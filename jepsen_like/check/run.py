@@ -96,6 +96,7 @@ class Check:
         """Heal all faults, and wait until each client is served and no removed one is."""
         await self.watched(self.faults.end_all())
         await self.settle()
+        await self._wait_for_lists()
         self._read()
         self._look_for_findings()
         if self.findings:
@@ -228,6 +229,11 @@ class Check:
         with contextlib.suppress(RaftstoreError):
             await self._table.move(client, to)
 
+    async def try_login(self, client: str, at: str | None = None) -> None:
+        """Let a hook's client log in once more, by default at its current gateway. That may be refused."""
+        with contextlib.suppress(RaftstoreError):
+            await self._hook.log_in(client, at)
+
     async def move(self, client: str, to: str) -> None:
         """Move a client, and wait until that gateway serves it. Retries, since a move can be refused or undone."""
 
@@ -236,6 +242,8 @@ class Check:
                 await self.try_move(client, to)
                 await asyncio.sleep(MOVE_AGAIN_S)
 
+        if self.subject.hook:
+            await self.try_login(client)  # The binding then names another connection than the one to stop.
         asking = asyncio.create_task(ask())
         try:
             await self.wait_served(client, (to,))
@@ -257,18 +265,27 @@ class Check:
             await asyncio.sleep(2 * POLL_S)
 
     async def _reconnect(self) -> None:
-        """Reconnect a hook's clients when no gateway has them. An admitted client does not retry."""
+        """Reconnect a hook's clients when no gateway has them. An admitted client does not retry.
+
+        One whose gateway has lost its lease in a partition logs in elsewhere, even if it has been taken over.
+        """
         tried_ns: dict[str, int] = {}
+        last_at: dict[str, str] = {}
         while True:
             await asyncio.sleep(POLL_S)
             for turn, client in enumerate(list(self.wanted)):
-                if any(account.holds(client, now_ns() - FRESH_NS) for account in self.accounts.values()):
+                holders = [one.node for one in self.accounts.values() if one.holds(client, now_ns() - FRESH_NS)]
+                is_stranded = last_at.get(client) in set(self.faults.isolated()) - set(holders)
+                if holders and not is_stranded:
+                    if last_at.get(client) not in holders:
+                        last_at[client] = holders[0]
                     tried_ns[client] = now_ns()
-                elif now_ns() - tried_ns.get(client, 0) > FRESH_NS:
+                elif is_stranded or now_ns() - tried_ns.get(client, 0) > FRESH_NS:
                     async with self._arriving:
                         with contextlib.suppress(RaftstoreError):
                             if client in self.wanted:
                                 await self._hook.arrive(client, turn)
+                                last_at.pop(client, None)
                     tried_ns[client] = now_ns()
 
     # --- waiting ------------------------------------------------------------------------------------------------------
@@ -318,6 +335,16 @@ class Check:
                 return
             if is_overdue:
                 self._convict_of(unserved, kept)
+
+    async def _wait_for_lists(self) -> None:
+        """Wait until a hook's lists have shown each client, so that even a short run judges them."""
+        since_ns = now_ns()
+        listing = [account for account in self.accounts.values() if account.successes["list"]]
+        if listing:
+            await self._until(
+                lambda: all(account.has_hook_listed(self.wanted, since_ns) for account in listing),
+                "the hook to list its clients",
+            )
 
     def _convict_of(self, unserved: list[str], kept: list[tuple[Removal, str]]) -> None:
         if not self.was_served:

@@ -23,6 +23,7 @@ CLIENT_CHANGES = 12  # additions and removals in turn, spread over the run
 CHANGED_NUMBER = 100  # Changed entries count from here, so that all others keep the numbers that a probe may expect.
 MOVE_PAUSE_S = (0.3, 0.9)
 HASTY_MOVES = 0.4  # the share of moves after which the client moves on as soon as it has arrived
+LOGINS = 0.5  # the share of moves before which a hook's client logs in again, at any gateway
 ARRIVAL_WAIT_S = 0.5
 CALM_S = (1.5, 2.5)
 LONG_LEASES = (2.0, 2.8)  # long enough for a takeover
@@ -95,6 +96,8 @@ async def _moves(check: Check, rng: random.Random, end_s: float) -> None:
         targets = [node for node in rng.sample(NODES, len(NODES)) if node not in serving]
         is_hasty = rng.random() < HASTY_MOVES
         began_ns = now_ns()
+        if check.subject.hook and rng.random() < LOGINS:
+            await check.try_login(client, rng.choice(serving + targets[:1]))
         for to in targets[:1]:
             await check.try_move(client, to)
         if is_hasty and len(targets) > 1 and await _arrives(check, client, targets[0], began_ns):

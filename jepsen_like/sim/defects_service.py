@@ -180,6 +180,11 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "needless_end",
         attribute(sweep.DueIndex, "_offer", _thaws_at_lost_owners),
     ),
+    "release-names-a-foreign-connection": Defect(
+        "A hook's `release` gets the current session, even if another gateway has bound it.",
+        "hook_calls",
+        edit(Hook._release, "_as_served_by(self.node.node_id, served, current)", "current"),
+    ),
     "hook-keeps-lost-clients": Defect(
         "A hook does not release the sessions that its node has lost.",
         "without_order or two_gateways",

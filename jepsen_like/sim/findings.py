@@ -137,6 +137,7 @@ FINDINGS: dict[str, Finding] = {
     "hook-renews-seldom": Finding(calm("late_return", seconds=25, change_ms=200, hooks=True), 1),
     "stray-entry-is-a-report": Finding(calm("stray", change_ms=200), 0),
     "thawed-at-a-lost-owner": Finding(calm("stranded", seconds=14, change_ms=200, hooks=True), 0),
+    "release-names-a-foreign-connection": Finding(calm("removals", clients=50, change_ms=200, hooks=True), 1),
     "hook-keeps-lost-clients": Finding(calm("removals", change_ms=200, hooks=True), 0),
     # The modes `floating` and `balanced`
     "owner-insists-on-a-client": Finding(MOVES, 2),

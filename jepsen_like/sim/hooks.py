@@ -1,6 +1,8 @@
 """The production `Hook` in front of a simulated VPN, whose programs are slow, fail and hang.
 
 The VPN's clients are the peers of the machine's `Kernel`, so `Kernels` checks that no two VPNs serve the same client.
+The check `hook_calls` fails if a `release` gets the session with another owner's binding. The simulated scripts admit
+no client without a session, so it also fails if the comparison with the VPN's list releases one as such.
 
 One assumption is not checked: the programs exit with the process that started them, as they do under systemd.
 """
@@ -11,7 +13,7 @@ import asyncio
 import json
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 from typing import IO, Any
@@ -30,10 +32,19 @@ RIGHT_BEHIND_NS = 250 * MS  # one commit plus one poll of the hook
 NO_PID = 1 << 30  # No real process has this PID.
 
 
+class SimProgram(hook_program.HookProgram):
+    """A program that lists its VPN's connections."""
+
+    def declares(self, word: str) -> bool:
+        return word == "list"
+
+
 class SimHook(Hook):
     """The production hook of one process. `attempts` holds the clients that are connecting to its VPN."""
 
-    def __init__(self, node: Node, kernel: Kernel, rng: Random, change_s: float) -> None:
+    def __init__(
+        self, node: Node, kernel: Kernel, rng: Random, change_s: float, violation: Callable[[str, str], None]
+    ) -> None:
         places = [GatedPlace("tun0")] if kernel.has_gate else []
         super().__init__(node, "hook", places, lambda _name: SimGate(kernel))
         self.kernel = kernel
@@ -43,6 +54,10 @@ class SimHook(Hook):
         self._released_at: dict[str | None, int] = {}
         self._rng = rng
         self._change_s = change_s
+        self._violation = violation
+
+    def _make_program(self, path: str) -> hook_program.HookProgram:
+        return SimProgram(path)
 
     async def start(self) -> None:
         loop: Any = asyncio.get_running_loop()
@@ -50,11 +65,29 @@ class SimHook(Hook):
         await super().start()
         self.is_started = True
 
-    def _start_program(self, what: str, session_id: str | None) -> HookProcess:
+    def _start_program(self, what: str, session: dict[str, Any], stdout: IO[bytes] | None) -> HookProcess:
+        if stdout is not None:
+            return HookProcess(asyncio.get_running_loop().create_task(self._list(stdout)))
+        if what == "release":
+            self._judge_release(session)
+        session_id = session.get("session_id")
         now = self.kernel.now()
         if what == "release" and now - self._released_at.get(session_id, 0) < RIGHT_BEHIND_NS:
             self.queued_at = now
         return HookProcess(asyncio.get_running_loop().create_task(self._run_program(what, session_id)))
+
+    def _judge_release(self, session: dict[str, Any]) -> None:
+        release = f"the release of {session['session_id']} at {self.node.node_id}"
+        if session.get("last_binding") and session["owner"] != self.node.node_id:
+            self._violation("hook_calls", f"{release} got the binding of {session['owner']}")
+        if "connections" in session:
+            self._violation("hook_calls", f"{release} came only after two lists had shown it without a session")
+
+    async def _list(self, stdout: IO[bytes]) -> int:
+        lines = [*(f"up {self.kernel.arrivals[name]} {name}" for name in self.kernel.peers), "end"]
+        await asyncio.sleep(QUICK_S)  # The list is out of date when it arrives.
+        stdout.write("\n".join(lines).encode())
+        return 0
 
     async def _run_program(self, what: str, session_id: str | None) -> int:
         """Simulate the program and return its exit status. A failing program may or may not have done its work."""
@@ -104,17 +137,17 @@ class HookProcess:
         return self.returncode
 
 
-async def _start_program(_program: str, what: str, *, stdin: IO[bytes]) -> Any:
+async def _start_program(_program: str, what: str, *, stdin: IO[bytes], stdout: IO[bytes] | None) -> Any:
     loop: Any = asyncio.get_running_loop()
     text = stdin.read()
-    return loop.start_program(what, json.loads(text)["session_id"] if text else None)
+    return loop.start_program(what, json.loads(text) if text else {}, stdout)
 
 
 @contextmanager
 def virtual_programs() -> Iterator[None]:
     """Temporarily make hooks start and kill simulated programs."""
     with (
-        patched(hook_program, "start_program", lambda *words, stdin, env=None: _start_program(*words, stdin=stdin)),
+        patched(hook_program, "start_program", lambda *words, env=None, **files: _start_program(*words, **files)),
         patched(os, "killpg", lambda _pid, _signal: None),
     ):
         yield

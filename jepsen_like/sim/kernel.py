@@ -71,6 +71,7 @@ class Kernel:
     def __init__(self, kernels: Kernels, node_id: str, clock: SimClock, rng: Random) -> None:
         self.node_id = node_id
         self.peers: dict[str, bytes] = {}  # the client's entry, by session
+        self.arrivals: dict[str, int] = {}  # when each client was last added, in world time
         self.warm: dict[str, bytes] = {}  # the same for a warm standby's clients, which pass once the gate opens
         self.probes_until_ns = 0  # Probes pass a closed gate until this time.
         self.heard: dict[str, str] = {}  # the last source endpoint of each client
@@ -181,6 +182,7 @@ class Kernel:
 
     def add(self, session_id: str, entry: bytes) -> None:
         self.peers[session_id] = entry
+        self.arrivals[session_id] = self.now()
         self._kernels.check(self, [entry])
 
     def add_warm(self, session_id: str, entry: bytes) -> None:

@@ -241,7 +241,7 @@ class Process:
         self.found_deadline_ns = machine.kernel.value  # what the previous process left in the gate
         if world.plan.has_hooks:
             rng = Random(f"hook:{world.plan.seed}:{self.name}")
-            self.served = SimHook(self.node, machine.kernel, rng, world.plan.change_ms / 1_000)
+            self.served = SimHook(self.node, machine.kernel, rng, world.plan.change_ms / 1_000, world.violation)
         elif world.plan.has_gateways:
             self.served = world.make_gateway(self)
             engine_of(self.served).lifecycle.keeps_vote = world.plan.keeps_votes

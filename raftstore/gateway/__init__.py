@@ -32,7 +32,14 @@ Both reach their node only through `raftstore/store/node/gateway_api.py`, and sh
 | `user_space.py` | The gate of a data path that checks before each packet. **Explains what it cannot block.** |
 | `modes/` | Which gateways a client's packets reach. A mode can only make requests. |
 
-`Hook` adds `hook.py`, which has its own safety argument, and `hook_program.py`, which runs the program.
+`Hook` adds these:
+
+| file | job |
+|---|---|
+| `hook.py` | Acquires and releases sessions as they come and go. **Has its own safety argument.** |
+| `hook_program.py` | Runs the program. |
+| `hook_comparison.py` | How the VPN's connections differ from the sessions, as a function of typed values. |
+| `hook_watch.py` | Collects those values, corrects the differences, and warns. |
 """
 
 from raftstore.gateway.api import Gateway

@@ -8,8 +8,8 @@ arguments, and with the session as JSON on standard input:
 - `release`: exit with status 0 once no packet of this client can pass, including those of a connection attempt.
 - `reset`: do the same for all clients. No session is passed. It also replaces many individual releases when no client
   may stay.
-- `check`, only if the program declares it: change nothing, and exit with status 0 if the VPN responds. A failure is
-  only a warning, because the clients most likely still work, and moving them would require the VPN to respond.
+- `check` and `list`, only if the program declares them (`hook_watch.py`). A failure is only a warning, because the
+  clients most likely still work, and moving them would require the VPN to respond.
 
 **Why no other gateway carries a client while this one does.** Another gateway may start in four cases:
 
@@ -47,10 +47,10 @@ from typing import Any, NamedTuple
 
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
-from raftstore.gateway.checks import HealthCheck
 from raftstore.gateway.deadline import GateDeadline, Observation
 from raftstore.gateway.health import GatewayHealth, Trouble
 from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
+from raftstore.gateway.hook_watch import VPN_ADVICE, VpnWatch
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GATE, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
@@ -61,16 +61,10 @@ from raftstore.types import Session, SessionState
 PROGRAMS_AT_ONCE = 32  # concurrent `acquire` calls, and as many `release` calls. Further calls queue.
 LOST_AT_ONCE = 256  # concurrent first attempts to release lost sessions. The gate closes if they outlast the lease.
 RELEASE_TRIES = 3  # attempts to release a lost session before the gateway gives up and lets others take over
-CHECK_INTERVAL_S = 10.0  # between `check` calls, each of which may add lines to the VPN's log
-CHECK_FALL = 2  # Consecutive failures of `check` before the node warns.
 KEEP_S = 15.0  # how long clients stay behind a closed gate. By then they have given up, and their detach has failed.
 OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # `on_fenced` reasons after which a session may still belong to this node
 NOT_ACQUIRED = "NOT_ACQUIRED"  # the detach reason for a session that no gateway could serve
 DEVICES = "the devices"  # the name of `_maintain` in the log
-VPN_ADVICE = (
-    "Check that the VPN is running, and that no other program holds its management socket. "
-    "The node's log has the hook's messages"
-)
 PAGE = 1_000  # how many sessions are renewed or rebound concurrently
 
 log = logging.getLogger("raftstore.hook")
@@ -115,12 +109,13 @@ class Hook:
         self._deadline = GateDeadline(store, open_gate if places else None)
         self._lifecycle = Lifecycle(store, self._loops, self._deadline, empty=self._reset, close=self.close)
         self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle)
-        self._program = HookProgram(program)
-        self._vpn_check = HealthCheck(fall=CHECK_FALL)
+        self._program = self._make_program(program)
+        self._watch = VpnWatch(store, self._sessions, self._loops, self._program, self._unsettled)
         self._places = places
         self._is_reset = asyncio.Event()  # clear until the first `reset` finishes, and during one for lost sessions
         self._resetting = asyncio.Lock()
         self._resets_begun = self._resets_done = 0  # by `_reset_for_stop`
+        self._served: dict[str, Session] = {}  # each unreleased session, as this node last bound it
         self._kept: dict[str, int] = {}  # sessions whose clients stay in the VPN during an outage, with their epochs
         self._checks_without_lease = 0
         self._lost: dict[str, int] = {}  # sessions to remove from the VPN, with their failure counts
@@ -130,14 +125,17 @@ class Hook:
         self._release_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
         self._lost_turns = asyncio.Semaphore(LOST_AT_ONCE)
         self._retry_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)  # The load may have caused the failure.
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], str] = {}  # with the session that each acquires or releases
         self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
         store.attach(status=self._status, why_not_serving=self.why_not_serving)
         store.limit_releases(PROGRAMS_AT_ONCE)  # Otherwise a release would use up its timeout in the queue.
         node.on_release(self._release_session)
-        node.on_assigned(lambda session: self._spawn(self._acquire(session)))
+        node.on_assigned(lambda session: self._spawn(session.session_id, self._acquire(session)))
         node.on_fenced(self._note_fenced)
         node.on_late_commit(lambda op_id, session: self._kept.get(session.session_id) == session.epoch)
+
+    def _make_program(self, path: str) -> HookProgram:
+        return HookProgram(path)
 
     @property
     def gate(self) -> Gate | None:
@@ -165,21 +163,16 @@ class Hook:
     def _status(self) -> GatewayStatus:
         refused = self._refused.copy()
         status = GatewayStatus(clients={session_id: {"problem": why} for session_id, why in refused.items()})
-        if warnings := self._deadline.warnings() + self._health.own_warnings() + self._vpn_warnings():
+        if warnings := self._deadline.warnings() + self._health.own_warnings() + self._watch.warnings():
             status["warnings"] = warnings
-        return status | self._deadline.status() | self._health.status()
-
-    def _vpn_warnings(self) -> list[str]:
-        fault = self._vpn_check.fault
-        if fault is None:
-            return []
-        return [f"its hook cannot reach the VPN, so no client here can be moved or ended: {fault.why}. {VPN_ADVICE}"]
+        return status | self._deadline.status() | self._health.status() | self._watch.status()
 
     async def start(self) -> None:
         """Remove any clients left by a previous process, and start serving. The node must be running.
 
         If the program fails, a gateway that may resign does so and keeps retrying. Otherwise this raises HookError.
         """
+        self._store.on_bound(self._note_bound)
         await self._deadline.take_gate()
         if self.gate is not None:
             self.gate.shut()
@@ -203,8 +196,7 @@ class Hook:
         loops.repeat("bindings after an outage", self._bind_kept, GUARD_S)
         loops.repeat("its health", self._follow_health, GUARD_S)
         loops.repeat("moves to other gateways", self._evacuate, COMPARE_S)
-        if self._program.declares("check"):
-            loops.repeat("the VPN", self._check_vpn, CHECK_INTERVAL_S)
+        self._watch.start()
         self._health.start()
 
     async def stop(self, *, drain: bool = False) -> None:
@@ -227,12 +219,32 @@ class Hook:
     async def _reset(self) -> None:
         await self._program.call("reset")
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, session_id: str, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = session_id
+        task.add_done_callback(self._tasks.pop)
+
+    async def _unsettled(self) -> set[str]:
+        """Return the sessions for which the VPN may rightly differ from the node."""
+        given_up = self._store.being_given_up()
+        await self._store.wait_for_notifications()
+        return {*given_up, *self._kept, *self._lost, *self._tasks.values()}
 
     # --- arriving and departing sessions ------------------------------------------------------------------------------
+    def _note_bound(self, session: Session) -> None:
+        self._served[session.session_id] = session
+
+    async def _release(self, session_id: str, current: Session | None) -> None:
+        """Call `release`. The current session may name another gateway's connection, which means nothing here."""
+        served = self._served.get(session_id)
+        session = _as_served_by(self.node.node_id, served, current)
+        await self._program.call("release", {"session_id": session_id} if session is None else session.as_dict())
+        self._forget_served(session_id, served)
+
+    def _forget_served(self, session_id: str, released: Session | None) -> None:
+        if self._served.get(session_id) is released:  # Otherwise it was bound again during the release.
+            self._served.pop(session_id, None)
+
     async def _release_session(self, session: Session) -> None:
         session_id = session.session_id
         if self._lifecycle.stops_behind_gate:
@@ -245,7 +257,7 @@ class Hook:
                     await self._reset_for_stop()
                 else:
                     async with self._release_turns:
-                        await self._program.call("release", session.as_dict())
+                        await self._release(session_id, session)
                 self._kept.pop(session_id, None)
         except HookError:
             await asyncio.sleep(COMPARE_S)  # The session stays. If `acquire` then fails too, the cycle repeats.
@@ -327,17 +339,13 @@ class Hook:
         self._deadline.follow_bypass()
         logged = self._store.logged_lease()
         until_ns = self.node.lease_until_ns  # Both must be read before anything below.
-        loop = asyncio.get_running_loop()
-        heard = asyncio.Event()
-        self.node.alive()  # The node responds between log entries, so it has posted all earlier losses.
-        loop.call_soon(loop.call_soon, heard.set)  # the same route that a loss notification takes
-        await heard.wait()
+        await self._store.wait_for_notifications()
         self._deadline.watch_closures(has_clients=self._store.holds_any() or bool(self._kept))
         await self._review_kept(has_lease=until_ns > 0)
         await self._reset_if_all_are_lost()
         for session_id in sorted(self._lost.keys() - self._leaving):
             self._leaving.add(session_id)
-            self._spawn(self._release_lost(session_id))
+            self._spawn(session_id, self._release_lost(session_id))
         cleared = self._deadline.cleared(Observation(until_ns, logged=logged), self._leaving)
         if not self._leaving:
             self._lifecycle.resume()
@@ -363,6 +371,7 @@ class Hook:
             return
         for session_id in waiting:
             del self._lost[session_id]  # before the call, because the session may be lost again meanwhile
+        served = {session_id: self._served.get(session_id) for session_id in waiting}
         self._is_reset.clear()
         try:
             await self._reset()
@@ -370,6 +379,9 @@ class Hook:
             log.warning("%s is releasing its lost sessions one by one, because %s", self.node.node_id, problem)
             for session_id in waiting:
                 self._lose(session_id)
+        else:
+            for session_id, session in served.items():
+                self._forget_served(session_id, session)
         finally:
             self._is_reset.set()
 
@@ -388,7 +400,7 @@ class Hook:
 
     async def _try_release(self, session_id: str, session: Session | None, failures: int) -> bool:
         try:
-            await self._program.call("release", {"session_id": session_id} if session is None else session.as_dict())
+            await self._release(session_id, session)
         except Exception as problem:  # Whatever the error, the client may still be in the VPN.
             if failures < RELEASE_TRIES:  # A resigned gateway keeps retrying, and its status reports that.
                 log.warning("%s has lost session %s and cannot release it: %s", self.node.node_id, session_id, problem)
@@ -416,17 +428,6 @@ class Hook:
         if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
             await asyncio.to_thread(self._attach_gate, self.gate)
 
-    async def _check_vpn(self) -> None:
-        """Check that the VPN responds. After a failure, `Loops` logs the error and retries sooner."""
-        if self._program.running:
-            return  # The VPN may accept only one caller at a time, and a release must not wait for a check.
-        try:
-            await self._program.call("check")
-        except HookError as problem:
-            self._vpn_check.note(str(problem))
-            raise
-        self._vpn_check.note(None)
-
     async def _follow_health(self) -> None:
         self._health.check()
 
@@ -444,7 +445,7 @@ class Hook:
             version = session.state_version
             session = await self._store.upkeep.reattach(session_id, expected_version=version, binding=session.binding)
         if session_id in self._unacquired:
-            self._spawn(self._acquire(session))
+            self._spawn(session_id, self._acquire(session))
 
     async def _renew(self) -> None:
         """Renew the sessions of connected clients. This runs often, because one may be bound just before it expires."""
@@ -467,6 +468,16 @@ class Hook:
         target = self._health.fitter.preferred_node(session_id)
         if session is not None and target is not None:
             await self._store.upkeep.migrate(session_id, expected_version=session.state_version, to=target)
+
+
+def _as_served_by(node_id: str, served: Session | None, current: Session | None) -> Session | None:
+    """Return the latest state of a session in which this node served it. If there is none, leave the bindings out."""
+    if current is None:
+        return served
+    is_attached_here = current.owner == node_id and current.state is SessionState.ATTACHED
+    if served is None:
+        return current if is_attached_here else current._replace(binding=None, last_binding=None)
+    return current if is_attached_here and current.binding == served.binding else served
 
 
 async def _for_all(session_ids: list[str], work: Callable[[str], Awaitable[None]], at_once: int) -> None:

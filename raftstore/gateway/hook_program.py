@@ -1,4 +1,4 @@
-"""Runs the program that `raftstore run --hook` names. `hook.py` decides when."""
+"""Runs the program that `raftstore run --hook` names. `hook.py` and `hook_watch.py` decide when."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Mapping
+from typing import IO
 
 import orjson
 
@@ -17,6 +18,9 @@ from raftstore.store.node.gateway_api import RELEASE_MAX_S
 from raftstore.system.programs import start_program, wait_or_kill
 
 DECLARATION_BYTES_MAX = 65_536  # A program must declare its optional commands within this many bytes of its start.
+LIST_BYTES_MAX = 16 << 20  # A hook that prints a longer list is killed, and the node warns.
+LIST_YIELD_S = 1.0  # A list that runs this long beside one other call is killed, in case it holds that call up.
+LIST_POLL_S = 0.05
 
 _DECLARATION = re.compile(rb"raftstore-hook-words:([ \t\w,]*)")
 
@@ -29,6 +33,10 @@ class HookMissingError(HookError):
     """The program cannot be started at all."""
 
 
+class HookBusyError(HookError):
+    """A query has given way to a more urgent call."""
+
+
 class HookProgram:
     """A program that takes one word as its argument, and a session as JSON on its standard input."""
 
@@ -36,7 +44,13 @@ class HookProgram:
         self._path = path
         # Starting a process blocks the event loop, which the node may share. So yield to the loop between starts.
         self._starting = asyncio.Lock()
-        self.running = 0  # the number of calls in progress
+        self._begun_s: list[float] = []  # when each `call` in progress began, the oldest first
+        self.query_lock = asyncio.Lock()  # Calls that can wait take turns, because a VPN may accept only one caller.
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a `call` is in progress."""
+        return bool(self._begun_s)
 
     def declares(self, word: str) -> bool:
         """Return whether the program's text lists this word after `raftstore-hook-words:`.
@@ -52,15 +66,43 @@ class HookProgram:
 
     async def call(self, what: str, session: Mapping[str, object] | None = None) -> None:
         """Run the program and wait for it. Raises HookError if it fails or takes longer than RELEASE_MAX_S."""
-        self.running += 1
+        begun_s = asyncio.get_running_loop().time()
+        self._begun_s.append(begun_s)
         try:
             await self._run(what, session)
         finally:
-            self.running -= 1
+            self._begun_s.remove(begun_s)
 
-    async def _run(self, what: str, session: Mapping[str, object] | None) -> None:
+    async def query(self, what: str) -> bytes:
+        """Like `call`, but return the output. It does not wait for other calls, because they may never pause."""
+        try:
+            with tempfile.TemporaryFile() as output:  # A pipe would stay open as long as any of the program's children.
+                async with self.query_lock:
+                    await self._run_and_supervise(what, output)
+                output.seek(0)
+                return output.read(LIST_BYTES_MAX)
+        except OSError as problem:
+            raise HookError(f"the output of `{self._path} {what}` cannot be stored: {problem}") from None
+
+    async def _run_and_supervise(self, what: str, output: IO[bytes]) -> None:
+        loop = asyncio.get_running_loop()
+        begun_s = loop.time()
+        running = loop.create_task(self._run(what, None, output))
+        try:
+            while not running.done():
+                if self._begun_s and loop.time() > max(begun_s, self._begun_s[0]) + LIST_YIELD_S:
+                    raise HookBusyError(f"`{self._path} {what}` was stopped, because it may have held up a release")
+                await asyncio.wait([running], timeout=LIST_POLL_S)
+                if os.fstat(output.fileno()).st_size > LIST_BYTES_MAX:
+                    raise HookError(f"`{self._path} {what}` printed more than {LIST_BYTES_MAX:,} bytes")
+            running.result()
+        finally:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+
+    async def _run(self, what: str, session: Mapping[str, object] | None, stdout: IO[bytes] | None = None) -> None:
         async with self._starting:
-            process = await self._start(what, b"" if session is None else orjson.dumps(session) + b"\n")
+            process = await self._start(what, b"" if session is None else orjson.dumps(session) + b"\n", stdout)
         try:
             async with asyncio.timeout(RELEASE_MAX_S):
                 await wait_or_kill(process)
@@ -76,11 +118,11 @@ class HookProgram:
             if os.path.getsize(shutil.which(self._path) or self._path) == 0:
                 raise HookMissingError(f"{self._path} cannot be started, because it is empty")
 
-    async def _start(self, what: str, text: bytes) -> asyncio.subprocess.Process:
+    async def _start(self, what: str, text: bytes, stdout: IO[bytes] | None) -> asyncio.subprocess.Process:
         try:
             with tempfile.TemporaryFile(buffering=0) as stdin:  # A pipe would break if the program does not read it.
                 stdin.write(text)
                 stdin.seek(0)
-                return await start_program(self._path, what, stdin=stdin)
+                return await start_program(self._path, what, stdin=stdin, stdout=stdout)
         except OSError as problem:
             raise HookMissingError(f"{self._path} cannot be started: {problem}") from None

@@ -125,7 +125,7 @@ def call_in_child(function: Callable[..., object], *arguments: object) -> Any:
 
 
 async def start_program(
-    *command: str, stdin: IO[bytes] | int, env: Mapping[str, str] | None = None
+    *command: str, stdin: IO[bytes] | int, stdout: IO[bytes] | None = None, env: Mapping[str, str] | None = None
 ) -> asyncio.subprocess.Process:
     """Start a program in its own session and at normal priority. Raises OSError on failure.
 
@@ -135,7 +135,7 @@ async def start_program(
     if prefix := without_reserve():
         _check_startable(command[0])
     starting = asyncio.create_task(
-        asyncio.create_subprocess_exec(*prefix, *command, stdin=stdin, env=env, start_new_session=True)
+        asyncio.create_subprocess_exec(*prefix, *command, stdin=stdin, stdout=stdout, env=env, start_new_session=True)
     )
     try:
         return await shielded(starting)

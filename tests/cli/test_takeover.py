@@ -45,6 +45,11 @@ def status_with(cluster, first, second):
             ["gateway_warns"],
         ),
         (FIT | {"differs_in": ["port"]}, "unknown: the gateways differ in port", []),
+        (
+            UNPROBED | {"vpn_problem": "`hook check` failed", "warnings": ["its hook cannot reach the VPN"]},
+            "doubtful: its VPN does not answer",
+            ["gateway_warns"],
+        ),
         (EARLIER, "unknown: earlier release", []),
         (troubled("strained", "its disk is slow"), "yes: but its disk is slow", ["gateway_warns"]),
         (

@@ -15,12 +15,16 @@ from raftstore.hook import GatedPlace, Hook
 from tests.support.data_path import TIMING, FakeGate
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")
+LAPTOP = Binding("t2", "udp", "203.0.113.9:1194")
 SCRIPT = """#!/bin/sh
 read -r session
-echo "begin $1 $session" >> "$0.calls"
+printf '%s\\n' "begin $1 $session" >> "$0.calls"
 while [ -e "$0.$1-waits" ]; do sleep 0.01; done
 [ ! -e "$0.$1-fails" ] || exit 3
-echo "end $1 $session" >> "$0.calls"
+printf '%s\\n' "end $1 $session" >> "$0.calls"
+"""
+LISTING_SCRIPT = f"""{SCRIPT}# raftstore-hook-words: list
+[ "$1" != list ] || cat "$0.list" 2>/dev/null || echo end
 """
 
 
@@ -55,11 +59,22 @@ class Vpn:
 
     def calls(self, step: str = "end") -> list[str]:
         """Return the calls that have started or succeeded, such as "release alice"."""
+        return [f"{what} {session.get('session_id', '')}".strip() for what, session in self._notes(step)]
+
+    def inputs(self, word: str) -> list[dict[str, Any]]:
+        """Return the sessions that the successful calls with this word have got."""
+        return [session for what, session in self._notes("end") if what == word]
+
+    def _notes(self, step: str) -> list[tuple[str, dict[str, Any]]]:
         notes = Path(f"{self.script}.calls")
         lines = [line.split(" ", 2) for line in notes.read_text().splitlines()] if notes.exists() else []
-        return [
-            f"{what} {json.loads(text)['session_id'] if text else ''}".strip() for s, what, text in lines if s == step
-        ]
+        return [(what, json.loads(text or "{}")) for noted, what, text in lines if noted == step]
+
+    def lists(self, *lines: str, last: str = "end") -> None:
+        """Set what `LISTING_SCRIPT` prints."""
+        draft = Path(f"{self.script}.draft")
+        draft.write_text("".join(f"{line}\n" for line in (*lines, last)))
+        draft.rename(f"{self.script}.list")
 
     @contextlib.contextmanager
     def when(self, what: str) -> Any:
@@ -73,9 +88,11 @@ class Vpn:
 
 
 @contextlib.asynccontextmanager
-async def gateways(directory: Path, size: int = 3, **settings: Any) -> AsyncIterator[list[Vpn]]:
+async def gateways(
+    directory: Path, size: int = 3, *, script: str = SCRIPT, **settings: Any
+) -> AsyncIterator[list[Vpn]]:
     async with local_cluster(size, **{"timing": TIMING, **settings}) as nodes:
-        found = [Vpn(node, directory) for node in nodes.values()]
+        found = [Vpn(node, directory, script=script) for node in nodes.values()]
         await asyncio.gather(*(vpn.hook.start() for vpn in found))
         yield found
         for vpn in found:

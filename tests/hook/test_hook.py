@@ -9,13 +9,13 @@ import pytest
 import uvloop
 
 from raftstore import RaftstoreError, Reason, Rejected, SessionState, Unavailable, local_cluster
-from raftstore.gateway import hook
+from raftstore.gateway import hook, hook_watch
 from raftstore.hook import Hook, HookError
 from raftstore.store.node import gateway_api
 from raftstore.store.node.serving import dispatch
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
-from tests.hook.rig import PHONE, SCRIPT, Vpn, gateways
+from tests.hook.rig import LAPTOP, PHONE, SCRIPT, Vpn, gateways
 from tests.support.data_path import TIMING, end, now, remove_member, write_reserved
 
 pytestmark = pytest.mark.usefixtures("without_tls")
@@ -138,6 +138,25 @@ async def test_the_gate_closes_while_a_lost_session_is_not_released(tmp_path: Pa
         assert "release alice" in first.calls()
 
 
+async def test_a_release_after_a_partition_gets_the_binding_that_was_served_here(tmp_path: Path) -> None:
+    async with gateways(tmp_path) as (first, second, _):
+        await first.node.attach("alice", binding=PHONE._replace(transport_id="earlier"))
+        served = await first.node.attach("alice", binding=PHONE)
+        first.node.isolate({"vpn-2", "vpn-3"})
+        await until(lambda: second.node.attach("alice", binding=LAPTOP), forgiven=(RaftstoreError,))
+        first.node.isolate(set())
+        assert await until(lambda: first.inputs("release")) == [served.as_dict()]
+        await until(lambda: not first.hook._served)
+
+
+async def test_a_release_at_a_gateway_that_never_served_the_session_gets_no_binding(tmp_path: Path) -> None:
+    async with gateways(tmp_path) as (first, second, _):
+        served = (await first.node.attach("alice", binding=PHONE)).as_dict()
+        await end(second.node, "alice")
+        assert second.inputs("release") == [served | {"binding": None, "last_binding": None}]
+        assert await until(lambda: first.inputs("release")) == [served]
+
+
 async def test_the_status_reports_that_the_gate_was_closed_in_an_outage(tmp_path: Path) -> None:
     async with gateways(tmp_path) as (first, second, _):
         await first.node.create("alice", binding=PHONE)
@@ -166,7 +185,7 @@ async def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path
 
 async def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program that does not declare the action is never called with it."""
-    monkeypatch.setattr(hook, "CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(hook_watch, "CHECK_INTERVAL_S", 0.05)
     async with local_cluster(3, timing=TIMING) as nodes:
         new = Vpn(nodes["vpn-1"], tmp_path, script=f"{SCRIPT}# raftstore-hook-words: check\n")
         released = Vpn(nodes["vpn-2"], tmp_path)
@@ -176,6 +195,7 @@ async def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeyp
             await until(lambda: new.node.status().get("warnings"))
             [warning] = new.node.status()["warnings"]
             assert "cannot reach the VPN" in warning and "check` failed with exit status 3" in warning
+            assert "check` failed" in new.node.status()["vpn_problem"]
             assert new.node.status()["fitness"] == "healthy"
             await until(lambda: new.node.status()["ready"] and new.node.owns("alice"))
         await until(lambda: not new.node.status().get("warnings"))

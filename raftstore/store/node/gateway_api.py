@@ -30,6 +30,7 @@ from raftstore.status import GatewayStatus
 from raftstore.store.core.lease import LEASE_LAPSED, LoggedLease
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX
 from raftstore.store.frozen_map import with_changes
+from raftstore.store.node.intake.session_lists import living_sessions
 from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.node.moves.successors import fittest, owner_of
 from raftstore.store.node.node import Node
@@ -43,7 +44,7 @@ from raftstore.store.ownership.gateway_reports import (
     GatewayReport,
     entries_without_gate,
 )
-from raftstore.store.ownership.records import may_act_ms
+from raftstore.store.ownership.records import ATTACHED, may_act_ms, to_session
 from raftstore.store.ownership.ungated import UNGATED_LEVEL
 from raftstore.store.table_limits import greatest_change
 from raftstore.types import Binding, Session
@@ -152,6 +153,23 @@ class GatewayApi:
         """Call `callback` on the gateway's loop whenever the node's lease is extended."""
         self._runtime.dispatcher.on_lease = callback
 
+    def on_bound(self, callback: Callable[[Session], object]) -> None:
+        """Call `callback` on the gateway's loop with each session that the running node starts to act for.
+
+        It comes before any release or loss of that binding.
+        """
+        runtime = self._runtime
+
+        def notify(session_id: str) -> None:
+            runtime.dispatcher.post(partial(callback, to_session(runtime.machine.sessions[session_id])))
+
+        runtime.owned.before_grant = notify
+
+    async def wait_for_notifications(self) -> None:
+        """Wait until the gateway has been notified of everything that the node has applied."""
+        self.node._call(lambda runtime: None)  # The node responds between log entries, so it has posted all of that.
+        await self._runtime.dispatcher.delivered()
+
     # --- leases -------------------------------------------------------------------------------------------------------
     def now_ns(self) -> int:
         """Return the time on the clock that the node measures its lease with."""
@@ -199,6 +217,10 @@ class GatewayApi:
         """Return the sessions on the list, whether or not the lease is still valid."""
         return [session_id for session_id, _ in self._runtime.owned.held()]
 
+    def being_given_up(self) -> list[str]:
+        """Return the sessions that have left the list for a release, or for a proposal that is still undecided."""
+        return self._runtime.owned.giving_up()
+
     def holds_any(self) -> bool:
         """Return whether there is a session on the list."""
         return len(self._runtime.owned) > 0
@@ -227,6 +249,19 @@ class GatewayApi:
     def owner_of(self, session_id: str) -> str | None:
         """Return who owns a session as far as this node knows, or None if there is none or it has ended."""
         return owner_of(self._runtime, session_id)
+
+    async def attached_here(self) -> dict[str, tuple[int, Binding | None]]:
+        """Return the epoch and binding of each session that is attached to this node, even if it is not on the list."""
+
+        async def scan() -> dict[str, tuple[int, Binding | None]]:
+            ours = living_sessions(self._runtime, self.node.node_id)
+            return {one.session_id: (one.epoch, to_session(one).binding) async for one in ours if one.state == ATTACHED}
+
+        return await self.node._bridge.run(scan())
+
+    def is_being_attached(self, session_id: str) -> bool:
+        """Return whether a procedure such as `Node.attach` is working on the session here."""
+        return self._runtime.turns.is_in_use(session_id)
 
     def version_of(self, session_id: str) -> int | None:
         """Return the `state_version` of a session as far as this node knows, or None if there is none."""

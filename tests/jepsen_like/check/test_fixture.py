@@ -12,11 +12,13 @@ import pytest
 
 from jepsen_like.check import Convicted, CouldNotCheck
 from jepsen_like.check.fixture import check_gateway  # noqa: F401 - a fixture
+from raftstore.testing.waiting import wait_until
 from tests.jepsen_like.check import checked_gateways as users
 
 pytestmark = pytest.mark.real_clock
 
 HOOK = Path(__file__).with_name("checked_hook")
+LISTING_HOOK = HOOK.with_name("listing_hook")
 
 
 @pytest.fixture
@@ -181,6 +183,31 @@ def test_a_hook_passes_and_one_whose_reset_leaves_clients_does_not(start, monkey
     check, first, _ = start(hook=HOOK, probe=users.passes)
     lose(check, check.crash, first)
     assert f"`reset` at {first} finished before all clients were stopped" in conviction(check, check.heal)
+
+
+def test_a_hook_with_a_list_passes_while_its_client_logs_in_elsewhere_during_a_partition(start):
+    check, first, _ = start(hook=LISTING_HOOK, probe=users.passes)
+    connection = (check.directory(first) / "alice").read_text()
+    second = lose(check, check.cut_off, first)
+    check.heal()
+    check.move("alice", first)
+    assert connection.startswith(first)
+    assert wait_until((check.directory(first) / "alice").read_text).startswith(second)
+    said = check.verify()
+    assert "VALID" in said and "failed" not in said
+
+
+def test_a_hook_that_stops_only_the_connection_of_the_binding(start, monkeypatch):
+    monkeypatch.setenv("MISTAKE", "binding")
+    check, _, second = start(hook=LISTING_HOOK, probe=users.passes)
+    assert "stop every connection of `session_id`" in conviction(check, lambda: check.move("alice", second))
+
+
+@pytest.mark.parametrize("probe", [users.passes, None])
+def test_a_hook_whose_list_omits_a_client(check_gateway, monkeypatch, probe):  # noqa: F811 - the fixture
+    monkeypatch.setenv("MISTAKE", "list")
+    check = check_gateway(hook=LISTING_HOOK, probe=probe)
+    assert "two successive lists did not show it" in conviction(check, lambda: check.add("alice"))
 
 
 def test_a_run_without_clients_is_not_valid_and_leaves_no_daemon(check_gateway):  # noqa: F811 - the fixture

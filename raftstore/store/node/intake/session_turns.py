@@ -57,6 +57,10 @@ class SessionTurns:
         finally:
             self._leave(session_id, queue, nonce, has_turn)
 
+    def is_in_use(self, session_id: str) -> bool:
+        """Return whether someone has the turn, or is waiting for it."""
+        return session_id in self._queues
+
     def take_if_free(self, session_id: str) -> bool:
         """Take the turn, unless someone has it or is waiting for it. After True, call `give_back` in any case."""
         with self._lock:

@@ -74,6 +74,12 @@ class Dispatcher:
         """Call `then` where callbacks run, once the pending ones have started. Returns False if that loop is closed."""
         return self.post(partial(self._begin, None, then))
 
+    async def delivered(self) -> None:
+        """Wait until every notification that was posted before this call has started. Await this on `loop`."""
+        done = asyncio.Event()
+        if self.post(done.set):
+            await done.wait()
+
     def assigned(self, sessions: Sequence[Session]) -> None:
         """Notify the application that these sessions are waiting for it here."""
         self._notify_all(self.on_assigned, lambda: [(session,) for session in sessions], self._calls)
