@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
+import shlex
 import socket
 import subprocess
 import tempfile
@@ -13,13 +15,20 @@ from pathlib import Path
 
 import pytest
 
+from raftstore.gateway.hook_comparison import Connections, parse_list
 from raftstore.system.programs import which
 from raftstore.testing.waiting import PATIENCE_S, wait_until
 
 HOOK = Path(__file__).parents[2] / "examples" / "openvpn" / "hook"
 ALICE = '{"session_id":"alice","state":"ATTACHED"}\n'
+ANY_BYTES = "surrogateescape"
 
 pytestmark = pytest.mark.skipif(which("nc") is None, reason="netcat-openbsd must be installed")
+
+
+def row(name: str, number: int = 0, *, since: int = 50, real: str = "192.0.2.7:4000", virtual: str = "10.8.0.2") -> str:
+    """Return a client's line in the output of `status 3`."""
+    return "\t".join(["CLIENT_LIST", name, real, virtual, "", "0", "0", "-", str(since), "UNDEF", str(number)])
 
 
 class FakeOpenVpn:
@@ -30,6 +39,8 @@ class FakeOpenVpn:
         self.pid = pid
         self.clients = clients
         self.connecting: set[str] = set()  # `kill` finds these, but `status` does not list them.
+        self.more_rows: list[str] = []
+        self.sent_away: list[int] = []
         self.is_mute = False
         self.running = threading.Event()
         self.running.set()
@@ -51,18 +62,22 @@ class FakeOpenVpn:
             while True:
                 connection, _ = self._listener.accept()
                 self.running.wait()
-                with connection, connection.makefile() as lines:
+                with connection, connection.makefile(errors=ANY_BYTES) as lines:
                     for line in lines:
                         if not self.is_mute:
-                            connection.sendall(f"{self._answer(line.split())}\r\n".encode())
+                            connection.sendall(
+                                f"{self._answer(shlex.split(line, comments=True))}\r\n".encode(errors=ANY_BYTES)
+                            )
 
     def _answer(self, words: list[str]) -> str:
         match words:
             case ["pid"]:
                 return f"SUCCESS: pid={self.pid}"
             case ["status", "3"]:
-                rows = ("\t".join(["CLIENT_LIST", name, *"-" * 8, "0"]) for name in self.clients)
-                return "\r\n".join([*rows, "END"])
+                rows = (row(name, number) for number, name in enumerate(sorted(self.clients)))
+                return "\r\n".join([*rows, *self.more_rows, "END"])
+            case ["client-kill", number, _]:
+                self.sent_away.append(int(number))
             case ["kill", name] if name in self.clients | self.connecting:
                 self.clients.discard(name)
                 self.connecting.discard(name)
@@ -79,7 +94,7 @@ class Machine:
         self.directory = directory
         self.instances: list[FakeOpenVpn] = []
         self._pids = itertools.count(100)
-        (directory / "sleep").symlink_to(str(which("true")))  # The fakes never drop a late response.
+        (directory / "sleep").symlink_to(str(which("true")))  # The fakes have no client to notify.
 
     def openvpn(self, suffix: str, *clients: str) -> FakeOpenVpn:
         instance = FakeOpenVpn(self.directory / f"openvpn.sock{suffix}", next(self._pids), set(clients))
@@ -90,13 +105,24 @@ class Machine:
         environment = {"PATH": f"{self.directory}:/usr/bin:/bin", "OPENVPN_SOCKET": f"{self.directory}/openvpn.sock"}
         (self.directory / "session").write_text(session)
         with (self.directory / "session").open() as stdin:
-            return subprocess.Popen([HOOK, action], env=environment, stdin=stdin, stderr=subprocess.PIPE, text=True)
+            return subprocess.Popen(
+                [HOOK, action],
+                env=environment,
+                stdin=stdin,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                errors="replace",
+            )
 
     def failure(self, action: str, session: str = ALICE) -> str | None:
         """Run the hook, and return its message if it fails."""
         hook = self.start_hook(action, session)
         _, message = hook.communicate(timeout=PATIENCE_S)
         return message if hook.returncode else None
+
+    def listed(self) -> Connections:
+        with self.start_hook("list", "") as hook:
+            return parse_list(hook.communicate(timeout=PATIENCE_S)[0].encode())
 
     def known_pids(self) -> set[int]:
         """Return the instances at which client-connect admits clients."""
@@ -147,7 +173,7 @@ def test_a_known_instance_is_reached_without_its_socket(machine: Machine, is_rep
     assert not first.clients
 
 
-@pytest.mark.parametrize("action", ["release", "reset", "check"])
+@pytest.mark.parametrize("action", ["release", "reset", "check", "list"])
 def test_an_instance_whose_socket_was_taken_before_it_was_known_fails_the_hook(machine: Machine, action: str) -> None:
     machine.openvpn("", "alice")
     second = machine.openvpn("")
@@ -206,3 +232,71 @@ def test_a_release_fails_if_a_program_is_missing(machine: Machine) -> None:
     machine.openvpn("", "alice")
     (machine.directory / "nc").symlink_to(str(which("false")))
     assert "has not confirmed the release" in str(machine.failure("release"))
+
+
+def as_input(**session: object) -> str:
+    return json.dumps(session, separators=(",", ":"), ensure_ascii=False)
+
+
+def test_the_list_has_the_connections_of_all_instances_and_tells_logins_apart(machine: Machine) -> None:
+    assert machine.listed() == ({}, set())
+    machine.openvpn("", "alice", "alice smith")
+    machine.openvpn(".tcp", "alice").more_rows = [
+        row("bob", 1, virtual=""),
+        row("UNDEF", 2, virtual=""),
+        row("bridged", 3, virtual=""),
+        "ROUTING_TABLE\t02:00:00:00:00:01@0\tbridged\t192.0.2.7:4000",
+    ]
+    up, logging_in = machine.listed()
+    assert {name: len(connections) for name, connections in up.items()} == {"alice": 2, "alice smith": 1, "bridged": 1}
+    assert logging_in == {"bob"}
+
+
+def test_ten_thousand_clients_are_listed_and_one_of_them_is_released(machine: Machine) -> None:
+    instance = machine.openvpn("", *(f"client-{number}" for number in range(10_000)))
+    assert machine.listed().up.keys() == instance.clients
+    assert machine.failure("release", as_input(session_id="client-7")) is None
+    assert len(instance.clients) == 9_999
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["alice smith", "alice ", "#12", "'s-office", "-n", "007", "*", 'alice"', "a\\n", "$(id)", "Zoë", "Zo\udceb"],
+)
+def test_exactly_the_named_client_is_released(machine: Machine, name: str) -> None:
+    instance = machine.openvpn("", "alice", "7", name)
+    number = sorted(instance.clients).index(name)
+    [(listed, connections)] = (item for item in machine.listed().up.items() if item[0] not in ("alice", "7"))
+    session = as_input(session_id=listed, connections=[] if listed == name else list(connections))
+    assert machine.failure("release", session) is None
+    assert (instance.clients, instance.sent_away) == ({"alice", "7"}, [number])
+
+
+@pytest.mark.parametrize("name", ["alice:", "UNDEF"])
+def test_a_name_that_openvpn_would_misread_is_stopped_by_its_number(machine: Machine, name: str) -> None:
+    instance = machine.openvpn("", name)
+    assert "has not confirmed" in str(machine.failure("release", as_input(session_id=name)))
+    assert (instance.clients, instance.sent_away) == ({name}, [0])
+    instance.clients.clear()
+    assert machine.failure("release", as_input(session_id=name)) is None
+
+
+@pytest.mark.parametrize(
+    ("since", "remote", "sent_away"),
+    [
+        ("50", "198.51.100.1:1", [[], [2, 3]]),  # It has roamed.
+        ("60", "192.0.2.7:4000", [[1], [3]]),
+        ("60", "[2001:db8::7]:4000", [[1], [2]]),
+        ("70", "192.0.2.7:4000", [[1], [2, 3]]),
+        ("80", "192.0.2.7:4000", [[], []]),
+    ],
+)
+def test_only_the_connection_of_the_binding_stays(machine: Machine, since, remote, sent_away) -> None:
+    udp, tcp = machine.openvpn("", "bob"), machine.openvpn(".tcp")
+    udp.more_rows = [row("alice", 1), row("alice", 4, since=70, virtual="")]
+    tcp.more_rows = [row("alice", 2, since=60), row("alice", 3, since=60, real="2001:db8::7")]
+    session = {"session_id": "alice", "binding": {"transport_id": since, "remote": remote}}
+    assert machine.failure("acquire", as_input(**session)) is None
+    assert udp.sent_away == tcp.sent_away == []
+    assert machine.failure("acquire", as_input(**session, connections=[])) is None
+    assert [udp.sent_away, tcp.sent_away] == sent_away

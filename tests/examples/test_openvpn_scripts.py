@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from raftstore import Binding, Session, SessionState
+
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
 CLIENT = {"common_name": "alice", "time_unix": "1700000000", "trusted_port": "4000", "daemon_pid": "77"}
+CLIENT |= {"untrusted_ip": "192.0.2.7", "untrusted_port": "4000", "RAFTSTORE_NODE": "vpn-1"}
 UNREADABLE = "echo 'raftstore: vpn-1.key: this file cannot be read: Permission denied' >&2; exit 1"
-SESSION = """case $2 in get) printf '"state_version": 7,\\n"transport_id": "1700000000",\\n'; exit ;; esac"""
+BINDING = Binding("1700000000", "udp", "192.0.2.7:4000")
+ATTACHED = Session("alice", SessionState.ATTACHED, "vpn-1", 1, 7, BINDING, 0, 0, last_binding=BINDING)
+SESSION = f"case $2 in get) echo '{json.dumps({'session': ATTACHED.as_dict()}, indent=2)}'; exit ;; esac"
 
 
-def call(directory: Path, script: str, answer: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
+def call(
+    directory: Path, script: str, answer: str = "", hook: str = "exit 1", **variables: str
+) -> subprocess.CompletedProcess[str]:
     """Run a script as OpenVPN does. `answer` is the shell code with which `raftstore` answers."""
     shutil.copy(SCRIPTS / script, directory)
-    programs = {"raftstore": f'echo "$*" >> calls\n{answer}', "hook": "exit 1", "sleep": ""}
+    programs = {"raftstore": f'echo "$*" >> calls\n{answer}', "hook": hook, "sleep": ""}
     for name, code in programs.items():
         (directory / name).write_text(f"#!/bin/sh\n{code}\n")
         (directory / name).chmod(0o755)
@@ -53,7 +61,7 @@ def test_an_instance_that_the_hook_does_not_know_admits_nobody(tmp_path: Path, p
     assert not (tmp_path / "calls").exists()
 
 
-@pytest.mark.parametrize("name", ["alice smith", "192.0.2.7:4000", 'a"b'])
+@pytest.mark.parametrize("name", ["alice smith", "192.0.2.7:4000", 'a"b', "UNDEF"])
 def test_a_name_that_the_hook_could_not_stop_is_refused_with_a_reason(tmp_path: Path, name: str) -> None:
     done = call(tmp_path, "client-connect", common_name=name, trusted_ip="192.0.2.7")
     assert f"{name} is refused" in done.stderr
@@ -75,6 +83,22 @@ def test_a_client_is_detached_although_its_session_was_renewed_meanwhile(tmp_pat
     assert done.stderr == ""
 
 
-def test_a_client_that_has_connected_again_is_not_detached(tmp_path: Path) -> None:
-    call(tmp_path, "client-disconnect", SESSION, time_unix="1600000000", trusted_ip="192.0.2.7")
+@pytest.mark.parametrize(
+    "earlier",
+    [{"time_unix": "1600000000"}, {"untrusted_port": "400"}, {"proto_1": "tcp-server"}, {"RAFTSTORE_NODE": "vpn-2"}],
+)
+def test_a_client_that_has_connected_again_is_not_detached(tmp_path: Path, earlier: dict[str, str]) -> None:
+    """Both connections may have begun in the same second."""
+    call(tmp_path, "client-disconnect", SESSION, **earlier)
     assert "detach" not in (tmp_path / "calls").read_text()
+
+
+@pytest.mark.parametrize(("name", "is_detached"), [("alice", False), ("alice smith", True)])
+def test_a_successor_that_has_not_attached_yet_is_spared(tmp_path: Path, name: str, is_detached: bool) -> None:
+    call(tmp_path, "client-disconnect", SESSION, hook=f"echo login 1.2.3 {name}; echo end")
+    assert ("detach" in (tmp_path / "calls").read_text()) is is_detached
+
+
+def test_a_client_that_has_roamed_long_after_its_login_is_detached(tmp_path: Path) -> None:
+    call(tmp_path, "client-disconnect", SESSION, untrusted_ip="198.51.100.1", time_duration="7200")
+    assert "detach" in (tmp_path / "calls").read_text()

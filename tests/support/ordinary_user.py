@@ -17,6 +17,11 @@ OPEN_TO_OTHERS = stat.S_IROTH | stat.S_IXOTH
 
 def as_user(uid: int) -> list[str]:
     """Return the prefix that runs a command with this user and group id, and without capabilities."""
+    return [*with_open_code(), "setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups"]
+
+
+def with_open_code() -> list[str]:
+    """Return the prefix for a command that drops its privileges itself."""
     script = []
     for directory, names in sorted(_closed_directories().items()):
         cover = shlex.quote(str(directory))
@@ -25,7 +30,7 @@ def as_user(uid: int) -> list[str]:
         for name in map(shlex.quote, sorted(names)):
             steps += [f"mkdir {cover}/{name}", f"mount --no-canonicalize --rbind ./{name} {cover}/{name}"]
         script.append(f"({'; '.join(steps)})")
-    script.append(f'exec setpriv --reuid={uid} --regid={uid} --clear-groups "$@"')
+    script.append('exec "$@"')
     return ["unshare", "--mount", "sh", "-ec", "\n".join(script), "-"]
 
 

@@ -1,0 +1,137 @@
+"""A real OpenVPN and its node come to disagree, and the node or the scripts correct that."""
+
+import asyncio
+import os
+import re
+import shutil
+
+import pytest
+
+from jepsen_like.tunnel.waiting import until
+from raftstore.system.programs import run
+from tests.examples.openvpn_rig import GUIDE, SCRIPTS, TCP, UDP, OpenVpnGateways, is_served
+
+pytestmark = pytest.mark.real_clock
+
+NOBODY = 65534
+
+
+async def wait_sent_away(*devices):
+    await until(lambda: not any(device.processes[-1].is_running for device in devices), "the clients are sent away")
+
+
+def write_script(path, text):
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+async def test_clients_of_a_foreign_connect_script_are_released_and_reported():
+    """It has replaced ours at the UDP instances. Alice has also logged in properly, over TCP."""
+    foreign = UDP._replace(settings=f"{UDP.settings}\nclient-connect /bin/true")
+    async with OpenVpnGateways(foreign, TCP) as site:
+        proper = await site.log_in("alice", 1, TCP)
+        strays = [await site.log_in("alice", 2)]
+        strays += [await site.log_in(name, 1) for name in ("alice smith", "alice:", '[b]"Zoë\\')]
+        await wait_sent_away(*strays)
+        await until(lambda: site.log("vpn-1").count("without a session") >= 3, "each release has ended")
+        status = await site.show_status()
+        said = " ".join(status.stdout.split())
+        assert status.returncode == 6
+        assert "'alice smith' without a session, so that client was released" in said
+        assert """'[b]"Zoë\\\\' without a session, so that client was released""" in said
+        assert "only the last `client-connect` line" in said
+        assert await is_served(proper, TCP.address)
+
+
+async def test_the_recipe_chains_a_script_of_ones_own():
+    [recipe] = re.findall(r"```sh\n(#!.*?)```", GUIDE.read_text(), re.DOTALL)
+    site = OpenVpnGateways(UDP, size=1, more="client-connect {directory}/both")
+    own = site.directory / "own"
+    write_script(own, '#!/bin/sh\necho "$common_name" >>"$0.calls"\n[ "$common_name" = alice ]')
+    recipe = recipe.replace("/etc/openvpn/my-connect", str(own)).replace("/etc/raftstore", str(SCRIPTS))
+    write_script(site.directory / "both", recipe)
+    async with site:
+        await site.log_in("alice")
+        device = site.new_device()
+        login = asyncio.create_task(site.log_in("bob", device=device))
+        await until(lambda: bool(device.processes), "bob's client has started")
+        await wait_sent_away(device)
+        login.cancel()
+        assert own.with_suffix(".calls").read_text().split() == ["alice", "bob"]
+        assert (await site.status("vpn-1"))["sessions_total"] == 1
+
+
+async def test_after_a_crash_of_openvpn_its_sessions_are_detached_and_its_gateway_is_in_doubt():
+    async with OpenVpnGateways(UDP, size=1) as site:
+        device = await site.log_in()
+        site.hosts["vpn-1"].processes[-1].kill()
+        device.processes[-1].kill()
+        assert await site.wait_detached() == "NO_CLIENT"
+        assert "doubtful: its VPN does not answer" in (await site.show_status()).stdout
+        site.start_server("vpn-1", UDP)
+        await site.log_in()
+        assert "does not answer" not in (await site.show_status()).stdout
+
+
+class Unprivileged(OpenVpnGateways):
+    """OpenVPN drops its privileges. Its scripts can reach the node, but no management socket."""
+
+    async def __aenter__(self):
+        self.more += "\nuser nobody\ngroup nogroup"
+        self.scripts = shutil.copytree(SCRIPTS, self.directory / "scripts")
+        self.directory.chmod(0o755)
+        await super().__aenter__()
+        run("chmod", "-R", "o+rX", str(self.directory))
+        os.chown(self.endpoint("vpn-1").removeprefix("unix:"), NOBODY, NOBODY)
+        return self
+
+
+@pytest.mark.parametrize("gateways", [OpenVpnGateways, Unprivileged], ids=["root", "unprivileged"])
+@pytest.mark.parametrize(
+    ("instance", "more"), [(TCP, ""), (UDP, "duplicate-cn"), (UDP, "")], ids=["tcp", "twin", "same"]
+)
+async def test_a_second_login_at_one_gateway_leaves_the_newer_tunnel(gateways, instance, more):
+    async with gateways(UDP, TCP, size=1, more=more) as site:
+        older = await site.log_in()
+        newer = await site.log_in(instance=instance)
+        session = await site.clients["vpn-1"].get("alice")
+
+        async def is_older_cut_off():
+            return not await is_served(older)
+
+        await until(is_older_cut_off, "the older tunnel has ended")
+        # This client's disconnect script runs after that of the older tunnel.
+        bob = await site.log_in("bob")
+        bob.processes[-1].terminate()
+        assert await site.wait_detached("bob") == "DETACHED"
+        assert await is_served(newer, instance.address)
+        assert await site.clients["vpn-1"].get("alice") == session
+        assert not (await site.status("vpn-1")).get("warnings")
+
+
+async def test_every_name_that_is_admitted_can_be_released():
+    async with OpenVpnGateways(UDP, size=1) as site:
+        api = site.clients["vpn-1"]
+        bystander = await site.log_in("12")
+        for name in ("#12", ";12", "'s-office", "012", "-n"):
+            device = await site.log_in(name)
+            await api.terminate(name, expected_version=(await api.get(name)).state_version)
+            await wait_sent_away(device)
+        assert await is_served(bystander)
+
+
+async def test_a_release_after_a_partition_names_the_connection_at_its_own_gateway():
+    site = OpenVpnGateways(UDP)
+    site.scripts = shutil.copytree(SCRIPTS, site.directory / "scripts")
+    write_script(site.scripts / "hook", f'#!/bin/sh\ntee -a "$OPENVPN_SOCKET-$1" | {SCRIPTS}/hook "$1"')
+    async with site:
+        api = site.clients["vpn-1"]
+        await site.log_in(at=1)
+        served = (await api.get("alice")).binding
+        await api.isolate(["vpn-2", "vpn-3"])
+        await until(lambda: site.clients["vpn-2"].failover_all("vpn-1"), "the lease of vpn-1 has expired")
+        await site.log_in(at=2)
+        await api.isolate([])
+        given = site.directory / "vpn-1.openvpn-release"
+        text = await until(lambda: given.exists() and given.read_text(), "vpn-1 releases alice")
+        assert set(re.findall(r'"remote":"(.*?)"', text)) == {served.remote}
