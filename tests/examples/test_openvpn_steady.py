@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(900)]
 
 DURATION_S = 600 if IS_THOROUGH else 45
 USERS = 5
-STAYS_S = (1, 4, 12, 25)  # The longest spans two lists.
+STAYS_S = (7, 9, 13, 25)  # A session cannot move again within five seconds. The longest stay spans two lists.
 
 
 async def come_and_go(site, name, end_s, done):
