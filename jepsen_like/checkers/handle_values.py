@@ -71,7 +71,7 @@ def _operations(story: SessionHistory, direct: Sequence[Event]) -> Iterator[Oper
     for call in story.calls:
         yield from _of_call(story, call)
     for handle in story.handles:
-        yield from _of_handle(story, handle)
+        yield from _of_handle(story, handle, direct)
     yield from (_of_direct_call(story, event) for event in direct)
     if not story.calls:  # The simulator has created it to fill the log or to probe a node. It may still arrive.
         for birth in (one for one in story.transitions if one["value"]["event"] in BIRTHS):
@@ -130,7 +130,14 @@ def _asked_at(story: SessionHistory, opened: Event) -> float:
     return -inf
 
 
-def _of_handle(story: SessionHistory, handle: Handle) -> Iterator[Operation]:
+def _set_before(story: SessionHistory, opened: Event, direct: Sequence[Event]) -> tuple[str, ...]:
+    """Return what `set_value` had acknowledged when the node made a handle. An arrival has no call that dates it."""
+    made = next((one for one in story.made if one["index"] == opened["value"].get("made")), opened)
+    sets = (event["value"] for event in direct if event["f"] == "host_set")
+    return tuple(one["value"] for one in sets if one["outcome"] == "ok" and one["until"] < made["time"])
+
+
+def _of_handle(story: SessionHistory, handle: Handle, direct: Sequence[Event]) -> Iterator[Operation]:
     opened, fields = handle.opened, handle.opened["value"]
     life = story.life_at(fields["state_version"])
     of_handle = partial(Operation, session=opened["key"], life=life, handle=fields["handle"])
@@ -139,6 +146,7 @@ def _of_handle(story: SessionHistory, handle: Handle) -> Iterator[Operation]:
         value=str(fields["value"]),
         called=_asked_at(story, opened),
         returned=opened["time"],
+        follows=_set_before(story, opened, direct),
         version=fields["state_version"],
         is_live=handle.was_live,
     )

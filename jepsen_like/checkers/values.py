@@ -55,6 +55,7 @@ class Operation:
     handle: str | None = None  # a unique name of the handle that begins or writes
     expected: str | None = None  # the only value that this write may replace
     returns: str | None = None  # the handle that this write's `reconnect` has returned
+    follows: tuple[str, ...] = ()  # BEGIN: the values that `set_value` had acknowledged when the node made the handle
     version: int = 0  # BEGIN: `handle.session.state_version`
     is_live: bool = False  # BEGIN: whether the handle was true at `returned`, or later
 
@@ -184,6 +185,8 @@ def _promised_order(operations: Sequence[Operation]) -> Iterator[Edge]:
         if one.handle is not None:
             by_handle[one.handle].append(one)
     yield from ((one, by_handle[one.returns][0]) for one in operations if one.returns in by_handle)
+    writes = {one.value: one for one in operations if _is_write(one)}
+    yield from ((writes[value], one) for one in operations for value in one.follows if value in writes)
     for of_handle in by_handle.values():
         yield from pairwise(of_handle)
     for earlier, later in permutations((one for one in operations if one.kind == BEGIN), 2):

@@ -21,6 +21,10 @@ def opened(ms, value, handle="second", binding="t1", **more):
     return event(ms, "handle_opened", handle=handle, live=True, state_version=1, binding=binding, value=value, **more)
 
 
+def made(ms):
+    return event(ms, "host_made", state_version=1)
+
+
 def login(ms, value, version):
     birth = event(ms + 1, "transition", event="SessionCreated", state_version=version)
     return call(ms, "host_call", value, call="login", binding="t1"), birth
@@ -43,6 +47,10 @@ RESTORED = event(30, "host_made", cluster="restored", state_version=9)
 CASES = {
     "an arrival has the saved value": ([SAVE, opened(12, "saved")], True),
     "an arrival misses a save in flight": ([SAVE, opened(12, "key")], False),
+    "an arrival misses set_value": ([SET, opened(30, "key")], False),
+    "an arrival has a value that followed set_value": ([SET, SAVE, opened(30, "saved")], True),
+    "an arrival is made after set_value": ([SET, made(20), opened(30, "key", made=4)], False),
+    "an arrival is delivered after set_value": ([made(8), SET, opened(30, "key", made=3)], True),
     "a get misses a save": ([SAVE, get(20, "key")], False),
     "a get sees set_value": ([SET, get(20, "set")], True),
     "a reconnect misses set_value": ([SET, reconnect(20, None), opened(25, "key", binding="t2")], False),
@@ -62,7 +70,7 @@ CASES = {
         True,
     ),
     "a handle does not begin with a refused replay of its binding": (
-        [SET, reconnect(20, None, outcome="fail"), opened(30, "key", binding="t2")],
+        [made(8), SET, reconnect(20, None, outcome="fail"), opened(30, "key", binding="t2", made=3)],
         True,
     ),
     "a reconnect misses a set_value that followed its refused attempt": (
