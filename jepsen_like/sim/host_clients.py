@@ -132,6 +132,12 @@ class HostLoad(SimLoad):
     def _server_at(self, process: Process, rng: Random) -> Server | None:
         return self.servers_at(process)[0]
 
+    def come_to_rest(self) -> None:
+        """Close all handles. There may be dozens with a short TTL, whose renewals would never leave a quiet moment."""
+        for server in self._running_servers():
+            for handle in server.live_handles():
+                self._run(server, handle.close, _nothing)
+
     def _lingers_ms(self) -> int:
         """Return how long a node may continue a call that its server has abandoned."""
         return 0

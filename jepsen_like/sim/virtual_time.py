@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable, Coroutine
+import inspect
+from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, copy_context
 from typing import Any, cast
+from weakref import WeakSet
 
 MS = 1_000_000
 INSTANT_NS = 100_000  # A timer without a delay takes a nanosecond, so a busy loop may creep forward.
@@ -182,6 +184,7 @@ class SimLoop:
         self.thread_now: Callable[[], int] = lambda: scheduler.now
         self.on_thread_begin: Callable[[int], None] = lambda when: None
         self._tasks: list[asyncio.Task[Any]] = []
+        self._submitted: WeakSet[Coroutine[Any, Any, Any]] = WeakSet()  # by `asyncio.run_coroutine_threadsafe`
 
     # --- scheduling ------------------------------------------------------------------------------------------
     def run(self, callback: Callable[..., Any], *args: Any) -> None:
@@ -200,6 +203,10 @@ class SimLoop:
 
     def call_soon_threadsafe(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
         when = self.thread_now() if self.is_in_thread else self._scheduler.now
+        if inspect.isfunction(callback) and callback.__module__ == "asyncio.tasks":
+            self._submitted.update(
+                filter(inspect.iscoroutine, (cell.cell_contents for cell in callback.__closure__ or ()))
+            )
         return self._plan(when, callback, args, context)
 
     def call_later(self, delay: float, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
@@ -268,6 +275,7 @@ class SimLoop:
         """Kill the process. None of its events run again, and its coroutines are closed."""
         self.life.is_dead = True
         tasks, self._tasks = self._tasks, []
+        handed_over = [*self._submitted, *(held for task in tasks for held in _held_by(task.get_coro()))]
         for task in tasks:
             coroutine = task.get_coro()
             for _ in range(CLOSE_TRIES):
@@ -278,6 +286,9 @@ class SimLoop:
                     break
                 except Exception:  # it awaited or raised while it was being closed
                     continue
+        for work in handed_over:  # Python would warn that they were never awaited.
+            if inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
+                work.close()
 
     # --- methods that asyncio calls --------------------------------------------------------------------------
     def get_debug(self) -> bool:
@@ -295,6 +306,13 @@ class SimLoop:
 
     def _timer_handle_cancelled(self, handle: ScheduledEvent) -> None:
         """Do nothing: the scheduler skips cancelled events. Called by asyncio."""
+
+
+def _held_by(coroutine: object) -> Iterator[Coroutine[Any, Any, Any]]:
+    """Yield the coroutines in the variables of this one, and of those that it awaits."""
+    while inspect.iscoroutine(coroutine):
+        yield from filter(inspect.iscoroutine, inspect.getcoroutinelocals(coroutine).values())
+        coroutine = coroutine.cr_await
 
 
 def _finish(future: asyncio.Future[Any], result: Any, problem: BaseException | None) -> None:

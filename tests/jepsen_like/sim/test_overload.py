@@ -1,7 +1,6 @@
 """Tests of the runs in which work costs time."""
 
 import gc
-import warnings
 
 import pytest
 
@@ -9,11 +8,9 @@ from jepsen_like.sim.run import Options, plan_of, run_seed
 
 
 def run(seed, seconds, mutant=None):
-    """A run that fails ends with callbacks that have not started."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
-        result = run_seed(seed, Options(seconds, extras=("overload",), mutant=mutant))
-        gc.collect()
+    """A run that fails ends with callbacks that have not started. They must cause no warning."""
+    result = run_seed(seed, Options(seconds, extras=("overload",), mutant=mutant))
+    gc.collect()
     return result
 
 
