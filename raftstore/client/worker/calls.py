@@ -46,6 +46,7 @@ class Call:
     may_wait_for_release: bool = False
     deliver: Callable[[Result], object] | None = None  # None once the caller has its result, or has gone
     link: NodeLink | None = None  # set when it is sent
+    held_since_ns: int | None = None  # set if it has had to wait for its turn
     timer: asyncio.TimerHandle | None = None
     result: Result | None = None
 
@@ -62,6 +63,20 @@ class Call:
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None
+
+    def why_overtaken(self, answer: Message, now_ns: int) -> Unavailable | None:
+        """Return the error for a read that is older than a reconnect may be, if its client has connected since.
+
+        The reconnect that follows the read would evict that client. One that is still waiting keeps its turn.
+        """
+        connected_ms_ago = answer.get("connected_ms_ago")
+        if self.held_since_ns is None or connected_ms_ago is None:
+            return None
+        age_ms = (now_ns - self.held_since_ns) // 1_000_000
+        if age_ms <= WORKER_BIND_WAIT_MS or age_ms <= connected_ms_ago:
+            return None
+        detail = f"the call has waited {age_ms} ms, and its client has connected in the meantime; drop this request"
+        return Unavailable(Reason.OVERLOADED, detail)
 
     @property
     def may_wait_ms(self) -> int:

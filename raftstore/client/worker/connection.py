@@ -219,6 +219,7 @@ class Connection:
         if not self.waiting or (link := self._usable_link()) is None:
             return
         for call, since_ns in self.waiting.pop_due():
+            call.held_since_ns = since_ns
             call.cancel_timer()
             if (refusal := self._why_refused(call)) is not None:
                 call.finish(refusal)
@@ -242,7 +243,7 @@ class Connection:
         else:
             if call.handle is not None and "session" in answer:  # Here the responses are still in order.
                 call.handle.session = session_from(answer["session"])
-            call.finish(answer)
+            call.finish(call.why_overtaken(answer, self._clock.now_ns()) or answer)
         self.in_flight.remove(call.request["op"])
         self._send_waiting()
 

@@ -25,6 +25,7 @@ from raftstore.protocol import ops
 from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, REPLACE, TTL_MS, Verified, checked_proof
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle, MakeHandle
+from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.wire import Message, encoded
@@ -240,6 +241,7 @@ class WorkerClient:
         return await self._bind(Call(request, session_id))
 
     async def _bind(self, call: Call) -> Any:
+        await refuse_inside_release(self.dispatcher, call.session_id)
         try:
             return await self._awaiting_release(call)
         except InvalidArgument as mistake:
@@ -291,6 +293,8 @@ class WorkerClient:
         is_repeated = handle._is_logout_called and not remote.is_logged_out and remote.link.is_connected
         if not handle and not is_repeated:
             raise await self._has_ended(handle, timeout_ms)
+        if is_repeated:
+            await refuse_inside_release(self.dispatcher, handle.session_id, Reason.OWNERSHIP_CONFLICT)
         handle._is_logout_called = True
         handle._end(LOGOUT)
         call = _call_for(handle, "logout", timeout_ms=timeout_ms)

@@ -31,6 +31,7 @@ from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.store.node import cluster_changes, status
 from raftstore.store.node.disk.backup import Backup
 from raftstore.store.node.environment import PRODUCTION, Environment
+from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.intake.bridge import INBOX_MAX, Bridge
 from raftstore.store.node.intake.session_lists import get_session, peek_session
 from raftstore.store.node.moves.attach import Attachment, AttachOptions
@@ -283,8 +284,7 @@ class Node(Caller):
             request.is_in_release = True
         if op is ops.migrate:  # It takes several operations.
             session_id, version, to = fields[:3]
-            steps = migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
-            return self._bridge.run(steps)
+            return self._migrate(runtime, session_id, version, to, timeout_ms)
         if op is ops.attach:
             session_id, binding, nonce, *options = request.fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
@@ -295,7 +295,16 @@ class Node(Caller):
             return self._give_up(runtime, request)
         return self._propose(runtime, request)
 
+    async def _migrate(
+        self, runtime: Runtime, session_id: str, version: int, to: str, timeout_ms: int | None
+    ) -> Session:
+        await refuse_inside_release(runtime.dispatcher, session_id)
+        return await self._bridge.run(
+            migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
+        )
+
     async def _give_up(self, runtime: Runtime, request: Request) -> Session:
+        await refuse_inside_release(runtime.dispatcher, request.session_id)  # A host also releases in the background.
         return to_session((await self._bridge.run(runtime.give_up(request))).record)
 
     async def _propose(self, runtime: ServingNode, request: Request) -> Any:

@@ -360,6 +360,8 @@ class Runtime(ServingNode):
         self.events_stream.wake()
         self.freezes.note(events)
         self.bindings.sleepers.note(events)
+        if self.bindings.has_workers:
+            self.bindings.recent_connects.note(events)
         self._follow_lease()
         if self.core.replica.is_joined:  # Until then, this node is replaying old entries with old tables.
             self.dispatcher.table_changed(self.machine.table)

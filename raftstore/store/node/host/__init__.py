@@ -6,6 +6,8 @@
 | `methods.py` | The methods that all four host classes share. |
 | `holder.py`, `arguments.py` | The calls of a host or a worker, and argument validation. |
 | `callbacks.py` | Calls `on_arrival` and `on_release` at a pace that the program can follow. Workers use it too. |
+| `running_release.py` | Refuses the calls with which `on_release` would wait for itself. |
+| `recent_connects.py` | When each client last connected, for reads that a worker has held. |
 | `timeouts.py` | Ends a call on time even if the node's loop does not run. |
 | `binders.py` | Login, reconnect, and taking up an arrived session. **Explains why a replay evicts no one.** |
 | `handles.py` | The handle. **Explains why a session has one live handle.** |

@@ -15,6 +15,7 @@ from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.expiries import Expiries
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.keep_alive import KeepAlive
+from raftstore.store.node.host.recent_connects import RecentConnects
 from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
 from raftstore.store.node.host.undecided import UndecidedWrites
@@ -50,6 +51,8 @@ class Bindings:
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots)  # for the hand-overs that this node requests
         self.sleepers = Sleepers(runtime)
         self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
+        self.claims_by_session: Counter[str] = Counter()  # Those with `replace=False` must not crowd out the owner's.
+        self.recent_connects = RecentConnects(runtime.clock)
         self.workers: dict[HandleHolder, None] = {}  # those that are connected, or whose deadline may not have passed
         self.workers_connected = 0
         self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions

@@ -12,12 +12,14 @@ import inspect
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from raftstore.store.node.host.arguments import KEEP_ALIVE, RELEASE_VETO, TTL_MS
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.running_release import call_marked
 from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.callbacks import checked
@@ -126,8 +128,9 @@ class HostCallbacks:
         served = handle._vetoed if handle in self._unseen else handle
         if self._options.on_release is None or served is None:
             return None
+        on_release = partial(call_marked, self._dispatcher, self._options.on_release)
         try:
-            return await self._dispatcher.run_release([self._options.on_release], served)
+            return await self._dispatcher.run_release([on_release], served)
         except Exception:
             if self._options.release_veto:
                 raise

@@ -22,6 +22,7 @@ from raftstore.store.node.host.arguments import (
 from raftstore.store.node.host.binders import Binder, FirstLogin, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient
@@ -31,7 +32,8 @@ from raftstore.types import Binding, Reason, Session, SessionState
 
 log = logging.getLogger("raftstore.node")
 
-SESSION_CALLS_MAX = 16  # How many logins and reconnects may be in progress for one session. More get OVERLOADED.
+# How many logins and reconnects may be in progress for one session, and as many claims. More get OVERLOADED.
+SESSION_CALLS_MAX = 16
 
 # After these refusals, a session that has arrived is offered again.
 _PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.SESSION_FROZEN)
@@ -167,6 +169,7 @@ class HandleHolder(ABC):
         return await self._bind(binder, session_id, time)
 
     async def _bind(self, binder: Binder, session_id: str, time: CallTime) -> BaseHandle:
+        await refuse_inside_release(self._runtime.dispatcher, session_id)
         try:
             return await time.write(self._run(binder, session_id, time), session_id)
         except (asyncio.CancelledError, OutcomeUnknown):
@@ -174,8 +177,9 @@ class HandleHolder(ABC):
             raise
 
     async def _run(self, binder: Binder, session_id: str, time: CallTime) -> BaseHandle:
-        calls = self.bindings.calls_by_session
-        if (detail := self._why_too_many(session_id)) is not None:
+        bindings = self.bindings
+        calls = bindings.claims_by_session if isinstance(binder, FirstLogin) else bindings.calls_by_session
+        if (detail := self._why_too_many(session_id, calls[session_id])) is not None:
             self._runtime.count_refusal(Reason.OVERLOADED)
             raise Unavailable(Reason.OVERLOADED, detail)
         self._calls += 1
@@ -188,10 +192,10 @@ class HandleHolder(ABC):
             if not calls[session_id]:
                 del calls[session_id]
 
-    def _why_too_many(self, session_id: str) -> str | None:
+    def _why_too_many(self, session_id: str, for_session: int) -> str | None:
         if self._calls >= self._runtime.config.limits.pending_ops_max:
             return f"{self._calls} logins and reconnects are in progress; try again, or raise limits.pending_ops_max"
-        if self.bindings.calls_by_session[session_id] >= SESSION_CALLS_MAX:
+        if for_session >= SESSION_CALLS_MAX:
             return f"{SESSION_CALLS_MAX} calls for session {session_id} are in progress; let its client back off"
         return None
 

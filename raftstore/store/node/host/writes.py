@@ -26,6 +26,7 @@ from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, WORKER_LOST, BaseHandle
 from raftstore.store.node.host.notes import Notes
+from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.host.sleepers import may_recover
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.write_queue import Save, WriteQueue
@@ -128,6 +129,8 @@ class HandleWrites:
         time = self._time(timeout_ms)
         if handle:
             handle._is_logout_called = True
+        elif handle._is_logout_called:
+            await refuse_inside_release(self._runtime.dispatcher, handle.session_id, Reason.OWNERSHIP_CONFLICT)
         await self._run_last(handle, LOGOUT, self._logout(handle, time), time)
 
     async def close(self, handle: BaseHandle) -> None:

@@ -239,7 +239,9 @@ class WorkerLink(Lines):
         return self._worker.hand_out(handle)
 
     async def _get(self, request: Message) -> Message:
-        return {"session": shown(await self._worker.get(_required(request, "session_id"), request.get("timeout_ms")))}
+        session = await self._worker.get(_required(request, "session_id"), request.get("timeout_ms"))
+        age_ms = self._worker.bindings.recent_connects.age_ms(session.session_id)
+        return {"session": shown(session), "connected_ms_ago": age_ms}
 
     async def _reconnect(self, request: Message) -> Message:
         get = request.get

@@ -78,6 +78,7 @@ class RemoteWorker(HandleHolder):
         self._is_counted_lost = False  # Calls that finish while it is still silent cause no further loss.
         self._wants_arrivals = arrivals
         self._is_connected = True
+        self._handles_at_leave: int | None = None  # set when it announces its stop
         self._deadline = Deadline(self._runtime, self.lose)
         self._last_number = 0
         self._handles: dict[int, RemoteHandle] = {}  # handles sent to the worker, until they are released
@@ -281,11 +282,16 @@ class RemoteWorker(HandleHolder):
     def leave(self) -> None:
         """Stop giving arrivals to the worker."""
         self._wants_arrivals = False
+        if self._handles_at_leave is None:
+            self._handles_at_leave = len(self._handles)
         self.bindings.arrivals.remove_taker(self)
 
     def disconnect(self) -> None:
         """Handle a disconnect. That releases nothing, because the worker's deadline may not have passed yet."""
         self._is_connected = False
+        if self._handles_at_leave is not None and not self._handles and not self._is_counted_lost:
+            released = counted(self._handles_at_leave, "session")
+            log.info("%s: %s stopped gracefully and released %s", self.node.node_id, self._name, released)
         self._lost.clear()
         self.bindings.workers_connected -= 1
         self.leave()

@@ -14,6 +14,7 @@ from raftstore import (
     SessionHandle,
     SessionState,
 )
+from raftstore.store.node.host.holder import SESSION_CALLS_MAX
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.rig import SHORT_LEASE, address, both_hosts, cut_off, is_in_state, servers
 from tests.store.node.one_node import blocking_node, config_in
@@ -119,3 +120,14 @@ async def test_on_the_wire_null_counts_as_absent():
         assert (await worker.ask("login", **login, replace="no"))["error"]["field"] == "replace"
         assert previous
         assert "handle" in await worker.ask("login", **login, replace=None)
+
+
+@both_hosts
+async def test_many_claims_of_a_taken_id_do_not_lock_out_its_owner(is_worker):
+    async with servers(is_worker=is_worker) as (follower, _, _):
+        session = (await follower.login()).session
+        claims = [follower.login(replace=False) for _ in range(2 * SESSION_CALLS_MAX)]
+        reconnect = follower.host.reconnect(session, binding=address(), counter=1)
+        *refusals, handle = await asyncio.gather(*claims, reconnect, return_exceptions=True)
+        assert {refusal.reason for refusal in refusals} <= {Reason.SESSION_EXISTS, Reason.OVERLOADED}
+        assert handle.is_live

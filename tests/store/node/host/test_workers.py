@@ -22,7 +22,16 @@ from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers import wire
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import Bare, bare, now_ns
-from tests.store.node.host.rig import PATIENCE_MS, SHORT_DEADLINE, Server, address, serve_api, servers, socket_of
+from tests.store.node.host.rig import (
+    PATIENCE_MS,
+    SHORT_DEADLINE,
+    Server,
+    address,
+    is_in_state,
+    serve_api,
+    servers,
+    socket_of,
+)
 from tests.store.node.one_node import blocking_node, config_in
 
 pytestmark = pytest.mark.usefixtures("without_tls")
@@ -331,3 +340,15 @@ async def test_an_unusable_last_value_is_logged_and_the_release_counts(value, ca
         worker.tell("released", handle=1, value=value)
         assert await worker.read() == {"id": 1}
         await until(lambda: "the last value of session alice was not saved" in caplog.text)
+
+
+async def test_the_log_tells_a_graceful_stop_from_a_loss(caplog):
+    """The audit trail has the same reason for both."""
+    caplog.set_level("INFO", "raftstore.node")
+    async with servers(1, is_worker=True) as (server,):
+        await asyncio.gather(server.login(), server.login("bob"))
+        await server.host.stop()
+        await until(lambda: "stopped gracefully and released 2 sessions" in caplog.text)
+        await is_in_state(server, SessionState.RECOVERING)
+        assert (await server.node.get("alice")).reason == "WORKER_LOST"
+        assert "and lost" not in caplog.text
