@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import shutil
 import signal
 
 import pytest
@@ -73,7 +74,11 @@ async def test_an_openvpn_client_is_moved_and_survives_the_death_of_its_node() -
         assert "OpenVPN Version" in run("sh", "-c", ask, "-")
         assert "OpenVPN Version" not in run("sh", "-c", ask, "-", *NOBODY)
 
-    async with OpenVpnGateways(UDP) as site:
+    site = OpenVpnGateways(UDP)
+    site.scripts = shutil.copytree(site.scripts, site.directory / "scripts")
+    hook = site.scripts / "hook"
+    hook.write_text(hook.read_text().replace("words: check list", "words: check"))  # It would cover for the scripts.
+    async with site:
         with contextlib.ExitStack() as sockets:
             await main(site, sockets)
 

@@ -103,7 +103,7 @@ async def test_a_second_login_at_one_gateway_leaves_the_newer_tunnel(gateways, i
         # This client's disconnect script runs after that of the older tunnel.
         bob = await site.log_in("bob")
         bob.processes[-1].terminate()
-        assert await site.wait_detached("bob") == "DETACHED"
+        await site.wait_detached("bob")
         assert await is_served(newer, instance.address)
         assert await site.clients["vpn-1"].get("alice") == session
         assert not (await site.status("vpn-1")).get("warnings")

@@ -33,12 +33,12 @@ async def come_and_go(site, name, end_s, done):
             previous.kill()
         if rng.random() < 0.3:
             device.processes[-1].terminate()
-            assert await site.wait_detached(name) == "DETACHED"
-            done["disconnects"] += 1
+            reason = await site.wait_detached(name)  # On a busy machine, the list may be faster than the script.
+            done[reason] += 1
         device, other = other, device
 
 
-async def test_steady_logins_roams_and_disconnects_cause_no_correction():
+async def test_steady_logins_roams_and_disconnects_cause_no_wrong_correction():
     done = Counter()
     async with OpenVpnGateways(UDP, TCP) as site:
         resident = await site.log_in()
@@ -49,7 +49,8 @@ async def test_steady_logins_roams_and_disconnects_cause_no_correction():
         assert await is_served(resident)
         for node_id in site.hosts:
             assert not (await site.status(node_id)).get("warnings")
-            for words in ("hook's list", "without a session", "cannot correct", "VPN's connections", "keeps session"):
+            for words in ("without a session", "cannot correct", "VPN's connections", "keeps session"):
                 assert words not in site.log(node_id)
+        assert sum(site.log(node_id).count("hook's list") for node_id in site.hosts) == done["NO_CLIENT"]
     print(dict(done))
     assert done["logins"] > USERS
