@@ -24,6 +24,7 @@ from raftstore.store.ownership import SessionRecord
 from raftstore.store.ownership.transitions import standing
 
 OFFER_MAX_NS = 1_000 * MS
+SETTLED_MAX_NS = 10_000 * MS  # After the faults, an attached session has a handle or is detached within this time.
 
 
 class NodeArrivals:
@@ -92,6 +93,26 @@ class ArrivalWatch:
                     what = f"{record.session_id} ({state}) waits at {process.name}"
                     self._world.violation("arrivals", f"{what}, and is not offered to on_arrival")
         self._world.later(POLL_NS, self._poll)
+
+    def require_all_settled(self) -> None:
+        """Check that no session stays attached without a handle. The faults have stopped, so nothing excuses that."""
+        scheduler = self._world.scheduler
+        until = scheduler.now + SETTLED_MAX_NS
+        unserved = self._unserved()
+        while unserved and scheduler.now < until:
+            scheduler.run_until(scheduler.now + POLL_NS)
+            unserved &= self._unserved()
+        for session_id, process in sorted(unserved):
+            self._world.violation("arrivals", f"{session_id} stays attached at {process} without a handle")
+
+    def _unserved(self) -> set[tuple[str, str]]:
+        return {
+            (record.session_id, process.name)
+            for process in self._world.serving()
+            for record in filter(None, map(process.core.replica.machine.sessions.get, self._session_ids))
+            if (record.owner, record.state) == (process.node_id, SessionState.ATTACHED)
+            and not process.runtime.bindings.current(record.session_id)
+        }
 
     def _servers_at(self, process: Process) -> list[Server]:
         return [server for server in self._servers() if server.process is process]

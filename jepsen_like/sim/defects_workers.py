@@ -19,6 +19,8 @@ from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import HostCallbacks
+from raftstore.store.node.host.handles import WORKER_LOST
+from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.undecided import UndecidedWrites
 from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.host.write_queue import WriteQueue
@@ -60,6 +62,18 @@ def _loses_all(original: Any) -> Any:
             original(one)
 
     return lose
+
+
+def _detaches_without_a_taker(original: Any) -> Any:
+    """Unlike the review, this does not wait for a call that has just bound the session."""
+
+    async def take_up(self: Any, session_id: str) -> None:
+        record = self._runtime.machine.sessions.get(session_id)
+        if not self.has_takers and session_id in self._runtime.owned and self.is_waiting(record):
+            self._bindings.writes.detach_later(record, WORKER_LOST)
+        await original(self, session_id)
+
+    return take_up
 
 
 def _detaches_a_served_binding(original: Any) -> Any:
@@ -155,13 +169,17 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "dead-worker-keeps-its-sessions": Defect(
         "Rule 4: the sessions of a lost worker are neither detached nor reassigned.",
         "workers",
-        attribute(Arrivals, "orphan", lambda _: lambda self, handle: None),
+        several(
+            attribute(Arrivals, "orphan", lambda _: lambda self, handle: None),
+            attribute(Review, "adopt", lambda _: lambda self, session_id: None),
+        ),
     ),
     "detach-spares-the-handle": Defect(
         "Rule 2: a queued detach takes a session off the list that has got a handle since, and the handle stays live.",
         "workers",
         several(
             attribute(Backlog, "_run", lambda _: _runs_without_a_pause),
+            attribute(Arrivals, "_take_up", _detaches_without_a_taker),
             attribute(Replica, "detach", _detaches_a_served_binding),
             attribute(Bindings, "_removed", _unless_given_up),
         ),

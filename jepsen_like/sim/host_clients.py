@@ -105,7 +105,9 @@ class HostLoad(SimLoad):
         self._servers: list[Server] = []
         self._rng = Random(f"host clients:{self.plan.seed}")
         self.nodes = HostWatch(world, self._living_servers)
-        ArrivalWatch(world, self.nodes, self._living_servers, [client.key for client in self.clients])
+        self.arrival_watch = ArrivalWatch(
+            world, self.nodes, self._living_servers, [client.key for client in self.clients]
+        )
         Transitions(world)
         self.traffic = ValueTraffic(world, self._begin_anywhere, self._served_slots)
         assert self.plan.host is not None
@@ -133,6 +135,10 @@ class HostLoad(SimLoad):
         return self.servers_at(process)[0]
 
     def come_to_rest(self) -> None:
+        self.arrival_watch.require_all_settled()
+        self._stop_renewals()
+
+    def _stop_renewals(self) -> None:
         """Close all handles. There may be dozens with a short TTL, whose renewals would never leave a quiet moment."""
         for server in self._running_servers():
             for handle in server.live_handles():

@@ -69,7 +69,8 @@ class SessionHost(HostMethods):
     handle. The node waits for the callback before the session moves, ends, or is bound again here. If the callback
     raises or takes longer than three seconds, the session stays here, and `raftstore status` names it. The next attempt
     calls the callback again, so it must be idempotent. If this node loses its lease, however, other nodes take over
-    without waiting for the callback.
+    without waiting for the callback. A session that stays attached gets a new handle if you have `on_arrival`.
+    Otherwise the node repeats the callback every five seconds, and detaches the session once it has succeeded.
 
     If all your traffic checks its handle, pass `release_veto=False`. A failure or a timeout of `on_release` is then
     logged, and counts as a release. A callback that has timed out may still be running when the session moves on.

@@ -359,9 +359,7 @@ class Runtime(ServingNode):
         self.audit.append(index, first_number, events, head)
         self.events_stream.wake()
         self.freezes.note(events)
-        self.bindings.sleepers.note(events)
-        if self.bindings.has_workers:
-            self.bindings.recent_connects.note(events)
+        self.bindings.note_events(events)
         self._follow_lease()
         if self.core.replica.is_joined:  # Until then, this node is replaying old entries with old tables.
             self.dispatcher.table_changed(self.machine.table)

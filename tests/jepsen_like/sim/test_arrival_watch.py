@@ -93,6 +93,19 @@ def test_a_refused_arrival_must_be_offered_again():
     assert [check for check, _ in found_by(refused_arrival, stays_refused)] == ["arrivals"]
 
 
+def test_a_session_without_a_handle_must_be_detached_in_the_end_if_nobody_takes_arrivals():
+    def lost_handle(run):
+        owner, _ = logged_in(run)
+        owner.loop.run(owner.runtime.bindings.end, run.load.clients[0].key, "REPLACED")
+        run.load.arrival_watch.require_all_settled()
+
+    def checks(defect):
+        return [check for check, _ in found_by(lost_handle, defect, replace(PLAN, host=HostSettings(ttl_ms=60_000)))]
+
+    assert "arrivals" not in checks(nullcontext)
+    assert "arrivals" in checks(attribute(review.Review, "_begin_round", lambda _: lambda self: None))
+
+
 def test_an_arrival_in_progress_excuses_no_other_session():
     def one_slow_arrival(run):
         owner, taker = logged_in(run)

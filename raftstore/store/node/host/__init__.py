@@ -13,6 +13,7 @@
 | `handles.py` | The handle. **Explains why a session has one live handle.** |
 | `bindings.py` | Opens and ends the handles of a node. It holds the parts below. |
 | `arrivals.py` | Finds a holder for each session that is here without a handle. |
+| `review.py` | Decides periodically about each such session, so that no failure needs its own retry. |
 | `unreleased.py` | Calls `on_release` for each handle that has ended, and saves its last value. |
 | `writes.py` | The writes that a handle makes to its session: save, close and logout. |
 | `write_queue.py` | Keeps a handle's writes in order, and merges the saves that wait. |

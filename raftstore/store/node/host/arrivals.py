@@ -35,6 +35,7 @@ class Arrivals:
         self._runtime = bindings.runtime
         self._takers: deque[HandleHolder] = deque()
         self._offered = Backlog(self._take_up)
+        self._taking_up: set[str] = set()
         self._orphans = Backlog(self._detach)
         self._scan: asyncio.Task[None] | None = None
         self._refused: dict[str, None] = {}  # sessions to offer again. A timer runs while there are any.
@@ -43,6 +44,11 @@ class Arrivals:
     def has_takers(self) -> bool:
         """Whether any holder accepts arrivals. Any thread may read it."""
         return bool(self._takers)
+
+    @property
+    def has_orphans(self) -> bool:
+        """Whether the sessions of a lost worker are still being detached."""
+        return not self._orphans.is_idle
 
     def add_taker(self, holder: HandleHolder) -> None:
         """Give this holder a share of the arrivals. Any thread may add the first one, even before the node starts."""
@@ -61,6 +67,11 @@ class Arrivals:
         """Queue a session for a new handle, if any holder accepts arrivals."""
         if self._takers and not self._runtime.core.is_stopping:
             self._offered.add(session_id)
+            self._bindings.review.adopt(session_id)
+
+    def is_offered(self, session_id: str) -> bool:
+        """Return whether an offer of the session is queued or in progress."""
+        return self._offered.is_queued(session_id) or session_id in self._taking_up
 
     def offer_after_turn(self, session_id: str) -> None:
         """Offer a session that was taken over, unless the call that has its turn binds it."""
@@ -115,7 +126,11 @@ class Arrivals:
 
     async def _take_up(self, session_id: str) -> None:
         if self._takers:
-            await self._taker_of(session_id).take_up(session_id)
+            self._taking_up.add(session_id)
+            try:
+                await self._taker_of(session_id).take_up(session_id)
+            finally:
+                self._taking_up.discard(session_id)
             return
         record = living(self._runtime, session_id, self._runtime.node_id)  # The last taker has left since the offer.
         if record is not None and record.state == ATTACHED and self.is_waiting(record):

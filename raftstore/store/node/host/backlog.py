@@ -54,6 +54,10 @@ class Backlog(Generic[T]):
         """Whether all work is done."""
         return not self._workers
 
+    def is_queued(self, session: T) -> bool:
+        """Return whether the session waits for a worker."""
+        return session in self._waiting
+
     def add(self, session: T) -> None:
         """Queue a session, unless it is already queued."""
         self._waiting[session] = None

@@ -242,6 +242,7 @@ class Binder(Claim[BaseHandle]):
         """Return a live handle. The node may have lost its lease while the binding was in flight."""
         core = self._runtime.core
         while not core.is_stopping and (record := self._record()) is not None and is_same_binding(record, bound):
+            self._bindings.review.adopt(self._session_id)
             if (
                 self._session_id not in core.owned
                 and core.lease.may_act

@@ -16,6 +16,7 @@ from raftstore.store.node.host.expiries import Expiries
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.keep_alive import KeepAlive
 from raftstore.store.node.host.recent_connects import RecentConnects
+from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
 from raftstore.store.node.host.undecided import UndecidedWrites
@@ -25,6 +26,7 @@ from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.events import Event
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
 
@@ -47,6 +49,7 @@ class Bindings:
         self.keep_alive = KeepAlive(self)
         self._expiries = Expiries(self)
         self.arrivals = Arrivals(self)
+        self.review = Review(self)
         self.slots = Slots()
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots)  # for the hand-overs that this node requests
         self.sleepers = Sleepers(runtime)
@@ -103,6 +106,7 @@ class Bindings:
         handle._vetoed = vetoed
         handle._ttl_ms = ttl_ms
         self._live[session_id] = handle
+        self.review.forget(session_id)
         if session_id not in owned:  # The watchdog's thread removed it a moment before it could find this handle.
             self._removed((session_id,), LOOP_STALLED)
         self.keep_alive.plan(handle)
@@ -189,6 +193,7 @@ class Bindings:
             self.keep_alive.cancel(session_id)
             self._expiries.cancel(session_id)
             self.unreleased.add(handle)
+            self.review.adopt(session_id)
 
     def offer(self, session_id: str) -> None:
         """Give a program that has `on_arrival` a handle for a session that is here without one."""
@@ -200,6 +205,14 @@ class Bindings:
         record = living(self.runtime, session_id, self.runtime.node_id) if self.is_used else None
         if record is not None and record.state == ATTACHED:
             self.runtime.comeback.reconsider(record)
+
+    def note_events(self, events: Sequence[Event]) -> None:
+        """Take the events of an entry that was just applied."""
+        self.sleepers.note(events)
+        if self.is_used:
+            self.review.note_events(events)
+        if self.has_workers:
+            self.recent_connects.note(events)
 
     def tick(self) -> None:
         """Do the periodic work."""

@@ -211,6 +211,8 @@ class HandleHolder(ABC):
                 isinstance(problem, (Rejected, Unavailable)) and problem.reason in _PASSING
             ):
                 self.bindings.arrivals.offer_later(session_id)
+            else:
+                self.bindings.review.back_off(session_id)
             return
         self._runtime.answers_ready()  # A caller must get its handle before `on_arrival` gets the next one.
         self.announce(handle)

@@ -82,6 +82,10 @@ class Unreleased:
             if not self._bindings.has_workers:
                 self._backlog.add(handle.session_id)
 
+    def retry(self, session_id: str) -> None:
+        """Ask for a release that has failed again, in the background."""
+        self._backlog.add(session_id)
+
     def confirm(self, handle: BaseHandle, value: bytes | None) -> None:
         """Record that a worker has released its handle. The node may have given up waiting for that."""
         entry = self._entry_of(handle)

@@ -253,6 +253,7 @@ class HandleWrites:
         if self._runtime.owned.strike(record.session_id, reason):
             self._runtime.fenced([(record.session_id, record.epoch)], reason)
         self._runtime.comeback.note_late(record)
+        self._bindings.review.note_unwanted(record.session_id, reason)
         self._runtime.core.replica.detach_later(record, reason)
 
     # --- which state of the session a write may change -------------------------------------------------------------
