@@ -33,6 +33,7 @@ class NodeArrivals:
     def __init__(self, process: Process) -> None:
         self._process = process
         self._arrivals = process.node._runtime.bindings.arrivals
+        self._review = process.node._runtime.bindings.review
         self._tried_until: dict[str, float] = {}  # when each session's last arrival ended, or infinity while it runs
         self._arrivals._offered._work = partial(self._take_up, self._arrivals._offered._work)
 
@@ -60,7 +61,7 @@ class NodeArrivals:
             return True
         # Allowed by docs/reference/reasons.md, "Reason codes": "The node refused before proposing anything, so the
         # operation has no effect and never will."
-        return session_id in self._arrivals._refused and self._process.core.why_refused() is not None
+        return session_id in self._review._notes and self._process.core.why_refused() is not None
 
 
 class ArrivalWatch:

@@ -14,7 +14,7 @@ from jepsen_like.sim.schedules_workers import LEASE_MS, WORKERS, Stage
 from jepsen_like.sim.script import Schedule, Usual
 from jepsen_like.sim.virtual_time import MS
 from raftstore import Reason, Unavailable
-from raftstore.store.node.host import arrivals
+from raftstore.store.node.host import arrivals, review
 
 pytestmark = pytest.mark.plain
 
@@ -83,12 +83,13 @@ def move(run, owner, taker, client):
 def test_a_refused_arrival_must_be_offered_again():
     def refused_arrival(run):
         owner, taker = logged_in(run)
-        with patched(taker.runtime.bindings.writes, "commit", refuse):
+        refused = []
+        with patched(taker.runtime.bindings.writes, "commit", lambda request: refuse(refused.append(request))):
             move(run, owner, taker, run.load.clients[0])
-            run.until("the arrival is refused", lambda: bool(taker.runtime.bindings.arrivals._refused))
+            run.until("the arrival is refused", lambda: bool(refused))
         run.wait(WAIT_MS)
 
-    stays_refused = attribute(arrivals.Arrivals, "_offer_refused", lambda _: lambda self: None)
+    stays_refused = attribute(review.Review, "_begin_round", lambda _: lambda self: None)
     assert found_by(refused_arrival) == ()
     assert [check for check, _ in found_by(refused_arrival, stays_refused)] == ["arrivals"]
 

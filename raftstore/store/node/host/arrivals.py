@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING
 
 from raftstore.errors import RaftstoreError
 from raftstore.store.core.lease import LEASE_LAPSED
-from raftstore.store.node.host.backlog import Backlog, run_in_slices
+from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
 from raftstore.store.node.intake.session_lists import living, living_sessions
-from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, SessionRecord
 from raftstore.store.ownership.records import FROZEN
 from raftstore.store.ownership.sweep import LEFT_OVER
@@ -20,8 +19,6 @@ from raftstore.store.ownership.sweep import LEFT_OVER
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
     from raftstore.store.node.host.holder import HandleHolder
-
-ARRIVAL_AGAIN_S = 0.25  # how often a node that has refused arrivals checks whether it can take them now
 
 # For these reasons, a session has lost its binding even though its client may still be connected.
 _CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER", WORKER_LOST, LEASE_LAPSED}
@@ -38,7 +35,6 @@ class Arrivals:
         self._taking_up: set[str] = set()
         self._orphans = Backlog(self._detach)
         self._scan: asyncio.Task[None] | None = None
-        self._refused: dict[str, None] = {}  # sessions to offer again. A timer runs while there are any.
 
     @property
     def has_takers(self) -> bool:
@@ -84,20 +80,6 @@ class Arrivals:
         later = partial(self._runtime.post, offer_if_waiting)
         if self._takers and not self._runtime.turns.defer(session_id, later):
             later()
-
-    def offer_later(self, session_id: str) -> None:
-        """Offer a session again as soon as the node accepts operations. That ends when it no longer waits here."""
-        if not self._refused:
-            asyncio.get_running_loop().call_later(ARRIVAL_AGAIN_S, self._offer_refused)
-        self._refused[session_id] = None
-
-    def _offer_refused(self) -> None:
-        core = self._runtime.core
-        if not core.is_stopping and why_not_taken(core) is not None:
-            asyncio.get_running_loop().call_later(ARRIVAL_AGAIN_S, self._offer_refused)
-            return
-        refused, self._refused = self._refused, {}
-        run_in_slices(refused, self.offer, lambda: None)
 
     def orphan(self, handle: BaseHandle) -> None:
         """Reassign an ended handle's session that its worker no longer serves, or detach it if there is no taker."""

@@ -35,7 +35,7 @@ log = logging.getLogger("raftstore.node")
 # How many logins and reconnects may be in progress for one session, and as many claims. More get OVERLOADED.
 SESSION_CALLS_MAX = 16
 
-# After these refusals, a session that has arrived is offered again.
+# After these refusals, a session that has arrived is offered again without backing off.
 _PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.SESSION_FROZEN)
 
 
@@ -207,11 +207,7 @@ class HandleHolder(ABC):
             return
         except RaftstoreError as problem:
             log.info("%s could not adopt session %s: %s", self.node.node_id, session_id, problem)
-            if isinstance(problem, OutcomeUnknown) or (
-                isinstance(problem, (Rejected, Unavailable)) and problem.reason in _PASSING
-            ):
-                self.bindings.arrivals.offer_later(session_id)
-            else:
+            if isinstance(problem, (Rejected, Unavailable)) and problem.reason not in _PASSING:
                 self.bindings.review.back_off(session_id)
             return
         self._runtime.answers_ready()  # A caller must get its handle before `on_arrival` gets the next one.
