@@ -122,7 +122,6 @@ class Replica:
         # The bindings that `detach_again` retries, each with the reason for the audit trail.
         self.late: deque[tuple[SessionRecord, str]] = deque(maxlen=LATE_BINDINGS_MAX)
         self.on_detach_over: Callable[[str], None] = lambda session_id: None  # called when one needs no more retries
-        self.on_taken_unbound: Callable[[str], None] = lambda session_id: None  # after a failover without a binding
         self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is notified
         self.last_fence_ms = _last_fence_ms(machine)  # No tombstone of this node has a later fence.
 
@@ -225,8 +224,6 @@ class Replica:
                 self._lose(record.session_id, record.epoch, TTL_EXPIRED)
         elif ticket.request.binds and record.state == ATTACHED:
             self._take_binding(ticket, record, waits, now_ns)
-        elif ticket.request.op is ops.failover:
-            self.on_taken_unbound(record.session_id)
 
     def _take_binding(self, ticket: Ticket, record: SessionRecord, waits: bool, now_ns: int) -> None:
         if waits:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from functools import partial
 from typing import TYPE_CHECKING
 
 from raftstore.errors import RaftstoreError
@@ -68,18 +67,6 @@ class Arrivals:
     def is_offered(self, session_id: str) -> bool:
         """Return whether an offer of the session is queued or in progress."""
         return self._offered.is_queued(session_id) or session_id in self._taking_up
-
-    def offer_after_turn(self, session_id: str) -> None:
-        """Offer a session that was taken over, unless the call that has its turn binds it."""
-
-        def offer_if_waiting() -> None:
-            record = living(self._runtime, session_id, self._runtime.node_id)
-            if record is not None and self.is_waiting(record):
-                self._bindings.offer(session_id)
-
-        later = partial(self._runtime.post, offer_if_waiting)
-        if self._takers and not self._runtime.turns.defer(session_id, later):
-            later()
 
     def orphan(self, handle: BaseHandle) -> None:
         """Reassign an ended handle's session that its worker no longer serves, or detach it if there is no taker."""
