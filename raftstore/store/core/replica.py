@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 from raftstore.protocol import ops
@@ -121,7 +121,6 @@ class Replica:
         self._lease_terms = NO_LEASE  # (length in ms, drift in ppm) of a lease that the current entry grants
         # The bindings that `detach_again` retries, each with the reason for the audit trail.
         self.late: deque[tuple[SessionRecord, str]] = deque(maxlen=LATE_BINDINGS_MAX)
-        self.on_detach_over: Callable[[str], None] = lambda session_id: None  # called when one needs no more retries
         self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is notified
         self.last_fence_ms = _last_fence_ms(machine)  # No tombstone of this node has a later fence.
 
@@ -330,8 +329,6 @@ class Replica:
         if self.machine.sessions.get(record.session_id) == record:
             request = Request(ops.detach, (record.session_id, record.state_version, reason), OWN_TIMEOUT_MS)
             self._core.submit(Ticket(request, lambda _: self.detach_later(record, reason)))
-        else:
-            self.on_detach_over(record.session_id)
 
     def detach_later(self, record: SessionRecord, reason: str) -> None:
         """Do the same in the background, as soon as this node can propose."""

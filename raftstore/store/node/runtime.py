@@ -148,7 +148,6 @@ class Runtime(ServingNode):
         self.core.exchange.on_hand_over = self._hand_over
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
         self.owned = self.core.owned
-        self.core.replica.on_detach_over = self.bindings.note_detach_over
         self.core.why_storage_refuses = persistence.watch.why_refused
         self.core.lease.on_extended = self._follow_lease
         self.core.mark_replaced = persistence.mark_replaced

@@ -10,7 +10,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.store.core.lease import LEASE_LAPSED
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
-from raftstore.store.node.intake.session_lists import living, living_sessions
+from raftstore.store.node.intake.session_lists import living_sessions
 from raftstore.store.ownership import ATTACHED, SessionRecord
 from raftstore.store.ownership.records import FROZEN
 from raftstore.store.ownership.sweep import LEFT_OVER
@@ -100,10 +100,6 @@ class Arrivals:
                 await self._taker_of(session_id).take_up(session_id)
             finally:
                 self._taking_up.discard(session_id)
-            return
-        record = living(self._runtime, session_id, self._runtime.node_id)  # The last taker has left since the offer.
-        if record is not None and record.state == ATTACHED and self.is_waiting(record):
-            self._bindings.writes.detach_later(record, WORKER_LOST)
 
     def _taker_of(self, session_id: str) -> HandleHolder:
         """Choose a taker round-robin, except that one that has not released the session yet gets it back."""
@@ -119,8 +115,6 @@ class Arrivals:
             await writes.detach(handle, WORKER_LOST)
         except RaftstoreError:
             writes.drop(handle, WORKER_LOST)
-        else:
-            self._bindings.offer(handle.session_id)  # A taker may have been added in the meantime.
 
     def offer_all(self) -> None:
         """Offer the sessions that began to wait while there was no taker, or before this process started."""

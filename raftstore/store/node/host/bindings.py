@@ -22,10 +22,9 @@ from raftstore.store.node.host.slots import Slots
 from raftstore.store.node.host.undecided import UndecidedWrites
 from raftstore.store.node.host.unreleased import Release, Unreleased
 from raftstore.store.node.host.writes import HandleWrites, is_same_binding
-from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.serving.serving_node import ServingNode
-from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.store.ownership.events import Event
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
@@ -198,13 +197,6 @@ class Bindings:
     def offer(self, session_id: str) -> None:
         """Give a program that has `on_arrival` a handle for a session that is here without one."""
         self.arrivals.offer(session_id)
-
-    def note_detach_over(self, session_id: str) -> None:
-        """Decide again about a session whose detach is done, or has lost a race with a write such as its last value."""
-        self.offer(session_id)
-        record = living(self.runtime, session_id, self.runtime.node_id) if self.is_used else None
-        if record is not None and record.state == ATTACHED:
-            self.runtime.comeback.reconsider(record)
 
     def note_events(self, events: Sequence[Event]) -> None:
         """Take the events of an entry that was just applied."""

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
-from raftstore.store.node.host.handles import DETACHED, LOGOUT, WORKER_LOST, BaseHandle
+from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle
 from raftstore.store.node.host.notes import Notes
 from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.host.sleepers import may_recover
@@ -331,7 +331,6 @@ class HandleWrites:
                 continue
             if not op.gives_up:
                 handle.session = to_session(written)
-                self._keep_detach_due(handle, record, written)
             return
 
     async def _sleep(self, handle: BaseHandle, attempts: int, time: CallTime) -> None:
@@ -352,16 +351,6 @@ class HandleWrites:
         request.is_in_release = handle.reason is not None and not op.gives_up
         request.is_own_version = True
         return request
-
-    def _keep_detach_due(self, handle: BaseHandle, before: SessionRecord, written: SessionRecord) -> None:
-        """A queued detach expects a version, so a write to a session that is not being served has voided it."""
-        runtime, session_id = self._runtime, written.session_id
-        if written.state != ATTACHED or session_id in runtime.owned or runtime.owned.is_giving_up(session_id):
-            return
-        if runtime.comeback.is_late(before):
-            self.detach_later(written, WORKER_LOST if handle.reason == WORKER_LOST else DETACHED)
-        else:
-            runtime.comeback.reconsider(written)
 
     async def commit(self, request: Request) -> SessionRecord:
         """Execute one operation for the host, and return the resulting session."""
