@@ -228,8 +228,6 @@ class Binder(Claim[BaseHandle]):
                 await waiting.becomes_true(self._runtime.core, lambda: not writes_in_flight(), self._left_ms())
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
-        finally:
-            self._bindings.offer(self._session_id)  # It gets a new handle if this call ends up not binding it.
         if writes_in_flight():
             raise self._still_writing()
         return True
@@ -440,7 +438,6 @@ class TakeUp(Binder):
     def _may_open(self) -> bool:
         """The previous handle may have had a logout, a last value or a release while the binding was in flight."""
         if self._bindings.writes.has_open_logout(self._session_id):
-            self._bindings.writes.drop_logged_out(self._session_id)
             raise NothingToTakeUp
         if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
             detail = "its previous handle is being released"

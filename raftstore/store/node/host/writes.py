@@ -99,12 +99,6 @@ class HandleWrites:
         handle = self._bindings.newest(session_id)
         return handle is not None and self.can_log_out(handle)
 
-    def drop_logged_out(self, session_id: str) -> None:
-        """Detach a session that was bound again during its open logout, unless that is still under way."""
-        handle = self._bindings.newest(session_id)
-        if handle is not None and not self.is_leaving(session_id):
-            self.drop(handle)
-
     def tick(self) -> None:
         """Forget the logouts that can no longer be repeated. Call this periodically."""
         self._logouts.prune()
@@ -203,8 +197,6 @@ class HandleWrites:
         finally:
             if self._leaving.get(session_id) is handle:
                 del self._leaving[session_id]
-            if session_id in self._runtime.owned:  # A binding has won the race, and its caller may have given up.
-                self._bindings.offer(session_id)
 
     def _abandon(self, handle: BaseHandle) -> None:
         """Clean up after a close or a logout whose caller has given up before the node began it."""
