@@ -98,7 +98,7 @@ FINDINGS: dict[str, Finding] = {
     # `SessionHost`
     "replaced-handle-stays-live": Finding(busy_servers, 0),
     "handle-ignores-the-lease": Finding(busy_servers, 0),
-    "handle-comes-back": Finding(busy_servers, 3),
+    "handle-comes-back": Finding(busy_servers, 4),
     "bound-before-the-release": Finding(busy_servers, 0),
     "token-not-spent": Finding(busy_servers, 0),
     "counter-not-spent": Finding(busy_servers, 1),

@@ -46,7 +46,6 @@ class RemoteHandle(BaseHandle):
         self.is_asked = False  # whether a `release` event is unanswered
         self.last_value_sent: bytes | None = None  # that of a `released` which has been read, and may still be queued
         self.is_released = False
-        self.is_overdue = False  # whether a wait for its release has failed
         self.answer: asyncio.Future[str | None] | None = None  # gets None for a release, or the worker's problem
 
     def _end(self, reason: str) -> None:
@@ -203,14 +202,12 @@ class RemoteWorker(HandleHolder):
                 async with asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S):
                     problem = await handle.answer
             except TimeoutError:
-                # An answer in the same step counts. It has found this call waiting, so it has not offered the session.
+                # An answer in the same step counts.
                 if handle.is_released:
                     return
                 if handle.answer.cancelled():
                     raise
                 problem = handle.answer.result()
-            finally:
-                handle.is_overdue = not handle.is_released
             if problem is not None:
                 raise ReleaseFailedError(problem)
 
@@ -247,8 +244,6 @@ class RemoteWorker(HandleHolder):
         self.bindings.unreleased.confirm(handle, handle.last_value_sent)
         if was_live:
             self.bindings.arrivals.orphan(handle)
-        elif handle.is_overdue:
-            self.bindings.offer(handle.session_id)
 
     def fail_release(self, handle: RemoteHandle, problem: str) -> None:
         """Fail the call that waits for this release. The next one asks the worker again."""
@@ -258,8 +253,6 @@ class RemoteWorker(HandleHolder):
         handle.is_asked = False
         if handle.answer is None or handle.answer.done():  # No call is waiting that would report it.
             self._runtime.releases.note_problem(handle.session_id, ReleaseFailedError(problem))
-        if handle.answer is not None and handle.answer.cancelled():  # The call timed out before this answer.
-            self.bindings.offer(handle.session_id)
         _answer(handle, problem)
 
     def _end_here(self, handle: RemoteHandle) -> bool:

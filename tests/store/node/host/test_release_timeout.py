@@ -5,9 +5,11 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from raftstore import OutcomeUnknown
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers import worker as workers
 from raftstore.store.node.workers.worker import ReleaseFailedError, RemoteWorker
+from tests.store.node.host.rig import servers
 
 
 @pytest.fixture
@@ -42,9 +44,15 @@ async def test_a_failure_is_not_taken_for_silence(worker, handle):
         await worker.release(handle)
 
 
-async def test_silence_is_a_timeout_and_a_later_confirmation_offers_the_session(worker, handle):
-    with pytest.raises(TimeoutError):
-        await worker.release(handle)
-    worker.bindings.offer.assert_not_called()
-    worker.note_answer(handle.number, None)
-    worker.bindings.offer.assert_called_once_with("alice")
+async def test_silence_is_a_timeout_and_a_later_confirmation_offers_the_session(monkeypatch):
+    may_end = asyncio.Event()
+    monkeypatch.setattr(workers, "WORKER_ANSWER_MAX_S", 0.1 - dispatch.RELEASE_MAX_S)  # Only the node is impatient.
+    async with servers(1, is_worker=True, reaches_clients=True, on_release=lambda _: may_end.wait()) as (server,):
+        handle = await server.login()
+        with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
+            await server.reconnect(counter=1)
+        await asyncio.sleep(1)  # An offer meets the same silence.
+        assert not server.arrived
+        may_end.set()
+        async with asyncio.timeout(1):
+            assert (await server.arrival()).binding == handle.binding
