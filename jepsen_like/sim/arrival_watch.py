@@ -95,21 +95,21 @@ class ArrivalWatch:
                     self._world.violation("arrivals", f"{what}, and is not offered to on_arrival")
         self._world.later(POLL_NS, self._poll)
 
-    def require_all_settled(self) -> None:
+    def require_all_settled(self, members: Sequence[Process]) -> None:
         """Check that no session stays attached without a handle. The faults have stopped, so nothing excuses that."""
         scheduler = self._world.scheduler
         until = scheduler.now + SETTLED_MAX_NS
-        unserved = self._unserved()
+        unserved = self._unserved(members)
         while unserved and scheduler.now < until:
             scheduler.run_until(scheduler.now + POLL_NS)
-            unserved &= self._unserved()
+            unserved &= self._unserved(members)
         for session_id, process in sorted(unserved):
             self._world.violation("arrivals", f"{session_id} stays attached at {process} without a handle")
 
-    def _unserved(self) -> set[tuple[str, str]]:
+    def _unserved(self, members: Sequence[Process]) -> set[tuple[str, str]]:
         return {
             (record.session_id, process.name)
-            for process in self._world.serving()
+            for process in members
             for record in filter(None, map(process.core.replica.machine.sessions.get, self._session_ids))
             if (record.owner, record.state) == (process.node_id, SessionState.ATTACHED)
             and not process.runtime.bindings.current(record.session_id)

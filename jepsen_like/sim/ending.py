@@ -441,6 +441,7 @@ class Ending:
         timeout_ns = (self.world.plan.timing["op_timeout_ms"] + 1_000 + int(RELEASE_MAX_S * 1_000)) * MS
         if not self.world.scheduler.run_until(self.world.scheduler.now + timeout_ns, lambda: not self.load.waiting()):
             self.world.violation("liveness", f"callers never got a result: {self.load.waiting()[:5]}")
+        self.load.require_all_settled(self._working())
         self.load.come_to_rest()
         # Sessions keep expiring, and each expiry is an event. So we first require all current events to reach the disk
         # promptly, and then wait for a moment when no event is missing.

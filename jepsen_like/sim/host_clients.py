@@ -105,7 +105,7 @@ class HostLoad(SimLoad):
         self._servers: list[Server] = []
         self._rng = Random(f"host clients:{self.plan.seed}")
         self.nodes = HostWatch(world, self._living_servers)
-        self.arrival_watch = ArrivalWatch(
+        self._arrival_watch = ArrivalWatch(
             world, self.nodes, self._living_servers, [client.key for client in self.clients]
         )
         Transitions(world)
@@ -134,11 +134,10 @@ class HostLoad(SimLoad):
     def _server_at(self, process: Process, rng: Random) -> Server | None:
         return self.servers_at(process)[0]
 
-    def come_to_rest(self) -> None:
-        self.arrival_watch.require_all_settled()
-        self._stop_renewals()
+    def require_all_settled(self, members: Sequence[Process]) -> None:
+        self._arrival_watch.require_all_settled(members)
 
-    def _stop_renewals(self) -> None:
+    def come_to_rest(self) -> None:
         """Close all handles. There may be dozens with a short TTL, whose renewals would never leave a quiet moment."""
         for server in self._running_servers():
             for handle in server.live_handles():

@@ -8,7 +8,7 @@ records the packet with its epoch.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from copy import copy
 from random import Random
@@ -179,6 +179,9 @@ class SimLoad:
     def unserved(self, table: Table) -> list[str]:
         """Describe the gateway clients that are served incorrectly according to the table. This load has none."""
         return []
+
+    def require_all_settled(self, members: Sequence[Process]) -> None:
+        """Check that these nodes have forgotten no session. Only hosts promise that."""
 
     def come_to_rest(self) -> None:
         """Stop anything that would keep changing sessions forever. Nothing in this load does."""

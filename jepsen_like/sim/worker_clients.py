@@ -64,7 +64,7 @@ class WorkerLoad(HostLoad):
                 else:
                     worker.socket.peer.abort()
 
-    def _stop_renewals(self) -> None:
+    def come_to_rest(self) -> None:
         """Kill the workers. They may hold hundreds of sessions, whose renewals would never leave a quiet moment."""
         for process in self.world.serving():
             for worker in self.servers_at(process):

@@ -98,7 +98,7 @@ def test_a_session_without_a_handle_must_be_detached_in_the_end_if_nobody_takes_
     def lost_handle(run):
         owner, _ = logged_in(run)
         owner.loop.run(owner.runtime.bindings.end, run.load.clients[0].key, "REPLACED")
-        run.load.arrival_watch.require_all_settled()
+        run.load.require_all_settled([owner])
 
     def checks(defect):
         return [check for check, _ in found_by(lost_handle, defect, replace(PLAN, host=HostSettings(ttl_ms=60_000)))]

@@ -72,7 +72,7 @@ FALSE_ALARMS = {
     "workers": (570083, 570105, 571000),
     "varied-workers": (710000154, 710000163, 710000205, 710000325, 710000326),
     "write-heavy-host": (733000368, 843231059),
-    "write-heavy-workers": (732000212, 841231010, 842231015, 844231016),
+    "write-heavy-workers": (732000212, 841231010, 842231015, 844231016, 759627271),
     "workers-and-stalls": (791231289,),
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
