@@ -228,6 +228,8 @@ class Binder(Claim[BaseHandle]):
                 await waiting.becomes_true(self._runtime.core, lambda: not writes_in_flight(), self._left_ms())
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
+        finally:
+            self._bindings.offer(self._session_id)  # It gets a new handle if this call ends up not binding it.
         if writes_in_flight():
             raise self._still_writing()
         return True

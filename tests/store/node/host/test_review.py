@@ -83,3 +83,16 @@ async def test_ten_thousand_sessions_arrive_although_nobody_offers_them():
         server.node._call(lambda runtime: [runtime.bindings.end(name, "REPLACED") for name in names])
         await until(lambda: len(server.arrived) == len(names))
         assert all(server.arrived)
+
+
+async def test_a_failed_reconnect_offers_the_session_without_waiting_for_the_review(monkeypatch):
+    def on_release(handle):
+        if handle is first:
+            raise OSError("the peer is still there")
+
+    monkeypatch.setattr("raftstore.store.node.host.review.REVIEW_INTERVAL_S", 600)
+    async with servers(1, on_release=on_release, reaches_clients=True) as (server,):
+        first = await server.login()
+        with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
+            await server.reconnect(counter=1)
+        assert (await server.arrival()).binding == first.binding
