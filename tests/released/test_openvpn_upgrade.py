@@ -13,6 +13,8 @@ async def test_the_current_scripts_work_with_released_nodes_and_commands(tree_of
         first = await site.log_in(at=1)
         second = await site.log_in(at=1, instance=TCP)
         await until(lambda: not first.processes[-1].is_running, "the first device is sent away")
+        api = site.clients["vpn-1"]  # A login elsewhere could not take a session that is less than five seconds old.
+        await api.migrate("alice", expected_version=(await api.get("alice")).state_version, to="vpn-2")
         third = await site.log_in(at=2)
         assert not await is_served(second, TCP.address)
         third.processes[-1].terminate()
