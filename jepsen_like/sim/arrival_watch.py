@@ -112,7 +112,7 @@ class ArrivalWatch:
             for process in members
             for record in filter(None, map(process.core.replica.machine.sessions.get, self._session_ids))
             if (record.owner, record.state) == (process.node_id, SessionState.ATTACHED)
-            and not process.runtime.bindings.current(record.session_id)
+            and not _is_served(process, record.session_id)
         }
 
     def _servers_at(self, process: Process) -> list[Server]:
@@ -138,7 +138,7 @@ class ArrivalWatch:
     def _waits(self, process: Process, record: SessionRecord) -> bool:
         """Whether the session lacks a handle, and nothing excuses that."""
         session_id = record.session_id
-        if record.state == SessionState.TERMINATED or process.runtime.bindings.current(session_id) is not None:
+        if record.state == SessionState.TERMINATED or session_id in process.runtime.bindings.index.live:
             return False
         if self._arrivals[process].is_under_way(session_id, self._world.scheduler.now - POLL_NS):
             return False
@@ -157,7 +157,7 @@ class ArrivalWatch:
         # background."
         bindings = process.runtime.bindings
         cannot_record = not process.core.raft.has_quorum or bindings.undecided.in_flight(record.session_id)
-        if bindings.writes.is_leaving(record.session_id) and cannot_record:
+        if bindings.index.is_taken(record.session_id) and cannot_record:
             return True
         # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "The caller had given up, so the
         # node does not act for the session, unless `on_late_commit` accepts it."
@@ -191,6 +191,11 @@ class ArrivalWatch:
         # Allowed by docs/embed/embed.md, "Sessions that leave and arrive": "Otherwise a callback that fails or times
         # out keeps the session here, and its client is refused everywhere until a later call succeeds."
         return any(record.session_id in server.failed_releases for server in self._servers_at(process))
+
+
+def _is_served(process: Process, session_id: str) -> bool:
+    entry = process.runtime.bindings.index.live.get(session_id)
+    return entry is not None and entry.handle.is_live
 
 
 def _is_logging_out(events: Sequence[Event], node_id: str) -> bool:

@@ -8,6 +8,7 @@ from jepsen_like.sim.defects import Defect, attribute, edit, replaced, several
 from raftstore.protocol import ops
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.node.host import binders
+from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconnect
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
@@ -19,7 +20,7 @@ from raftstore.store.ownership import transitions
 def _spares_the_replaced(original: Any) -> Any:
     def end(self: Any, session_id: str, reason: str) -> bool:
         if reason == REPLACED:
-            return self._live.pop(session_id, None) is not None
+            return self.index.live.pop(session_id, None) is not None
         return bool(original(self, session_id, reason))
 
     return end
@@ -69,14 +70,6 @@ def _continues_after_create(original: Any) -> Any:
     return step_here
 
 
-def _without_last_value(original: Any) -> Any:
-    async def call(self: Any, entry: Any) -> None:
-        await original(self, entry)
-        entry.handle._last_value = None
-
-    return call
-
-
 async def _releases_nothing(self: Any, request: Any) -> bool:
     return False
 
@@ -109,7 +102,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "lost-handle-never-ends": Defect(
         "The handle of a lost session is false, but `wait_ended` does not return.",
         "handles",
-        attribute(Bindings, "_removed_handle", lambda _: lambda self, session_id: None),
+        attribute(Bindings, "_removed_entry", lambda _: lambda self, session_id: None),
     ),
     "bound-before-the-release": Defect(
         "A reconnect on the same node does not wait for the previous handle's `on_release`.",
@@ -144,12 +137,12 @@ HOST_MUTANTS: dict[str, Defect] = {
     "last-value-dropped": Defect(
         "The value that `on_release` returns is not saved.",
         "handle_writes",
-        attribute(Unreleased, "_call", _without_last_value),
+        edit(Unreleased._call, "last_value_from(result, entry.session_id, log)", "None"),
     ),
     "arrival-not-offered": Defect(
         "`on_arrival` gets no handle for a session that has arrived or returned.",
         "arrivals",
-        attribute(Bindings, "offer", lambda _: lambda self, session_id: None),
+        attribute(Arrivals, "offer", lambda _: lambda self, session_id: None),
     ),
 }
 

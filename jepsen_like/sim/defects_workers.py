@@ -70,7 +70,7 @@ def _detaches_without_a_taker(original: Any) -> Any:
     async def take_up(self: Any, session_id: str) -> None:
         record = self._runtime.machine.sessions.get(session_id)
         if not self.has_takers and session_id in self._runtime.owned and self.is_waiting(record):
-            self._bindings.writes.detach_later(record, WORKER_LOST)
+            self._writes.detach_later(record, WORKER_LOST)
         await original(self, session_id)
 
     return take_up
@@ -98,7 +98,7 @@ def _unless_given_up(original: Any) -> Any:
     return lambda self, session_ids, reason: None if reason == GIVEN_UP else original(self, session_ids, reason)
 
 
-def _announces_at_once(self: Any, handle: Any) -> None:
+def _announces_at_once(self: Any, handle: Any, vetoed: Any) -> None:
     self._dispatcher.notify(self._call_on_arrival, handle)
 
 

@@ -23,6 +23,7 @@ from jepsen_like.sim.host_watch import HostWatch
 from jepsen_like.sim.host_writes import HandleWriter, outcome_of, reason_of
 from jepsen_like.sim.load import Done, Known, SimLoad, Taken, observe
 from jepsen_like.sim.process import Process
+from jepsen_like.sim.state_watch import StateWatch
 from jepsen_like.sim.value_traffic import ValueTraffic
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
@@ -121,6 +122,7 @@ class HostLoad(SimLoad):
         super().started(process)
         self.world.record("observer", "info", "drain", node=process.node_id)  # It may initiate handovers.
         record_operations(self, process)
+        StateWatch(process)
         self.nodes.started(process)
         self._start_servers(process)
 

@@ -287,7 +287,7 @@ class HostProgram(Server):
         return self._host
 
     def _opened(self, watched: Watched) -> dict[str, Any]:
-        made = self._made(watched.handle, watched.handle._record.state_version)
+        made = self._made(watched.handle, self.process.bound_versions[watched.handle])
         if self._unleased_at >= made["time"] and not watched.is_live:
             return {"made": made["index"], "is_unleased": True}
         self._leased.append(watched)

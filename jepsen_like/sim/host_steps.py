@@ -19,7 +19,7 @@ from jepsen_like.sim.world import World
 from raftstore import Node, RaftstoreError, Rejected
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request
-from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.writes import may_succeed_later
 from raftstore.store.node.workers.worker import RemoteHandle
 from raftstore.store.ownership import SessionRecord, to_session
@@ -49,13 +49,15 @@ def _record(process: Process, f: str, session_id: str, **fields: Any) -> dict[st
     return world.record("observer", "info", f, key=session_id, value=value, node=process.node_id)
 
 
-def _made(process: Process, make: Callable[..., BaseHandle], record: SessionRecord, *more: Any) -> BaseHandle:
+def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRecord, *more: Any) -> HandleEntry:
     """Record a handle from the node's side, because its server may get it late or never."""
     made = _record(process, "host_made", record.session_id, state_version=record.state_version)
-    handle = make(record, *more)
+    entry = make(record, *more)
+    handle = entry.handle
     if isinstance(handle, RemoteHandle):
         made["value"]["label"] = f"{handle.worker.requests.asked_by}:{handle.number}"
     else:
+        process.bound_versions[handle] = record.state_version
         made["value"]["label"] = f"{process.name}:{record.state_version}"
     has_ended = False
 
@@ -71,24 +73,24 @@ def _made(process: Process, make: Callable[..., BaseHandle], record: SessionReco
     handle._waiters.append(note_end)
     if handle.reason is not None:
         note_end()
-    return handle
+    return entry
 
 
 async def _saved_last(
-    process: Process, save: Callable[[BaseHandle, int], Awaitable[None]], handle: BaseHandle, timeout_ms: int
+    process: Process, save: Callable[[HandleEntry, int], Awaitable[None]], entry: HandleEntry, timeout_ms: int
 ) -> None:
     try:
-        await save(handle, timeout_ms)
+        await save(entry, timeout_ms)
     except RaftstoreError as problem:
         if not isinstance(problem, Rejected) or may_succeed_later(process.runtime, problem):
-            _record(process, "host_unsaved", handle.session_id, value=text_of(handle._last_value))
+            _record(process, "host_unsaved", entry.session_id, value=text_of(entry.last_value))
         raise
 
 
-async def _renewed(process: Process, renew: Callable[..., Awaitable[None]], handle: BaseHandle, ttl_ms: int) -> None:
-    renewal = _record(process, "host_renew", handle.session_id, state_version=handle._record.state_version, until=None)
+async def _renewed(process: Process, renew: Callable[..., Awaitable[None]], entry: HandleEntry, ttl_ms: int) -> None:
+    renewal = _record(process, "host_renew", entry.session_id, state_version=entry.bound.state_version, until=None)
     try:
-        await renew(handle, ttl_ms)
+        await renew(entry, ttl_ms)
     finally:
         renewal["value"]["until"] = process.world.scheduler.now
 

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 from jepsen_like.history import BINDS
 from jepsen_like.sim.audit import SimAudit
@@ -216,6 +217,7 @@ class Process:
         # By task, the callback for the next operation that the task submits.
         self.op_taken: dict[asyncio.Task[Any] | None, Callable[[OpId, int, str], None]] = {}
         self.is_stopping = False
+        self.bound_versions: WeakKeyDictionary[object, int] = WeakKeyDictionary()  # of each embedded handle
         self.on_event: list[Callable[[], None]] = []  # called after each event once the node is running
         self.on_end: Callable[[], None] = lambda: None
         self._outlived: dict[tuple[str, int], int] = {}  # sessions carried without ownership, and since when

@@ -205,10 +205,11 @@ class WorkerProgram(Server):
         return process if received_at >= since else None
 
     def _opened(self, watched: Watched) -> dict[str, Any]:
-        is_orphan = watched.handle._remote.link is not self._worker._link
+        remote = self._worker._held.remotes[watched.handle]
+        is_orphan = remote.link is not self._worker._link
         (self._orphans if is_orphan else self._covered).append(watched)
         self._opened_at[watched.handle.session_id] = self._world.scheduler.now
-        made = self._made(watched.handle, watched.handle._remote.number)
+        made = self._made(watched.handle, remote.number)
         fields = {"worker": self.name, "life": watched.handle.session.created_at_ms, "made": made["index"]}
         return fields if watched.is_live else {**fields, "lapsed_at": self._first_lapse_since(made["time"])}
 

@@ -18,7 +18,8 @@ from jepsen_like.sim.host_watch import HostWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.worker_program import WorkerProgram
 from jepsen_like.sim.world import World
-from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
+from raftstore.store.node.host.entries import HandleEntry
+from raftstore.store.node.host.handles import WORKER_LOST
 from raftstore.store.node.host.writes import is_same_binding
 
 
@@ -38,8 +39,8 @@ class WorkerWatch:
     def _check_listed(self, process: Process) -> None:
         """Check that the node has not taken a session off its list without ending the handle."""
         owned, bindings = process.runtime.owned, process.runtime.bindings
-        for session_id in owned.lacking(bindings._live.keys()):
-            handle = bindings._live[session_id]
+        for session_id in owned.lacking(bindings.index.live.keys()):
+            handle = bindings.index.live[session_id].handle
             # After a gap in the lease the handles end in slices. Until then their worker must get no new deadline.
             # Allowed by docs/reference/never-two.md, "Workers": "Until each of those handles has ended and its event is
             # queued, the node answers requests for a deadline with 0."
@@ -78,20 +79,20 @@ class WorkerWatch:
         if process.runtime is None:
             return
         for served in worker.live_handles():
-            handle = process.runtime.bindings.current(served.session_id)
-            if handle is not None and handle.binding == served.binding:
-                self._world.later(self._nodes.timeout_ns, self._check_taken, worker, handle, now)
+            entry = process.runtime.bindings.index.live.get(served.session_id)
+            if entry is not None and entry.handle.binding == served.binding:
+                self._world.later(self._nodes.timeout_ns, self._check_taken, worker, entry, now)
 
-    def _check_taken(self, worker: WorkerProgram, handle: BaseHandle, since: int) -> None:
-        """Check that the session was taken away. `handle` is the node's copy."""
-        process, session_id = worker.process, handle.session_id
+    def _check_taken(self, worker: WorkerProgram, entry: HandleEntry, since: int) -> None:
+        """Check that the session was taken away."""
+        process, session_id, handle = worker.process, entry.session_id, entry.handle
         # Allowed by docs/reference/worker-protocol.md, "The rules": "You may serve the others again under the next
         # deadline."
         has_stood_still = worker.stopped_at <= since and not worker.is_running
         if not has_stood_still or not self._nodes.is_good_since(process, since):
             return
         record = process.core.replica.machine.sessions.get(session_id)
-        if record is None or not is_same_binding(record, handle._record):
+        if record is None or not is_same_binding(record, entry.bound):
             return
         # A move or a call has ended the handle first, and has then failed. With `on_arrival`, see `arrival_watch.py`.
         # Allowed by `SessionHost`: "Omit it if only the client can open a connection; such sessions then wait for

@@ -86,9 +86,9 @@ class Application:
         """Record that the loop runs. Call this on the application's loop."""
         self._pinged_ns = None
 
-    def announce(self, handle: BaseHandle) -> None:
+    def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         """Give the program the handle of a session that has arrived."""
-        self._post(partial(self._callbacks.announce, handle))
+        self._post(partial(self._callbacks.announce, handle, vetoed))
 
     def release(self, handle: BaseHandle, confirm: Confirm, context: Context | None) -> None:
         """Release a handle that is false, and then call `confirm` on the application's loop.

@@ -161,7 +161,7 @@ class Connection:
     def submit(self, call: Call, deliver: Callable[[Result], object]) -> None:
         """Send a call, now or when its turn comes. `deliver` is called at most once."""
         call.deliver = deliver
-        link = self._usable_link() if call.handle is None else call.handle._remote.link
+        link = self._usable_link() if call.handle is None else self._held.remotes[call.handle].link
         if (refusal := self._why_refused(call)) is not None:
             call.finish(refusal)
         elif link is None or (self._takes_turns(call) and self.waiting.must_wait(call.request["op"])):
@@ -179,7 +179,7 @@ class Connection:
             self._held.drop(call.result)
 
     def _why_refused(self, call: Call) -> RaftstoreError | None:
-        if call.handle is not None and not call.handle._remote.link.is_connected:
+        if call.handle is not None and not self._held.remotes[call.handle].link.is_connected:
             return Unavailable(Reason.NODE_STOPPING, f"the connection to the node at {self._endpoint} has ended")
         if call.handle is None and self._is_stopping:
             return stopped()
@@ -263,7 +263,7 @@ class Connection:
 
     def _time_out(self, call: Call, timeout_ms: int) -> None:
         """A logout gets more time once if it has had to wait for the handle's `on_release`."""
-        if call.may_wait_for_release and call.handle is not None and call.handle._remote.was_asked:
+        if call.may_wait_for_release and call.handle is not None and self._held.remotes[call.handle].was_asked:
             call.may_wait_for_release = False
             self._set_timer(call, timeout_ms, int(dispatch.RELEASE_MAX_S * 1_000))
             return

@@ -13,6 +13,7 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
+from weakref import WeakKeyDictionary
 
 from raftstore.client.reading import session_from
 from raftstore.client.worker.application import Application
@@ -60,6 +61,7 @@ class HeldHandles:
         self._writes = writes
         self._bridge = bridge
         self._application = application
+        self.remotes: WeakKeyDictionary[BaseHandle, Remote] = WeakKeyDictionary()  # Any thread may look one up.
         self._by_number: dict[tuple[NodeLink, int], Held] = {}
         self._undelivered: dict[Held, None] = {}
         self._served: dict[Held, None] = {}  # those that the program has, until they end here
@@ -86,7 +88,7 @@ class HeldHandles:
         """Create the handle that a message describes, and deliver it as soon as the program may serve it."""
         handle = self._make_handle(session_from(message["session"]), link.holds, self._writes)
         held = Held(link, message["handle"], handle, deliver)
-        handle._remote = Remote(link, held.number)
+        self.remotes[handle] = Remote(link, held.number)
         self._by_number[link, held.number] = held
         if self._is_stopping:
             self.end(held, WORKER_STOPPING)
@@ -103,7 +105,7 @@ class HeldHandles:
         if failed := self._failed.get(held.handle.session_id):  # Another attempt could tear down the new binding.
             self._forget(failed)
             if held.deliver == self._announce:
-                held.handle._vetoed = failed.handle
+                held.deliver = partial(self._announce, vetoed=failed.handle)
         deliver, held.deliver = held.deliver, None
         del self._undelivered[held]
         self._served[held] = None
@@ -112,15 +114,16 @@ class HeldHandles:
     def arrived(self, link: NodeLink, event: Message) -> None:
         self.open(link, event, self._announce)
 
-    def _announce(self, handle: BaseHandle | None) -> None:
+    def _announce(self, handle: BaseHandle | None, vetoed: BaseHandle | None = None) -> None:
         if handle is not None:
-            self._application.announce(handle)
+            self._application.announce(handle, vetoed)
 
     def drop(self, handle: BaseHandle) -> None:
         """Close a handle that the program does not want, in the background."""
         if handle:
             handle._end(DETACHED)
-            handle._remote.link.request({"op": "close", "handle": handle._remote.number}, lambda _: None)
+            remote = self.remotes[handle]
+            remote.link.request({"op": "close", "handle": remote.number}, lambda _: None)
 
     # --- connection events -----------------------------------------------------------------------------------------
     def ended(self, link: NodeLink, number: int, reason: str) -> None:
@@ -166,7 +169,7 @@ class HeldHandles:
             self._undelivered.pop(held, None)
             self._confirm(held, None)
             deliver(None)
-        elif not held.handle._remote.is_releasing:
+        elif not self.remotes[held.handle].is_releasing:
             self._begin_release(held)
 
     def _begin_release(self, held: Held) -> None:
@@ -175,13 +178,14 @@ class HeldHandles:
                 self._bridge.inbox.post(partial(self._end_release, held, value, problem))
 
         session_id = held.handle.session_id
-        held.handle._remote.is_releasing = held.handle._remote.was_asked = True
+        remote = self.remotes[held.handle]
+        remote.is_releasing = remote.was_asked = True
         self._releasing.setdefault(session_id, [])
         self._bridge.send_answers()  # The caller must get its handle before `on_release` does.
         self._application.release(held.handle, confirm, self.contexts.get(session_id))
 
     def _end_release(self, held: Held, value: bytes | None, problem: str | None) -> None:
-        held.handle._remote.is_releasing = False
+        self.remotes[held.handle].is_releasing = False
         if problem is None:
             self._confirm(held, value)
         else:

@@ -281,15 +281,16 @@ class WorkerClient:
         _VALUE.validate(value)
         _TIMEOUT_MS.validate(timeout_ms)
         self._check_process()
-        if not handle and not (handle._remote.is_releasing and handle._remote.link.is_connected):
+        remote = self._held.remotes[handle]
+        if not handle and not (remote.is_releasing and remote.link.is_connected):
             raise await self._has_ended(handle, timeout_ms)
-        await self._call(_call_for(handle, "save", value=encoded(value), timeout_ms=timeout_ms))
+        await self._call(self._call_for(handle, "save", value=encoded(value), timeout_ms=timeout_ms))
 
     async def logout(self, handle: BaseHandle, timeout_ms: int | None) -> None:
         """End the handle's session, or try again to end it."""
         _TIMEOUT_MS.validate(timeout_ms)
         self._check_process()
-        remote = handle._remote
+        remote = self._held.remotes[handle]
         is_repeated = handle._is_logout_called and not remote.is_logged_out and remote.link.is_connected
         if not handle and not is_repeated:
             raise await self._has_ended(handle, timeout_ms)
@@ -297,13 +298,13 @@ class WorkerClient:
             await refuse_inside_release(self.dispatcher, handle.session_id, Reason.OWNERSHIP_CONFLICT)
         handle._is_logout_called = True
         handle._end(LOGOUT)
-        call = _call_for(handle, "logout", timeout_ms=timeout_ms)
+        call = self._call_for(handle, "logout", timeout_ms=timeout_ms)
         call.may_wait_for_release = self._options.on_release is not None
         try:
             await self._awaiting_release(call)
         except InvalidArgument:  # The node has not ended its copy, and would keep the session alive.
             with suppress(RaftstoreError):
-                await self._awaiting_release(_call_for(handle, "close"))
+                await self._awaiting_release(self._call_for(handle, "close"))
             raise
         except Rejected as refusal:
             if is_repeated and refusal.reason is Reason.OWNERSHIP_CONFLICT and refusal.session is None:
@@ -316,7 +317,7 @@ class WorkerClient:
         if handle and not self.is_forked:
             handle._end(DETACHED)
             with suppress(RaftstoreError):
-                await self._awaiting_release(_call_for(handle, "close"))
+                await self._awaiting_release(self._call_for(handle, "close"))
 
     def _check_process(self) -> None:
         if self.is_forked:
@@ -324,8 +325,9 @@ class WorkerClient:
 
     async def _has_ended(self, handle: BaseHandle, timeout_ms: int | None) -> Rejected:
         """Return the error for a write by an ended handle. It says SESSION_TERMINATED only if that is certain."""
-        is_over = handle._remote.is_logged_out
-        if not is_over and handle.reason in _MAY_END_A_LIFE and handle._remote.link.is_connected:
+        remote = self._held.remotes[handle]
+        is_over = remote.is_logged_out
+        if not is_over and handle.reason in _MAY_END_A_LIFE and remote.link.is_connected:
             is_over = await self._is_life_over(handle, timeout_ms)
         reason = Reason.SESSION_TERMINATED if is_over else Reason.OWNERSHIP_CONFLICT
         detail = f"the handle has ended ({handle.reason or 'the deadline has passed'})"
@@ -340,9 +342,8 @@ class WorkerClient:
             return False
         return session.created_at_ms != handle.session.created_at_ms
 
-
-def _call_for(handle: BaseHandle, op: str, **fields: object) -> Call:
-    return Call({"op": op, "handle": handle._remote.number, **fields}, handle.session_id, handle)
+    def _call_for(self, handle: BaseHandle, op: str, **fields: object) -> Call:
+        return Call({"op": op, "handle": self._held.remotes[handle].number, **fields}, handle.session_id, handle)
 
 
 def _shared_fields(binding: Binding, value: bytes | None, ttl_ms: int | None, timeout_ms: int | None) -> Message:

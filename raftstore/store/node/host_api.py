@@ -33,11 +33,12 @@ class _Host(HandleHolder):
     def make_handle(self, session: Session) -> BaseHandle:
         return self._make_handle(session, self._runtime.owned.owns, self.bindings.writes)
 
-    def announce(self, handle: BaseHandle) -> None:
-        self._callbacks.announce(handle)
+    def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
+        self._callbacks.announce(handle, vetoed)
 
     def _drop(self, handle: BaseHandle) -> None:
-        self._runtime.post(partial(self.bindings.writes.drop, handle))
+        if entry := self.bindings.index.entry_of(handle):
+            self._runtime.post(partial(self.bindings.writes.drop, entry))
 
 
 class SessionHost(HostMethods):

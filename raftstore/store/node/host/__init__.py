@@ -12,6 +12,7 @@
 | `binders.py` | Login, reconnect, and taking up an arrived session. **Explains why a replay evicts no one.** |
 | `handles.py` | The handle. **Explains why a session has one live handle.** |
 | `bindings.py` | Opens and ends the handles of a node. It holds the parts below. |
+| `entries.py`, `states.py` | What the node knows about each handle, and the table of the states in which it ends. |
 | `arrivals.py` | Finds a holder for each session that is here without a handle. |
 | `review.py` | Decides periodically about each such session, so that no failure needs its own retry. |
 | `unreleased.py` | Calls `on_release` for each handle that has ended, and saves its last value. |

@@ -25,9 +25,10 @@ from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
 from raftstore.store.node.host.arguments import Verified
-from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.entries import HandleEntry
+from raftstore.store.node.host.handles import REPLACED
 from raftstore.store.node.host.slots import Rank, Slot
-from raftstore.store.node.host.writes import is_same_binding, is_transient
+from raftstore.store.node.host.writes import extends, is_same_binding, is_transient
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.moves.claim import Claim
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
 NEW_LOGIN = "NEW_LOGIN"  # the termination reason of a life that a login replaced
 
 
-class Binder(Claim[BaseHandle]):
+class Binder(Claim[HandleEntry]):
     """One call that produces a handle. It waits out elections and the leases of lost owners until it times out."""
 
     def __init__(self, holder: HandleHolder, request: HandOverRequest) -> None:
@@ -55,7 +56,7 @@ class Binder(Claim[BaseHandle]):
         self._asked_ttl_ms: int | None = None
         self._slot = Slot(self._bindings.slots)
         self._is_abandoned = False
-        self._handle: BaseHandle | None = None
+        self._entry: HandleEntry | None = None
 
     @abstractmethod
     def _check(self, record: SessionRecord | None) -> None:
@@ -68,25 +69,25 @@ class Binder(Claim[BaseHandle]):
     def abandon(self) -> None:
         """Close the handle, now or as soon as it exists, because the caller was cancelled and will never get it."""
         self._is_abandoned = True
-        if self._handle is not None:
-            self._bindings.writes.drop(self._handle)
+        if self._entry is not None:
+            self._bindings.writes.drop(self._entry)
 
-    async def _claim(self) -> BaseHandle:
+    async def _claim(self) -> HandleEntry:
         attempts = 0
-        while (handle := await self._attempt()) is None:
+        while (entry := await self._attempt()) is None:
             assert self._obstacle is not None
             self._obstacle.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
             await self._sleep(attempts)
             if self._is_late():
                 raise self._obstacle
             attempts += 1
-        self._handle = handle
+        self._entry = entry
         if self._is_abandoned:
             self.abandon()
-        return handle
+        return entry
 
-    async def _attempt(self) -> BaseHandle | None:
-        """Return the handle, or None if `_obstacle` currently prevents that."""
+    async def _attempt(self) -> HandleEntry | None:
+        """Open the handle, or return None if `_obstacle` currently prevents that."""
         previous, self._obstacle = self._obstacle, None
         try:
             await self._take_slot()
@@ -133,7 +134,7 @@ class Binder(Claim[BaseHandle]):
     async def _first_read(self) -> None:
         self._check(await self._read(self._left_ms()))
 
-    async def _in_turn(self) -> BaseHandle | None:
+    async def _in_turn(self) -> HandleEntry | None:
         turns = self._runtime.turns
         if turns.take_if_free(self._session_id):
             try:
@@ -150,7 +151,7 @@ class Binder(Claim[BaseHandle]):
                 return None
             return await self._bind()
 
-    async def _bind(self) -> BaseHandle | None:
+    async def _bind(self) -> HandleEntry | None:
         bound = await self._steps()
         return None if bound is None else await self._handle_of(bound)
 
@@ -229,7 +230,7 @@ class Binder(Claim[BaseHandle]):
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
         finally:
-            self._bindings.offer(self._session_id)  # It gets a new handle if this call ends up not binding it.
+            self._bindings.arrivals.offer(self._session_id)  # It gets a new handle unless this call binds it.
         if writes_in_flight():
             raise self._still_writing()
         return True
@@ -238,8 +239,8 @@ class Binder(Claim[BaseHandle]):
         detail = "its previous handle is still writing"
         return Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
 
-    async def _handle_of(self, bound: SessionRecord) -> BaseHandle:
-        """Return a live handle. The node may have lost its lease while the binding was in flight."""
+    async def _handle_of(self, bound: SessionRecord) -> HandleEntry:
+        """Open a live handle. The node may have lost its lease while the binding was in flight."""
         core = self._runtime.core
         while not core.is_stopping and (record := self._record()) is not None and is_same_binding(record, bound):
             self._bindings.review.adopt(self._session_id)
@@ -400,9 +401,8 @@ class Reconnect(Binder):
             return None
         if self._asked_ttl_ms is not None:
             return self._asked_ttl_ms
-        keep_alive = self._bindings.keep_alive
-        ttl_ms = keep_alive.ttl_ms(self._holder)
-        return ttl_ms if ttl_ms is not None and keep_alive.extends(record, ttl_ms) else None
+        ttl_ms = self._bindings.keep_alive.ttl_ms(self._holder)
+        return ttl_ms if ttl_ms is not None and extends(self._runtime, record, ttl_ms) else None
 
 
 class TakeUp(Binder):
@@ -424,6 +424,7 @@ class TakeUp(Binder):
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
         if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
+            self._bindings.end(self._session_id, REPLACED)
             await self._bindings.unreleased.release_for(self._holder, self._session_id, self._left_ms())
             return None
         undecided = self._bindings.undecided
@@ -439,7 +440,7 @@ class TakeUp(Binder):
 
     def _may_open(self) -> bool:
         """The previous handle may have had a logout, a last value or a release while the binding was in flight."""
-        if self._bindings.writes.has_open_logout(self._session_id):
+        if self._bindings.index.has_open_logout(self._session_id):
             raise NothingToTakeUp
         if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
             detail = "its previous handle is being released"

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
-from weakref import WeakValueDictionary
 
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
-from raftstore.store.core.proposals import Requests
 from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arrivals import Arrivals
+from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
 from raftstore.store.node.host.expiries import Expiries
-from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.handles import REPLACED, WORKER_LOST
 from raftstore.store.node.host.keep_alive import KeepAlive
 from raftstore.store.node.host.recent_connects import RecentConnects
 from raftstore.store.node.host.review import Review
@@ -29,109 +27,85 @@ from raftstore.store.ownership.events import Event
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
 
-if TYPE_CHECKING:
-    from raftstore.store.node.host.holder import HandleHolder
-
 
 class Bindings:
     """The handles of one node. The methods run on the node's event loop, unless they say otherwise."""
-
-    node: Caller
 
     def __init__(self, runtime: ServingNode) -> None:
         self.runtime = runtime
         self.is_used = False  # whether the node has a host, or has had a worker
         self.has_workers = False  # whether it has had a worker
-        self.unreleased = Unreleased(self)
-        self.writes = HandleWrites(self)
+        self.index = index = HandleIndex(runtime)
         self.undecided = UndecidedWrites(runtime)
-        self.keep_alive = KeepAlive(self)
-        self._expiries = Expiries(self)
-        self.arrivals = Arrivals(self)
-        self.review = Review(self)
+        self.sleepers = Sleepers(runtime)
+        self.writes = writes = HandleWrites(runtime, index, self.undecided, self.sleepers, self.end)
+        self.unreleased = Unreleased(runtime, index, writes)
+        self.keep_alive = KeepAlive(runtime, index, writes)
+        self._expiries = Expiries(runtime, index, self.end)
+        self.arrivals = Arrivals(runtime, index, writes)
+        self.review = Review(runtime, index, self.arrivals, self.unreleased, writes, self.undecided)
+        self.arrivals.on_offer = self.review.adopt
+        self.writes.on_unwanted = self.review.note_unwanted
         self.slots = Slots()
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots)  # for the hand-overs that this node requests
-        self.sleepers = Sleepers(runtime)
         self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
         self.claims_by_session: Counter[str] = Counter()  # Those with `replace=False` must not crowd out the owner's.
         self.recent_connects = RecentConnects(runtime.clock)
-        self.workers: dict[HandleHolder, None] = {}  # those that are connected, or whose deadline may not have passed
+        self.workers: dict[Holder, None] = {}  # those that are connected, or whose deadline may not have passed
         self.workers_connected = 0
         self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions
-        self._live: dict[str, BaseHandle] = {}
         self._fences: list[str] = []  # the reason of each fence whose handles have not all been ended yet
-        self._remembered: WeakValueDictionary[str, BaseHandle] = WeakValueDictionary()  # see `newest`
 
     def serve_host(self, node: Caller, release: Release | None) -> None:
         """Serve an embedded host from now on. Any thread may call this, before or after the node starts."""
         self.runtime.server.admit("host")
         self._serve(node, release)
 
-    def serve_worker(self, worker: HandleHolder, release: Release) -> None:
+    def serve_worker(self, node: Caller, worker: Holder, release: Release) -> None:
         """Serve one more worker."""
         self.runtime.server.admit("workers")
         self.has_workers = True
         self.workers[worker] = None
-        self._serve(worker.node, release)
+        self.review.unserved_reason = WORKER_LOST
+        self._serve(node, release)
 
     def _serve(self, node: Caller, release: Release | None) -> None:
-        self.node = node
-        self.requests: Requests = self.runtime.requests
+        self.writes.node = node
         self.unreleased.on_release = release
         self.is_used = True
 
-    def current(self, session_id: str) -> BaseHandle | None:
-        """Return the session's handle, or None. It may have become false a moment ago."""
-        return self._live.get(session_id)
-
-    def newest(self, session_id: str) -> BaseHandle | None:
-        """Return the session's handle, even if it has ended, unless this node has bound the session since.
-
-        That is how a failed logout is repeated, and how a lost worker's last value is still saved.
-        """
-        handle = self._live.get(session_id)
-        return self._remembered.get(session_id) if handle is None else handle
-
-    def open(self, record: SessionRecord, holder: HandleHolder, ttl_ms: int | None = None) -> BaseHandle:
-        """Return a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""
+    def open(self, record: SessionRecord, holder: Holder, ttl_ms: int | None = None) -> HandleEntry:
+        """Make a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""
         session_id, owned = record.session_id, self.runtime.owned
         owned.before_grant, owned.on_removal = self._granted, self._removed
         owned.on_earlier_expiry = self._expiries.watch
         self.end(session_id, REPLACED)
         vetoed = self.unreleased.supersede(session_id)
-        handle = holder.make_handle(to_session(record))
-        handle._record = record
-        handle._holder = holder
-        handle._vetoed = vetoed
-        handle._ttl_ms = ttl_ms
-        self._live[session_id] = handle
+        entry = HandleEntry(session_id, holder.make_handle(to_session(record)), holder, record, ttl_ms, vetoed)
+        self.index.live[session_id] = entry
         self.review.forget(session_id)
         if session_id not in owned:  # The watchdog's thread removed it a moment before it could find this handle.
             self._removed((session_id,), LOOP_STALLED)
-        self.keep_alive.plan(handle)
+        self.keep_alive.plan(entry)
         self._expiries.watch(session_id)
-        return handle
+        return entry
 
     def _granted(self, session_id: str) -> None:
         self.end(session_id, REPLACED)
-        if self._remembered and (previous := self._remembered.get(session_id)) is not None:
+        remembered = self.index.remembered
+        if remembered and (previous := remembered.get(session_id)) is not None:
             record = self.runtime.machine.sessions.get(session_id)
-            if record is None or not is_same_binding(record, previous._record):
-                del self._remembered[session_id]
-
-    def is_taken(self, session_id: str) -> bool:
-        """Return whether the session has a handle, or the program is currently closing one."""
-        handle = self._live.get(session_id)
-        return (handle is not None and handle.reason is None) or self.writes.is_leaving(session_id)
+            if record is None or not is_same_binding(record, previous.bound):
+                del remembered[session_id]
 
     def end(self, session_id: str, reason: str) -> bool:
         """End the session's handle. Returns whether there was one that had not already ended."""
-        handle = self._live.get(session_id)
-        if handle is None:
+        entry = self.index.live.get(session_id)
+        if entry is None:
             return False
-        was_live = handle.reason is None
-        handle._end(self.why_lapsed(session_id) or reason)
-        self._retire(handle)
+        was_live = entry.handle.reason is None
+        entry.handle._end(self.why_lapsed(session_id) or reason)
+        self._retire(entry)
         return was_live
 
     def why_lapsed(self, session_id: str) -> str | None:
@@ -141,7 +115,7 @@ class Bindings:
         """
         owned = self.runtime.owned
         if session_id not in owned:
-            return self._fences[-1] if self._fences and session_id in self._live else None
+            return self._fences[-1] if self._fences and session_id in self.index.live else None
         if owned.owns(session_id):
             return None
         if owned.ends_ns(session_id) < owned.own_until_ns:
@@ -164,39 +138,33 @@ class Bindings:
             end = partial(self._end_removed, reason)
             self.runtime.post(partial(backlog.run_in_slices, session_ids, end, partial(self._fences.remove, reason)))
             return
-        if handles := self.end_without_the_loop(session_ids, reason):
-            self.runtime.post(partial(backlog.run_in_slices, handles, self._retire, lambda: None))
+        if entries := self.end_without_the_loop(session_ids, reason):
+            self.runtime.post(partial(backlog.run_in_slices, entries, self._retire, lambda: None))
 
-    def end_without_the_loop(self, session_ids: Iterable[str], reason: str) -> list[BaseHandle]:
-        """End and return the handles of removed sessions. Any thread may call this, so the loop must retire them."""
-        handles = [handle for one in session_ids if (handle := self._removed_handle(one)) is not None]
-        for handle in handles:
-            handle._end(reason)
-        return handles
+    def end_without_the_loop(self, session_ids: Iterable[str], reason: str) -> list[HandleEntry]:
+        """End the handles of removed sessions. Any thread may call this, so the loop must retire what it returns."""
+        entries = [entry for one in session_ids if (entry := self._removed_entry(one)) is not None]
+        for entry in entries:
+            entry.handle._end(reason)
+        return entries
 
     def _end_removed(self, reason: str, session_id: str) -> None:
-        if (handle := self._removed_handle(session_id)) is not None:
-            handle._end(reason)
-            self._retire(handle)
+        if (entry := self._removed_entry(session_id)) is not None:
+            entry.handle._end(reason)
+            self._retire(entry)
 
-    def _removed_handle(self, session_id: str) -> BaseHandle | None:
+    def _removed_entry(self, session_id: str) -> HandleEntry | None:
         """A session that is back on the list has lost its previous handle in `_granted`, and may have a new one."""
-        handle = self._live.get(session_id)
-        return None if session_id in self.runtime.owned else handle
+        entry = self.index.live.get(session_id)
+        return None if session_id in self.runtime.owned else entry
 
-    def _retire(self, handle: BaseHandle) -> None:
-        session_id = handle.session_id
-        if self._live.get(session_id) is handle:
-            del self._live[session_id]
-            self._remembered[session_id] = handle
+    def _retire(self, entry: HandleEntry) -> None:
+        session_id = entry.session_id
+        if self.index.live.get(session_id) is entry:
             self.keep_alive.cancel(session_id)
             self._expiries.cancel(session_id)
-            self.unreleased.add(handle)
+            self.unreleased.add(entry)
             self.review.adopt(session_id)
-
-    def offer(self, session_id: str) -> None:
-        """Give a program that has `on_arrival` a handle for a session that is here without one."""
-        self.arrivals.offer(session_id)
 
     def note_events(self, events: Sequence[Event]) -> None:
         """Take the events of an entry that was just applied."""
@@ -210,14 +178,14 @@ class Bindings:
         """Do the periodic work."""
         self.unreleased.tick()
         self.undecided.tick()
-        self.writes.tick()
+        self.index.logouts.prune()
 
     async def stop(self, within_ms: int) -> bool:
         """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished."""
         if not self.is_used:
             return True
         self.arrivals.stop()
-        async for session_id in backlog.in_slices(list(self._live)):
+        async for session_id in backlog.in_slices(list(self.index.live)):
             self.end(session_id, Reason.NODE_STOPPING)
         self.keep_alive.stop()
         for worker in list(self.workers):

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from raftstore.store.node.host.arguments import KEEP_ALIVE, RELEASE_VETO, TTL_MS
 from raftstore.store.node.host.backlog import Backlog
@@ -86,13 +86,12 @@ class HostCallbacks:
         self._drop = drop
         self._arrivals = Backlog(self._announce_in_turn)
         self._pacer = Pacer(dispatcher)
-        self._unseen: WeakSet[BaseHandle] = WeakSet()  # arrivals that the program has not been given
+        # The arrivals that the program has not been given, each with the handle whose veto it inherits.
+        self._unseen: WeakKeyDictionary[BaseHandle, BaseHandle | None] = WeakKeyDictionary()
 
-    def announce(self, handle: BaseHandle) -> None:
+    def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         """Call `on_arrival` soon. If the handle ends first, neither callback is called for it."""
-        if handle._vetoed is not None and handle._vetoed in self._unseen:
-            handle._vetoed = handle._vetoed._vetoed
-        self._unseen.add(handle)
+        self._unseen[handle] = None if vetoed is None else self._unseen.get(vetoed, vetoed)
         self._arrivals.add(handle)
 
     def cancel(self) -> None:
@@ -103,8 +102,7 @@ class HostCallbacks:
         if handle.reason is None:
             await self._pacer.wait()
         if handle.reason is None:
-            self._unseen.discard(handle)
-            handle._vetoed = None
+            del self._unseen[handle]
             self._dispatcher.notify(self._call_on_arrival, handle)
 
     async def _call_on_arrival(self, handle: BaseHandle) -> None:
@@ -125,7 +123,7 @@ class HostCallbacks:
         With the veto, this raises what the callback raises, or TimeoutError. An arrival lifts its predecessor's veto
         only once the program has it. Until then it stands for that handle, whose traffic may still be flowing.
         """
-        served = handle._vetoed if handle in self._unseen else handle
+        served = self._unseen.get(handle, handle)
         if self._options.on_release is None or served is None:
             return None
         on_release = partial(call_marked, self._dispatcher, self._options.on_release)

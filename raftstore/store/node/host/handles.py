@@ -16,16 +16,11 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import Protocol, Self
 
 from raftstore.errors import Unavailable
 from raftstore.store.node.intake.bridge import settle
 from raftstore.types import Binding, Session
-
-if TYPE_CHECKING:
-    from raftstore.store.node.host.holder import HandleHolder
-    from raftstore.store.node.host.write_queue import WriteQueue
-    from raftstore.store.ownership import SessionRecord
 
 REPLACED = "REPLACED"  # the end reason when the session was bound again on the same node
 DETACHED = "DETACHED"  # the end reason when the program closed the handle
@@ -39,11 +34,11 @@ Owns = Callable[[str, int], bool]  # whether this process may act now for a sess
 class Writes(Protocol):
     """Performs the writes that a handle makes to its session."""
 
-    async def save(self, handle: Any, value: bytes, timeout_ms: int | None) -> None: ...
+    async def save(self, handle: BaseHandle, value: bytes, timeout_ms: int | None) -> None: ...
 
-    async def close(self, handle: Any) -> None: ...
+    async def close(self, handle: BaseHandle) -> None: ...
 
-    async def logout(self, handle: Any, timeout_ms: int | None) -> None: ...
+    async def logout(self, handle: BaseHandle, timeout_ms: int | None) -> None: ...
 
 
 MakeHandle = Callable[[Session, Owns, Writes], "BaseHandle"]
@@ -62,14 +57,6 @@ class BaseHandle:
     reason: str | None
 
     _is_logout_called = False  # whether `logout` was called while the handle was true
-    _vetoed: BaseHandle | None = None  # of an arrival: its holder's previous handle, if `on_release` failed for that
-    _remote: Any  # Only a worker's handles have this (raftstore/client/worker/held.py).
-    # Only the handles in a node's process use these.
-    _record: SessionRecord  # the session as it was bound
-    _holder: HandleHolder
-    _ttl_ms: int | None = None  # the TTL that the call which made this handle asked for
-    _queue: WriteQueue | None = None  # created by the first write
-    _value_at_end: bytes | None = None  # the session's value when this handle ended
 
     def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:
         assert session.binding is not None
@@ -81,7 +68,6 @@ class BaseHandle:
         self._writes = writes
         self._owns = owns
         self._is_live = True
-        self._last_value: bytes | None = None  # what its `on_release` returned
         self._waiters: list[Callable[[], object]] = []
 
     def __bool__(self) -> bool:

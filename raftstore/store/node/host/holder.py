@@ -42,6 +42,8 @@ _PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.SESSI
 class HandleHolder(ABC):
     """Any event loop may await `login`, `get` and `reconnect`. All other methods run on the node's loop."""
 
+    is_remote = False  # whether its handles are served by another process
+
     def __init__(self, node: Caller, bindings: Bindings, ttl_ms: int | None, keep_alive: bool) -> None:
         TTL_MS.validate(ttl_ms)
         KEEP_ALIVE.validate(keep_alive)
@@ -59,12 +61,8 @@ class HandleHolder(ABC):
         """Return a handle of this holder's kind."""
 
     @abstractmethod
-    def announce(self, handle: BaseHandle) -> None:
-        """Give the program the handle of a session that has arrived."""
-
-    def is_unconfirmed(self, handle: BaseHandle) -> bool:
-        """Return whether another process has this ended handle, and has not confirmed its release."""
-        return False
+    def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
+        """Give the program the handle of a session that has arrived. It inherits the veto of `vetoed`."""
 
     def forget(self, handle: BaseHandle) -> None:  # noqa: B027 - only a worker keeps anything
         """Drop an ended handle, because the node will not ask for its release again."""
@@ -185,7 +183,7 @@ class HandleHolder(ABC):
         self._calls += 1
         calls[session_id] += 1
         try:
-            return await binder.run(time.left_ms)
+            return (await binder.run(time.left_ms)).handle
         finally:
             self._calls -= 1
             calls[session_id] -= 1
@@ -202,7 +200,7 @@ class HandleHolder(ABC):
     async def take_up(self, session_id: str) -> None:
         """Bind a session that is waiting here, and announce its handle."""
         try:
-            handle = await TakeUp(self, session_id).run(self.bindings.writes.default_timeout_ms())
+            entry = await TakeUp(self, session_id).run(self.bindings.writes.default_timeout_ms())
         except NothingToTakeUp:
             return
         except RaftstoreError as problem:
@@ -211,4 +209,5 @@ class HandleHolder(ABC):
                 self.bindings.review.back_off(session_id)
             return
         self._runtime.answers_ready()  # A caller must get its handle before `on_arrival` gets the next one.
-        self.announce(handle)
+        self.announce(entry.handle, entry.vetoed)
+        entry.vetoed = None

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
 
 from raftstore.errors import RaftstoreError
 from raftstore.store.node.host.backlog import Backlog
-from raftstore.store.node.host.handles import BaseHandle
-
-if TYPE_CHECKING:
-    from raftstore.store.node.host.bindings import Bindings
-    from raftstore.store.node.host.holder import HandleHolder
-    from raftstore.store.ownership import SessionRecord
+from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
+from raftstore.store.node.host.states import State
+from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.serving.serving_node import ServingNode
 
 log = logging.getLogger("raftstore.node")
 
@@ -23,32 +20,29 @@ RENEW_AGAIN_S = 0.5  # how long a host waits after a failed renewal
 class KeepAlive:
     """The renewals of one node. Only the node's event loop uses it."""
 
-    def __init__(self, bindings: Bindings) -> None:
-        self._bindings = bindings
-        self._runtime = bindings.runtime
+    def __init__(self, runtime: ServingNode, index: HandleIndex, writes: HandleWrites) -> None:
+        self._runtime = runtime
+        self._index = index
+        self._writes = writes
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._backlog = Backlog(self._renew)
 
-    def ttl_ms(self, holder: HandleHolder, asked_ms: int | None = None) -> int | None:
+    def ttl_ms(self, holder: Holder, asked_ms: int | None = None) -> int | None:
         """Return the TTL that the holder's renewals set, or None. `asked_ms` is that of the handle's call."""
         if holder.keep_alive_ms is None:
             return None
         return min(asked_ms or holder.keep_alive_ms, int(self._runtime.machine.params["ttl_max_ms"]))
 
-    def extends(self, record: SessionRecord, ttl_ms: int) -> bool:
-        """Return whether a renewal by this TTL would move the session's expiry later."""
-        return record.expires_at_ms < self._runtime.core.cluster_clock.now_ms() + ttl_ms
-
-    def plan(self, handle: BaseHandle, pause_s: float = 0.0) -> None:
+    def plan(self, entry: HandleEntry, pause_s: float = 0.0) -> None:
         """Schedule the next renewal of the handle's session, no sooner than after the pause."""
-        ttl_ms = self.ttl_ms(handle._holder, handle._ttl_ms)
-        if ttl_ms is None or self._bindings.current(handle.session_id) is not handle:
+        ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
+        if ttl_ms is None or entry.state is not State.LIVE:
             return
-        self.cancel(handle.session_id)
-        left_ms = handle.session.expires_at_ms - self._runtime.core.cluster_clock.now_ms()
+        self.cancel(entry.session_id)
+        left_ms = entry.handle.session.expires_at_ms - self._runtime.core.cluster_clock.now_ms()
         delay_s = max(pause_s, (left_ms - ttl_ms / 2) / 1_000)
         loop = asyncio.get_running_loop()
-        self._timers[handle.session_id] = loop.call_later(delay_s, self._backlog.add, handle.session_id)
+        self._timers[entry.session_id] = loop.call_later(delay_s, self._backlog.add, entry.session_id)
 
     def cancel(self, session_id: str) -> None:
         """Drop the session's scheduled renewal."""
@@ -60,15 +54,15 @@ class KeepAlive:
         self._backlog.cancel()
 
     async def _renew(self, session_id: str) -> None:
-        handle = self._bindings.current(session_id)
-        if not handle:
+        entry = self._index.live.get(session_id)
+        if entry is None or not entry.handle:
             return
-        ttl_ms = self.ttl_ms(handle._holder, handle._ttl_ms)
+        ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
         assert ttl_ms is not None
         try:
-            await self._bindings.writes.renew(handle, ttl_ms)
+            await self._writes.renew(entry, ttl_ms)
         except RaftstoreError as problem:
             log.debug("session %s was not renewed: %s", session_id, problem)
-            self.plan(handle, RENEW_AGAIN_S)
+            self.plan(entry, RENEW_AGAIN_S)
         else:
-            self.plan(handle)
+            self.plan(entry)

@@ -14,19 +14,22 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.backlog import run_in_slices
-from raftstore.store.node.host.handles import DETACHED, WORKER_LOST
+from raftstore.store.node.host.entries import HandleIndex
+from raftstore.store.node.host.handles import DETACHED
+from raftstore.store.node.host.undecided import UndecidedWrites
+from raftstore.store.node.host.unreleased import Unreleased
+from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
+from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, SessionRecord
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.store.ownership.transitions import standing
-
-if TYPE_CHECKING:
-    from raftstore.store.node.host.bindings import Bindings
 
 REVIEW_INTERVAL_S = 0.25  # how often a host's node looks at its sessions that have no handle
 REVIEW_BACK_OFF_MS = 5_000  # how long it leaves a session alone after a veto or a refusal, unless something changes
@@ -88,19 +91,32 @@ class _Note:
 class Review:
     """Only the node's event loop uses it."""
 
-    def __init__(self, bindings: Bindings) -> None:
-        self._bindings = bindings
-        self._runtime = bindings.runtime
+    def __init__(
+        self,
+        runtime: ServingNode,
+        index: HandleIndex,
+        arrivals: Arrivals,
+        unreleased: Unreleased,
+        writes: HandleWrites,
+        undecided: UndecidedWrites,
+    ) -> None:
+        self._runtime = runtime
+        self._index = index
+        self._arrivals = arrivals
+        self._unreleased = unreleased
+        self._writes = writes
+        self._undecided = undecided
+        self.unserved_reason = DETACHED  # why a session is detached that the program has not closed
         self._notes: dict[str, _Note] = {}
         self._is_planned = False  # whether a round is due or running
 
     # --- which sessions -----------------------------------------------------------------------------------------------
     def note_events(self, events: Sequence[Event]) -> None:
         """Note the sessions that an applied entry has left at this node without a handle."""
-        node_id, current = self._runtime.node_id, self._bindings.current
+        node_id, live = self._runtime.node_id, self._index.live
         for event in events:
             session_id = event[_SESSION_AT]
-            if event[_OWNER_AT] == node_id and session_id is not None and current(session_id) is None:
+            if event[_OWNER_AT] == node_id and session_id is not None and session_id not in live:
                 if event[_KIND_AT] not in _KEEP_THE_BINDING:
                     self._notes.pop(session_id, None)
                 self._note(session_id)
@@ -117,7 +133,7 @@ class Review:
         """Leave a session alone for a while, because another attempt would most likely fail too."""
         note = self._note(session_id)
         note.rests_until_ns = self._runtime.clock.now_ns() + REVIEW_BACK_OFF_MS * 1_000_000
-        note.rests_for_veto = self._bindings.unreleased.must_release(session_id)
+        note.rests_for_veto = self._unreleased.must_release(session_id)
 
     def forget(self, session_id: str) -> None:
         """Stop looking at a session."""
@@ -149,21 +165,21 @@ class Review:
     def _review(self, session_id: str) -> None:
         note = self._notes.get(session_id)
         record = living(self._runtime, session_id, self._runtime.node_id)
-        if note is None or record is None or self._bindings.current(session_id) is not None:
+        if note is None or record is None or session_id in self._index.live:
             self.forget(session_id)
-        elif not self._bindings.arrivals.is_offered(session_id) and self._can_act():
+        elif not self._arrivals.is_offered(session_id) and self._can_act():
             self._take(next_step(self._facts(record, note)), record, note)
 
     def _facts(self, record: SessionRecord, note: _Note) -> Facts:
-        runtime, bindings, session_id = self._runtime, self._bindings, record.session_id
+        runtime, session_id = self._runtime, record.session_id
         return Facts(
             is_busy=self._is_in_use(record) or self._is_being_detached(record) or self._rests(session_id, note),
             is_attached=record.state == ATTACHED and record.owner_inc == runtime.incarnation,
             is_owned=runtime.owned.owns(session_id),
             is_hosts=note.is_hosts,
-            is_unwanted=note.detach_reason is not None or bindings.writes.has_open_logout(session_id),
-            is_awaited=bindings.arrivals.has_takers and bindings.arrivals.is_waiting(record),
-            is_unreleased=bindings.unreleased.must_release(session_id),
+            is_unwanted=note.detach_reason is not None or self._index.has_open_logout(session_id),
+            is_awaited=self._arrivals.has_takers and self._arrivals.is_waiting(record),
+            is_unreleased=self._unreleased.must_release(session_id),
         )
 
     def _is_in_use(self, record: SessionRecord) -> bool:
@@ -171,8 +187,8 @@ class Review:
         return (
             runtime.turns.is_in_use(session_id)
             or runtime.owned.is_giving_up(session_id)
-            or self._bindings.writes.is_leaving(session_id)
-            or bool(self._bindings.undecided.in_flight(session_id))
+            or self._index.is_taken(session_id)
+            or bool(self._undecided.in_flight(session_id))
             or standing(runtime.machine, record, runtime.core.cluster_clock.now_ms()) is not None  # The sweep is due.
         )
 
@@ -182,22 +198,22 @@ class Review:
         if record.state != ATTACHED:
             return False
         if record.session_id in runtime.owned:
-            return self._bindings.arrivals.has_orphans
+            return self._arrivals.has_orphans
         return runtime.comeback.is_late(record) or bool(runtime.core.replica.late)
 
     def _rests(self, session_id: str, note: _Note) -> bool:
-        if note.rests_for_veto and not self._bindings.unreleased.must_release(session_id):
+        if note.rests_for_veto and not self._unreleased.must_release(session_id):
             return False
         return self._runtime.clock.now_ns() < note.rests_until_ns
 
     def _take(self, step: Step, record: SessionRecord, note: _Note) -> None:
-        runtime, bindings, session_id = self._runtime, self._bindings, record.session_id
+        runtime, session_id = self._runtime, record.session_id
         match step:
             case Step.FORGET:
                 self.forget(session_id)
             case Step.DETACH:
-                is_orphan = bindings.has_workers and not bindings.writes.has_open_logout(session_id)
-                bindings.writes.detach_later(record, note.detach_reason or (WORKER_LOST if is_orphan else DETACHED))
+                reason = DETACHED if self._index.has_open_logout(session_id) else self.unserved_reason
+                self._writes.detach_later(record, note.detach_reason or reason)
             case Step.RESTORE:
                 # Cluster time can fall behind this node's clock. A TTL then ends here, but not in the cluster.
                 if runtime.owned.strike(session_id, TTL_EXPIRED):
@@ -205,8 +221,8 @@ class Review:
                 else:
                     runtime.comeback.reconsider(record)
             case Step.OFFER:
-                bindings.offer(session_id)
+                self._arrivals.offer(session_id)
             case Step.RELEASE:
                 if note.rests_for_veto:  # The first rest gives the caller that has met the veto time to retry.
-                    bindings.unreleased.retry(session_id)
+                    self._unreleased.retry(session_id)
                 self.back_off(session_id)

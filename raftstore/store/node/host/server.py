@@ -38,7 +38,7 @@ class HandleServer(Server):
         return self._unreleased.must_release(session_id)
 
     def is_unreleased(self, session_id: str) -> bool:
-        return self._unreleased.holder_of(session_id) is not None
+        return session_id in self._bindings.index.unreleased
 
     def why_refused(self, request: Request) -> Answer | None:
         """Workers' calls wait for the release. Other callers do not, and would serve the session beside the worker."""
@@ -66,7 +66,7 @@ class HandleServer(Server):
     def accept(self, sessions: Sequence[Session]) -> None:
         if self._arrivals.has_takers:
             for session in sessions:
-                self._bindings.offer(session.session_id)
+                self._arrivals.offer(session.session_id)
 
     def accepts_unbound(self) -> bool:
         return self._arrivals.has_takers
@@ -75,7 +75,7 @@ class HandleServer(Server):
 
     def offer_again(self, record: SessionRecord) -> None:
         if self._arrivals.has_takers and self._arrivals.is_waiting(record):
-            self._bindings.offer(record.session_id)
+            self._arrivals.offer(record.session_id)
 
     def offer_all(self) -> None:
         self._arrivals.offer_all()

@@ -8,7 +8,7 @@ A last value is saved as soon as the node can: by the call that waits for the re
 dropped, and that is logged, if the session's life, owner, binding or value changes first.
 
 A worker is notified of the end immediately, and runs its callback itself, so here its handles only wait for the
-confirmation.
+confirmation. states.py has the transitions.
 """
 
 from __future__ import annotations
@@ -17,119 +17,111 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.node.host.arguments import last_value_from
 from raftstore.store.node.host.backlog import Backlog, in_slices
 from raftstore.store.node.host.callbacks import Pacer
-from raftstore.store.node.host.handles import REPLACED, BaseHandle
-from raftstore.store.node.host.writes import may_succeed_later
+from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
+from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.states import IDLE, SETTLED, UNCONFIRMED, Event, State
+from raftstore.store.node.host.writes import HandleWrites, may_succeed_later
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving.server import LastValueNotSavedError
+from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership.transitions import standing
 from raftstore.system.tasks import shielded
 from raftstore.types import Reason
-
-if TYPE_CHECKING:
-    from raftstore.store.node.host.bindings import Bindings
-    from raftstore.store.node.host.holder import HandleHolder
 
 log = logging.getLogger("raftstore.callbacks")
 
 Release = Callable[[Any], Awaitable[object]]  # releases a handle, and returns its last value
 
 
-@dataclass(slots=True)
-class _EndedHandle:
-    """A handle that has ended, until its `on_release` has succeeded and its last value is saved."""
-
-    handle: BaseHandle
-    call: asyncio.Task[None] | None = None  # the callback, unless it is still to run or has failed
-    waiters: int = 0  # the calls that wait for this release, and so save the last value themselves
-    saving: asyncio.Lock = field(default_factory=asyncio.Lock)
-    may_be_saved: bool = False  # whether a write of the last value has had an unknown outcome
-    cover: HandleHolder | None = None  # the holder whose next handle may supersede the last, failed callback
-
-    @property
-    def has_value(self) -> bool:
-        return self.handle._last_value is not None
-
-
 class Unreleased:
-    """The ended handles of one node, at most one for each session. Only the node's event loop uses it."""
+    """Takes each ended handle of one node through its states. Only the node's event loop uses it."""
 
-    def __init__(self, bindings: Bindings) -> None:
-        self._bindings = bindings
-        self._runtime = bindings.runtime
+    def __init__(self, runtime: ServingNode, index: HandleIndex, writes: HandleWrites) -> None:
+        self._runtime = runtime
+        self._index = index
+        self._entries = index.unreleased
+        self._writes = writes
         self.on_release: Release | None = None
-        self._entries: dict[str, _EndedHandle] = {}
         self._backlog = Backlog(self._release_in_background)
-        self._pacer = Pacer(self._runtime.dispatcher)
+        self._pacer = Pacer(runtime.dispatcher)
         self._unsaved = Backlog(self._save_in_background)
         self._review: asyncio.Task[None] | None = None
 
-    def add(self, handle: BaseHandle) -> None:
-        """Call `on_release` for a handle that has just ended."""
-        if self.on_release is not None:
-            record = self._runtime.machine.sessions.get(handle.session_id)
-            handle._value_at_end = None if record is None else record.value
-            self._entries[handle.session_id] = _EndedHandle(handle)
-            if not self._bindings.has_workers:
-                self._backlog.add(handle.session_id)
+    def must_release(self, session_id: str) -> bool:
+        """Return whether the program has a handle of this session that it has not released yet."""
+        return self.on_release is not None and (session_id in self._index.live or session_id in self._entries)
 
-    def retry(self, session_id: str) -> None:
-        """Ask for a release that has failed again, in the background."""
-        self._backlog.add(session_id)
+    def is_in_the_way(self, session_id: str, taker: Holder) -> bool:
+        """Return whether a release must come before this holder gets the session's next handle."""
+        entry = self._entries.get(session_id)
+        if entry is not None and entry.may_pass_veto and _is_vetoed_by(entry, taker):
+            return False
+        return self.must_release(session_id)
 
-    def confirm(self, handle: BaseHandle, value: bytes | None) -> None:
-        """Record that a worker has released its handle. The node may have given up waiting for that."""
-        entry = self._entry_of(handle)
+    def _advance(self, entry: HandleEntry, event: Event) -> None:
+        self._index.advance(entry, event)
+        entry.call = None
+        if entry.state in SETTLED:
+            self._runtime.releases.forget_problem(entry.session_id)
+            if event is not Event.SUPERSEDED:  # The holder needs that handle to announce its successor.
+                entry.holder.forget(entry.handle)
+
+    # --- what happens to a handle ----------------------------------------------------------------------------------
+    def add(self, entry: HandleEntry) -> None:
+        """Retire a handle that has just ended, and call its `on_release`."""
+        if self.on_release is None:
+            self._index.advance(entry, Event.RETIRED_WITHOUT_CALLBACK)
+            return
+        record = self._runtime.machine.sessions.get(entry.session_id)
+        entry.value_at_end = None if record is None else record.value
+        self._advance(entry, Event.RETIRED)
+        if not entry.holder.is_remote:
+            self._backlog.add(entry.session_id)
+
+    def confirm(self, entry: HandleEntry, value: bytes | None, event: Event = Event.CONFIRMED) -> None:
+        """Record that the handle is no longer served. `event` says why, if there is no last value."""
         if value is None:
-            if entry is not None and entry.call is None:
-                self._forget(entry)
+            if entry.state in UNCONFIRMED:
+                self._advance(entry, event)
             return
-        if entry is None and self._bindings.newest(handle.session_id) is handle:
-            entry = self._entries[handle.session_id] = _EndedHandle(handle)
-        if entry is None:
-            self._log_drop(handle, "the session has had another handle since")
-            return
-        handle._last_value = value
-        self._save_soon(entry)
+        is_newest = self._index.newest(entry.session_id) is entry
+        if entry.state in UNCONFIRMED or (entry.state is State.LOST and is_newest):
+            entry.last_value = value
+            entry.saving = asyncio.Lock()
+            self._advance(entry, Event.CONFIRMED_WITH_VALUE)
+            self._save_soon(entry)
+        else:
+            is_second = entry.last_value is not None
+            self._log_drop(entry, "it was the second" if is_second else "the session has had another handle since")
+
+    def note_veto(self, entry: HandleEntry) -> None:
+        """Record a failure that a worker has reported. A release that is running records its own."""
+        if entry.state in IDLE:
+            self._advance(entry, Event.FAILED)
 
     def supersede(self, session_id: str) -> BaseHandle | None:
         """Make way for the handle that is now being opened. Returns the previous one if its release has failed."""
-        entry = self._entries.get(session_id)
-        if entry is not None and entry.has_value:
-            self._drop(entry, "the session has got another handle")
-        elif entry is not None and entry.cover is not None:
-            del self._entries[session_id]
-            self._runtime.releases.forget_problem(session_id)
-            return entry.handle
+        entry = self._entries.get(session_id) or self._index.newest(session_id)
+        if entry is None:
+            return None
+        match entry.state:
+            case State.UNSAVED:
+                self._drop(entry, "the session has got another handle")
+            case State.LOST:
+                self._advance(entry, Event.SUPERSEDED)
+            case State.VETOED if entry.may_pass_veto:
+                self._advance(entry, Event.SUPERSEDED)
+                return entry.handle
         return None
-
-    def is_in_the_way(self, session_id: str, taker: HandleHolder) -> bool:
-        """Return whether a release must come before this holder gets the session's next handle."""
-        entry = self._entries.get(session_id)
-        return self.must_release(session_id) and (entry is None or entry.has_value or entry.cover is not taker)
-
-    def _entry_of(self, handle: BaseHandle) -> _EndedHandle | None:
-        entry = self._entries.get(handle.session_id)
-        return entry if entry is not None and entry.handle is handle else None
-
-    def holder_of(self, session_id: str) -> HandleHolder | None:
-        """Return the holder of the session's ended but unreleased handle, or None."""
-        entry = self._entries.get(session_id)
-        return None if entry is None else entry.handle._holder
-
-    def is_releasing(self, handle: BaseHandle) -> bool:
-        """Return whether the handle's `on_release` is running, or has left a last value that is not saved yet."""
-        entry = self._entry_of(handle)
-        return entry is not None and (entry.call is not None or self._bindings.has_workers)
 
     def tick(self) -> None:
         """Retry unsaved last values, and forget the sessions that have left. Call this periodically."""
@@ -138,17 +130,17 @@ class Unreleased:
 
     async def _review_all(self) -> None:
         async for entry in in_slices(list(self._entries.values())):
-            is_settled = entry.call.done() if entry.call is not None else self._backlog.is_idle
-            if is_settled and self._has_left(entry.handle):
-                self._drop(entry, "the session has left this node")
-            else:
+            if not self._has_left(entry):
                 self._save_soon(entry)
+            elif entry.state is State.UNSAVED:
+                self._drop(entry, "the session has left this node")
+            elif entry.state in IDLE and self._backlog.is_idle:
+                self._advance(entry, Event.DEPARTED)
 
-    def _has_left(self, handle: BaseHandle) -> bool:
-        session_id = handle.session_id
-        if handle._holder.is_unconfirmed(handle):  # The session may come back, and go to another worker.
-            return session_id not in self._runtime.machine.sessions
-        return living(self._runtime, session_id, self._runtime.node_id) is None
+    def _has_left(self, entry: HandleEntry) -> bool:
+        if entry.is_in_callback:  # The session may come back, and go to another worker.
+            return entry.session_id not in self._runtime.machine.sessions
+        return living(self._runtime, entry.session_id, self._runtime.node_id) is None
 
     async def stop(self, within_ms: int) -> bool:
         """Wait for pending callbacks and values, because the node is stopping. Returns whether the callbacks ended."""
@@ -163,18 +155,14 @@ class Unreleased:
         if self._review is not None:
             self._review.cancel()
         cause = f"{self._runtime.node_id} is stopping and the cluster has not confirmed the write"
-        async for entry in in_slices([entry for entry in self._entries.values() if entry.has_value]):
-            outcome = "may be lost," if entry.may_be_saved else "was not saved, and is lost"
-            log.warning("the last value of session %s %s because %s", entry.handle.session_id, outcome, cause)
-            self._forget(entry)
+        async for entry in in_slices(list(self._entries.values())):
+            if entry.state is State.UNSAVED:
+                outcome = "may be lost," if entry.may_be_saved else "was not saved, and is lost"
+                log.warning("the last value of session %s %s because %s", entry.session_id, outcome, cause)
+                self._advance(entry, Event.DROPPED)
         return has_ended
 
-    def must_release(self, session_id: str) -> bool:
-        """Return whether the program has a handle of this session that it has not released yet."""
-        return self.on_release is not None and (
-            self._bindings.current(session_id) is not None or session_id in self._entries
-        )
-
+    # --- requesting a release --------------------------------------------------------------------------------------
     async def release(self, session_id: str, left_ms: int = 0) -> None:
         """Return when the program has released the session's ended handle, and its last value is saved.
 
@@ -186,17 +174,93 @@ class Unreleased:
             return
         entry.waiters += 1
         try:
-            if not entry.has_value:
+            if entry.state in UNCONFIRMED:
                 await self._run_callback(entry)
-            await self._save_last_value(entry, left_ms)
+            if entry.state is State.UNSAVED:
+                await self._save_last_value(entry, left_ms)
         finally:
             entry.waiters -= 1
 
-    def _save_soon(self, entry: _EndedHandle) -> None:
-        if entry.has_value and not entry.waiters and self._can_write():
-            self._unsaved.add(entry.handle.session_id)
+    async def release_for(self, taker: Holder, session_id: str, left_ms: int) -> None:
+        """Release an ended handle, so that it is no longer in the way. Only the next handle supersedes a failure.
 
-    def _can_write(self) -> bool:
+        Raises Unavailable if a gap in the lease interrupted the write of the last value. The value is then kept,
+        because the session is offered again if it comes back. Also raises Unavailable if the release fails, unless the
+        next handle is for the same holder and that holder knows that the handle has ended.
+        """
+        fences = self._runtime.owned.fences
+        try:
+            await self.release(session_id, left_ms)
+        except LastValueNotSavedError as problem:
+            if self._runtime.owned.fences != fences:
+                raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
+            log.warning("session %s gets a new handle, although %s", session_id, problem)
+            if (entry := self._entries.get(session_id)) and entry.state is State.UNSAVED:
+                self._advance(entry, Event.DROPPED)
+        except Exception as problem:
+            entry = self._entries.get(session_id)
+            if entry is None or entry.state not in IDLE:  # A later event has overtaken this failure.
+                return
+            if not _is_vetoed_by(entry, taker):
+                raise self._runtime.releases.failure(session_id, problem) from None
+            log.warning("session %s gets a new handle, although its release failed: %r", session_id, problem)
+            entry.may_pass_veto = True
+
+    def retry(self, session_id: str) -> None:
+        """Ask for a release that has failed again, in the background."""
+        self._backlog.add(session_id)
+
+    async def _release_in_background(self, session_id: str) -> None:
+        entry = self._entries.get(session_id)
+        if entry is None:
+            return
+        if entry.state in IDLE:
+            await self._pacer.wait()
+        if entry.call is not None:  # Another task is waiting for it, and will report a failure.
+            await asyncio.wait((entry.call,))
+        elif entry.state in IDLE:
+            try:
+                await self._run_callback(entry)
+            except Exception as problem:
+                self._runtime.releases.note_problem(session_id, problem)
+
+    async def _run_callback(self, entry: HandleEntry) -> None:
+        if entry.call is None:
+            self._advance(entry, Event.REQUESTED)
+            entry.may_pass_veto = False
+            entry.call = asyncio.get_running_loop().create_task(self._call(entry))
+        call = entry.call
+        try:
+            await shielded(call)
+        except asyncio.CancelledError:
+            call.add_done_callback(partial(self._report_failure, entry.session_id))
+            raise
+
+    def _report_failure(self, session_id: str, call: asyncio.Task[None]) -> None:
+        """Report the failure of a release whose caller has stopped waiting. The next attempt calls it again."""
+        if not call.cancelled() and isinstance(problem := call.exception(), Exception):
+            self._runtime.releases.note_problem(session_id, problem)
+
+    async def _call(self, entry: HandleEntry) -> None:
+        assert self.on_release is not None
+        self._runtime.answers_ready()  # The caller must get its handle before `on_release` does.
+        try:
+            result = await self.on_release(entry.handle)
+        except BaseException as problem:
+            if entry.state is State.RELEASING:
+                is_unanswered = entry.holder.is_remote and isinstance(problem, TimeoutError)
+                self._advance(entry, Event.UNANSWERED if is_unanswered else Event.FAILED)
+            raise
+        self.confirm(entry, last_value_from(result, entry.session_id, log))
+
+    # --- the last value --------------------------------------------------------------------------------------------
+    def _save_soon(self, entry: HandleEntry) -> None:
+        if self._needs_background_save(entry):
+            self._unsaved.add(entry.session_id)
+
+    def _needs_background_save(self, entry: HandleEntry) -> bool:
+        if entry.state is not State.UNSAVED or entry.waiters:
+            return False
         core = self._runtime.core
         return why_not_taken(core) is None or (core.is_stopping and core.stopped is None and core.raft.has_quorum)
 
@@ -205,117 +269,45 @@ class Unreleased:
         with suppress(TimeoutError, LastValueNotSavedError):
             async with self._runtime.turns.take(session_id, self._runtime.config.timing.op_timeout_ms / 1_000):
                 entry = self._entries.get(session_id)
-                if entry is not None and entry.has_value and not entry.waiters and self._can_write():
+                if entry is not None and self._needs_background_save(entry):
                     await self._save_last_value(entry, 0)
 
-    async def _save_last_value(self, entry: _EndedHandle, left_ms: int) -> None:
+    async def _save_last_value(self, entry: HandleEntry, left_ms: int) -> None:
+        """Another task may save or drop the value during each wait."""
+        assert entry.saving is not None
         timeout_ms = max(left_ms, self._runtime.config.timing.op_timeout_ms)
         async with entry.saving:
             try:
-                if entry.has_value and self._entry_of(entry.handle) is entry:
-                    await self._bindings.writes.save_last_value(entry.handle, timeout_ms)
+                if entry.state is State.UNSAVED:
+                    await self._writes.save_last_value(entry, timeout_ms)
             except RaftstoreError as problem:
                 entry.may_be_saved |= isinstance(problem, OutcomeUnknown)
                 if not isinstance(problem, Rejected) or may_succeed_later(self._runtime, problem):
                     raise LastValueNotSavedError(problem) from None
                 self._drop(entry, "the session's owner, binding or value has changed")
-            self._forget(entry)
+            if entry.state is State.UNSAVED:
+                self._advance(entry, Event.SAVED)
 
-    async def release_for(self, taker: HandleHolder, session_id: str, left_ms: int) -> None:
-        """Release an ended handle, so that it is no longer in the way. Only the next handle supersedes a failure.
+    def _drop(self, entry: HandleEntry, why: str) -> None:
+        if entry.state is State.UNSAVED:
+            self._log_drop(entry, why)
+            self._advance(entry, Event.DROPPED)
 
-        Raises Unavailable if a gap in the lease interrupted the write of the last value. The value is then kept,
-        because the session is offered again if it comes back. Also raises Unavailable if the release fails, unless the
-        next handle is for the same holder and that holder knows that the handle has ended.
-        """
-        self._bindings.end(session_id, REPLACED)
-        fences = self._runtime.owned.fences
-        try:
-            await self.release(session_id, left_ms)
-        except Exception as problem:
-            if isinstance(problem, LastValueNotSavedError) and self._runtime.owned.fences != fences:
-                raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
-            if not isinstance(problem, LastValueNotSavedError) and not self._may_cover(session_id, taker, problem):
-                raise self._runtime.releases.failure(session_id, problem) from None
-            why = str(problem) if isinstance(problem, LastValueNotSavedError) else f"its release failed: {problem!r}"
-            log.warning("session %s gets a new handle, although %s", session_id, why)
-            entry = self._entries.get(session_id)
-            if entry is not None and entry.has_value:
-                self._forget(entry)
-            elif entry is not None:
-                entry.cover = taker
-
-    def _may_cover(self, session_id: str, taker: HandleHolder, problem: Exception) -> bool:
-        """A worker that has not answered may still serve its handle, and the next one might never reach it."""
-        is_unanswered = self._bindings.has_workers and isinstance(problem, TimeoutError)
-        return self.holder_of(session_id) in (None, taker) and not is_unanswered
-
-    async def _release_in_background(self, session_id: str) -> None:
-        entry = self._entries.get(session_id)
-        if entry is not None and entry.call is None:
-            await self._pacer.wait()
-        if entry is None or self._entries.get(session_id) is not entry:
-            return
-        if entry.call is not None:  # Another task is waiting for it, and will report a failure.
-            await asyncio.wait((entry.call,))
-            return
-        try:
-            await self._run_callback(entry)
-        except Exception as problem:
-            self._runtime.releases.note_problem(session_id, problem)
-
-    async def _run_callback(self, entry: _EndedHandle) -> None:
-        if entry.call is None:
-            entry.cover = None
-            entry.call = asyncio.get_running_loop().create_task(self._call(entry))
-        call = entry.call
-        try:
-            await shielded(call)
-        except asyncio.CancelledError:
-            call.add_done_callback(partial(self._report_failure, entry.handle.session_id))
-            raise
-
-    def _report_failure(self, session_id: str, call: asyncio.Task[None]) -> None:
-        """Report the failure of a release whose caller has stopped waiting. The next attempt calls it again."""
-        if not call.cancelled() and isinstance(problem := call.exception(), Exception):
-            self._runtime.releases.note_problem(session_id, problem)
-
-    async def _call(self, entry: _EndedHandle) -> None:
-        assert self.on_release is not None
-        self._runtime.answers_ready()  # The caller must get its handle before `on_release` does.
-        try:
-            result = await self.on_release(entry.handle)
-        except BaseException:
-            entry.call = None
-            raise
-        if (value := last_value_from(result, entry.handle.session_id, log)) is not None:
-            entry.handle._last_value = value
-        if entry.has_value:
-            self._save_soon(entry)
-        else:
-            self._forget(entry)
-
-    def _drop(self, entry: _EndedHandle, why: str) -> None:
-        if entry.has_value and self._entry_of(entry.handle) is entry:
-            self._log_drop(entry.handle, why, may_be_saved=entry.may_be_saved)
-        self._forget(entry)
-
-    def _log_drop(self, handle: BaseHandle, why: str, *, may_be_saved: bool = False) -> None:
+    def _log_drop(self, entry: HandleEntry, why: str) -> None:
         """The end of a life is routine, and needs no value."""
         machine = self._runtime.machine
-        record = machine.sessions.get(handle.session_id)
+        record = machine.sessions.get(entry.session_id)
         level = logging.WARNING
         if (
             record is None
-            or record.created_at_ms != handle.session.created_at_ms
+            or record.created_at_ms != entry.bound.created_at_ms
             or standing(machine, record, machine.clock_ms)
         ):
             level, why = logging.INFO, "its life has ended"
-        outcome = "may not have been saved" if may_be_saved else "was not saved"
-        log.log(level, "the last value of session %s %s, because %s", handle.session_id, outcome, why)
+        outcome = "may not have been saved" if entry.may_be_saved else "was not saved"
+        log.log(level, "the last value of session %s %s, because %s", entry.session_id, outcome, why)
 
-    def _forget(self, entry: _EndedHandle) -> None:
-        if self._entry_of(entry.handle) is entry:
-            del self._entries[entry.handle.session_id]
-            self._runtime.releases.forget_problem(entry.handle.session_id)
-            entry.handle._holder.forget(entry.handle)
+
+def _is_vetoed_by(entry: HandleEntry, holder: Holder) -> bool:
+    """A worker that has not answered may still serve its handle, and the next one might never reach it."""
+    return entry.state is State.VETOED and entry.holder is holder

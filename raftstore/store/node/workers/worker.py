@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, cast
 
 from raftstore.errors import Rejected
 from raftstore.store.node.host.backlog import run_in_slices
+from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
 from raftstore.store.node.host.holder import HandleHolder
+from raftstore.store.node.host.states import Event, State
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.deadline import Deadline
@@ -61,6 +63,8 @@ class RemoteWorker(HandleHolder):
     `send` queues a message for the worker. `pid` is its process, if that is known.
     """
 
+    is_remote = True
+
     def __init__(
         self,
         node: Node,
@@ -83,9 +87,9 @@ class RemoteWorker(HandleHolder):
         self._handles: dict[int, RemoteHandle] = {}  # handles sent to the worker, until they are released
         self._ended: deque[RemoteHandle] = deque()  # ended handles that the worker has not been notified of yet
         self._is_send_scheduled = False
-        self._lost: dict[int, RemoteHandle] = {}  # handles that the node gave up on, until the worker has answered
-        self._logouts: OrderedDict[int, RemoteHandle] = OrderedDict()  # handles whose logout has not succeeded
-        self.bindings.serve_worker(self, lambda handle: handle.worker.release(handle))
+        self._lost: dict[int, HandleEntry] = {}  # handles that the node gave up on, until the worker has answered
+        self._logouts: OrderedDict[int, HandleEntry] = OrderedDict()  # handles whose logout has not succeeded
+        self.bindings.serve_worker(node, self, lambda handle: handle.worker.release(handle))
         self.bindings.workers_connected += 1
 
     # --- handles ---------------------------------------------------------------------------------------------------
@@ -102,11 +106,10 @@ class RemoteWorker(HandleHolder):
             self.note_ended(handle)
         return {"handle": handle.number, "session": shown(handle.session)}
 
-    def announce(self, handle: BaseHandle) -> None:
+    def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         arrival = cast("RemoteHandle", handle)
         arrival.is_unwanted = not self._wants_arrivals
         self._send({"event": "arrival", **self.hand_out(arrival)})
-        vetoed, arrival._vetoed = arrival._vetoed, None
         if vetoed is not None:  # Only now, so that the worker can see whose veto the arrival inherits.
             self.forget(vetoed)
 
@@ -120,29 +123,38 @@ class RemoteWorker(HandleHolder):
             raise Rejected(Reason.OWNERSHIP_CONFLICT, detail="the handle has ended")
         return self._handles[number]
 
+    def _entry_of(self, handle: RemoteHandle) -> HandleEntry:
+        """The node keeps the entry of each handle in `_handles`, because it calls `forget` when it drops one."""
+        entry = self.bindings.index.entry_of(handle)
+        assert entry is not None
+        return entry
+
     def note_leave(self, op: str, number: int) -> bool:
         """Record a `close` or a `logout` as soon as its line is read. Returns whether it is the handle's first.
 
         The worker has not released the handle, so it may have been true there, even if the node's copy has ended.
         """
-        handle = self._handles.get(number, self._lost.get(number))
-        if handle is None or op in handle.leaves:
+        entry = self._entry_of(self._handles[number]) if number in self._handles else self._lost.get(number)
+        if entry is None:
+            return False
+        handle = cast("RemoteHandle", entry.handle)
+        if op in handle.leaves:
             return False
         handle.leaves += (op,)
         if op == "logout":
             handle._is_logout_called = True
-            self._logouts[number] = handle
+            self._logouts[number] = entry
             if len(self._logouts) > WORKER_LOGOUTS_MAX:
                 self._logouts.popitem(last=False)
         return True
 
     async def logout(self, number: int, timeout_ms: int | None) -> None:
         """End the session of a handle. After a failure the worker may repeat this, although it has released it."""
-        handle = self._logouts[number] if number in self._logouts else self.require(number)
+        entry = self._logouts.get(number) or self._entry_of(self.require(number))
         try:
-            await self.bindings.writes.logout(handle, timeout_ms)
+            await self.bindings.writes.logout(entry.handle, timeout_ms)
         finally:
-            if not self.bindings.writes.can_log_out(handle):
+            if not self.bindings.index.can_log_out(entry):
                 self._logouts.pop(number, None)
 
     # --- events and deadlines --------------------------------------------------------------------------------------
@@ -208,7 +220,7 @@ class RemoteWorker(HandleHolder):
                 if handle.answer.cancelled():
                     raise
                 problem = handle.answer.result()
-            if problem is not None:
+            if problem is not None and not handle.is_released:
                 raise ReleaseFailedError(problem)
 
     def note_last_value(self, number: int, value: bytes) -> None:
@@ -235,33 +247,31 @@ class RemoteWorker(HandleHolder):
         elif problem is not None:  # The node gave up on the worker, which would keep this handle forever.
             self._send({"event": "forget", "handle": number})
 
-    def confirm_release(self, handle: RemoteHandle) -> None:
+    def confirm_release(self, handle: RemoteHandle, event: Event = Event.CONFIRMED) -> None:
         """Record that the worker no longer serves a handle. It may report this without being asked."""
-        del self._handles[handle.number]
+        entry = self._entry_of(self._handles.pop(handle.number))
         handle.is_released = True
-        was_live = self._end_here(handle)
+        was_live = self._end_here(entry)
         _answer(handle, None)
-        self.bindings.unreleased.confirm(handle, handle.last_value_sent)
+        self.bindings.unreleased.confirm(entry, handle.last_value_sent, event)
         if was_live:
-            self.bindings.arrivals.orphan(handle)
+            self.bindings.arrivals.orphan(entry)
 
     def fail_release(self, handle: RemoteHandle, problem: str) -> None:
         """Fail the call that waits for this release. The next one asks the worker again."""
-        if self._end_here(handle):
-            self.bindings.arrivals.orphan(handle)
+        entry = self._entry_of(handle)
+        if self._end_here(entry):
+            self.bindings.arrivals.orphan(entry)
+        self.bindings.unreleased.note_veto(entry)
         self._tell(handle)
         handle.is_asked = False
         if handle.answer is None or handle.answer.done():  # No call is waiting that would report it.
             self._runtime.releases.note_problem(handle.session_id, ReleaseFailedError(problem))
         _answer(handle, problem)
 
-    def _end_here(self, handle: RemoteHandle) -> bool:
+    def _end_here(self, entry: HandleEntry) -> bool:
         """End the node's copy of a handle. Returns whether it was live."""
-        is_current = self.bindings.current(handle.session_id) is handle
-        return is_current and self.bindings.end(handle.session_id, WORKER_LOST)
-
-    def is_unconfirmed(self, handle: BaseHandle) -> bool:
-        return not cast("RemoteHandle", handle).is_released
+        return entry.state is State.LIVE and self.bindings.end(entry.session_id, WORKER_LOST)
 
     def forget(self, handle: BaseHandle) -> None:
         number = cast("RemoteHandle", handle).number
@@ -316,13 +326,14 @@ class RemoteWorker(HandleHolder):
     def _take_away(self, handle: RemoteHandle) -> None:
         if handle.number not in self._handles:
             return
-        was_live = self._end_here(handle)
+        entry = self._entry_of(handle)
+        was_live = self._end_here(entry)
         self._ask_once(handle)
         if self._is_connected:  # It may wake up, and still send a last value.
-            self._lost[handle.number] = handle
-        self.confirm_release(handle)
+            self._lost[handle.number] = entry
+        self.confirm_release(handle, Event.DEADLINE_PASSED)
         if was_live:
-            self.bindings.arrivals.orphan(handle)
+            self.bindings.arrivals.orphan(entry)
 
     async def wait_stopped(self) -> None:
         """The node grants no more deadlines, so this returns when the last one passes, at the latest."""

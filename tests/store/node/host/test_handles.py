@@ -237,7 +237,7 @@ async def test_a_last_value_waits_until_a_late_binding_is_detached():
         runtime = server.node._runtime
 
         async def bind_late():
-            request = runtime.bindings.requests.make(ops.reattach, ("alice", 1, address()), PATIENCE_MS)
+            request = runtime.requests.make(ops.reattach, ("alice", 1, address()), PATIENCE_MS)
             record = await runtime.bindings.writes.commit(request)
             runtime.owned.strike("alice")
             runtime.comeback.note_late(record)
@@ -254,7 +254,7 @@ async def test_an_earlier_save_does_not_overwrite_the_last_value():
 
         async def release():
             bindings.end("alice", "MOVED")
-            await until(lambda: handle._last_value)
+            await until(lambda: bindings.index.entry_of(handle).last_value)
 
         handle = await server.login(value=b"quota")
         before_first_save(server, release)

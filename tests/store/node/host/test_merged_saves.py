@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 def queue_of(server):
-    return server.node._runtime.bindings.current("alice")._queue
+    return server.node._runtime.bindings.index.live["alice"].queue
 
 
 async def start_saves(server, handle, *values, timeout_ms=PATIENCE_MS):
@@ -124,11 +124,11 @@ async def test_a_renewal_and_a_logout_wait_for_two_commits_of_saves_at_most(is_w
         bindings = server.node._runtime.bindings
         with held(server, ops.set_value) as commits:
             saves = await start_saves(server, handle, b"1", b"2", b"3")
-            renew = bindings.writes.renew(bindings.current("alice"), 2 * PATIENCE_MS)
+            renew = bindings.writes.renew(bindings.index.live["alice"], 2 * PATIENCE_MS)
             renewal = asyncio.create_task(server.node._bridge.run(renew))
             saves += await start_saves(server, handle, b"4", b"5")
             logout = asyncio.create_task(handle.logout(timeout_ms=PATIENCE_MS))
-            await until(lambda: bindings.writes.is_leaving("alice"))
+            await until(lambda: bindings.index.newest("alice").is_leaving)
             await commits.let_through()
             await commits.let_through()
             await until(lambda: logout.done() or commits.tickets)

@@ -174,7 +174,7 @@ async def test_many_handles_end_in_slices_and_no_deadline_overtakes_their_events
         await worker.ask("deadline")
         await bare_logins(worker, 100)
         runtime = server.node._runtime
-        remote = runtime.bindings.current("user0").worker
+        remote = runtime.bindings.index.live["user0"].holder
         if cause == "stop":
             stop = asyncio.create_task(server.node.stop())
         else:
@@ -198,7 +198,7 @@ async def test_a_deadline_is_zero_while_release_events_are_still_to_come(cause, 
     monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4, raising=False)
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await bare_logins(worker, 20)
-        remote = server.node._runtime.bindings.current("user0").worker
+        remote = server.node._runtime.bindings.index.live["user0"].holder
 
         def renew_meanwhile(_):
             remote.lose() if cause == "lost worker" else lose_all(server)
@@ -215,7 +215,7 @@ async def test_a_last_value_counts_although_its_confirmation_is_still_queued(is_
     monkeypatch.setattr(RequestQueues, "add_confirmation", lambda self, handle, confirm: queued.append(confirm))
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await worker.login()
-        remote = server.node._runtime.bindings.current("alice").worker
+        remote = server.node._runtime.bindings.index.live["alice"].holder
         if is_lost_first:
             server.node._call(lambda _: remote.lose())
         worker.tell("released", handle=1, value=wire.encoded(b"last"))

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 def node_side_handle(server):
-    return server.node._call(lambda runtime: runtime.bindings.current("alice"))
+    return server.node._call(lambda runtime: runtime.bindings.index.live.get("alice"))
 
 
 async def test_a_lost_workers_late_value_is_dropped_even_if_the_arrival_has_ended_too(caplog):
@@ -46,7 +46,7 @@ async def test_a_worker_holds_a_new_handle_back_during_the_previous_on_release(m
 
     async with servers(1, settings=LONG_DEADLINE, is_worker=True, on_release=on_release) as (server,):
         old = await server.login()
-        give_up = node_side_handle(server).worker.lose
+        give_up = node_side_handle(server).holder.lose
         server.node._call(lambda _: give_up())
         assert await old.wait_ended() == "WORKER_LOST"
         reconnect = asyncio.create_task(server.reconnect(counter=1))

@@ -49,7 +49,7 @@ async def test_calls_reach_the_node_in_the_order_of_their_start():
             logins = asyncio.gather(*map(server.login, names))
             await asyncio.sleep(0)
         await logins
-        assert list(server.node._runtime.bindings._live) == names
+        assert list(server.node._runtime.bindings.index.live) == names
 
 
 @pytest.mark.parametrize("callback", ["on_release", "on_arrival", "on_fenced"])
@@ -67,7 +67,7 @@ async def test_a_caller_gets_its_handle_before_a_callback_reports_its_end(callba
                 lose_all(server)
             else:
                 bindings.end("alice", "REPLACED")
-                bindings.offer("alice")
+                bindings.arrivals.offer("alice")
 
         if callback == "on_fenced":
             server.node.on_fenced(note)
@@ -91,7 +91,7 @@ async def test_the_handle_of_a_caller_that_is_cancelled_while_its_answer_crosses
             assert is_answered.wait(PATIENCE_S)  # This blocks the caller's loop.
         login.cancel()
         await is_in_state(server, SessionState.RECOVERING)
-        assert login.cancelled() and server.node._runtime.bindings.current("alice") is None
+        assert login.cancelled() and server.node._runtime.bindings.index.live.get("alice") is None
 
 
 def test_a_blocking_call_has_its_result_before_on_release_starts(tmp_path, monkeypatch):
@@ -122,7 +122,7 @@ def test_blocking_calls_reach_the_node_in_the_order_of_their_start(tmp_path):
                 logins.append(threads.submit(host.login, f"s{number}", binding=address(), timeout_ms=PATIENCE_MS))
                 wait_until(lambda: len(bridge._errands) == len(logins))
         names = [login.result().session_id for login in logins]
-        assert list(node._node._runtime.bindings._live) == names
+        assert list(node._node._runtime.bindings.index.live) == names
 
 
 def test_the_handle_of_an_interrupted_blocking_caller_is_closed(tmp_path, monkeypatch):

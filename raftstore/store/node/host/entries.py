@@ -1,0 +1,138 @@
+"""What the node knows about each handle, and where it finds that.
+
+There is one entry for each handle, and not for each session, because a vetoed or lost handle coexists with its
+successor. The handle does not refer to its entry, so neither has to wait for the garbage collector.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+from raftstore.store.core.proposals import Requests
+from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.notes import Notes
+from raftstore.store.node.host.states import SETTLED, TRANSITIONS, UNCONFIRMED, Event, Logout, State
+from raftstore.store.node.host.write_queue import WriteQueue
+from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.intake.session_lists import living
+from raftstore.store.ownership import SessionRecord
+from raftstore.types import Session
+
+
+class Holder(Protocol):
+    """What the node needs of a `HandleHolder`."""
+
+    is_remote: bool
+    requests: Requests
+    keep_alive_ms: int | None
+
+    def make_handle(self, session: Session) -> BaseHandle: ...
+
+    def forget(self, handle: BaseHandle) -> None: ...
+
+    async def take_up(self, session_id: str) -> None: ...
+
+    async def wait_stopped(self) -> None: ...
+
+
+@dataclass(eq=False, slots=True, weakref_slot=True)
+class HandleEntry:
+    """Only the node's event loop changes it, and only `HandleIndex.advance` changes its state."""
+
+    session_id: str
+    handle: BaseHandle
+    holder: Holder
+    bound: SessionRecord  # the session as it was bound
+    ttl_ms: int | None  # the TTL that the handle's call asked for
+    vetoed: BaseHandle | None  # the predecessor whose veto an arrival inherits, until it is announced
+
+    state: State = State.LIVE
+    logout: Logout = Logout.NONE
+    is_closing: bool = False
+    queue: WriteQueue | None = None  # created by the first write
+
+    call: asyncio.Task[None] | None = None  # the release, while the state is RELEASING
+    waiters: int = 0  # the calls that wait for the release, and so save the last value themselves
+    may_pass_veto: bool = False  # whether an arrival at the same holder has met the latest veto
+
+    value_at_end: bytes | None = None  # the session's value when the handle was retired
+    last_value: bytes | None = None  # what its `on_release` returned
+    saving: asyncio.Lock | None = None  # created with the last value
+    may_be_saved: bool = False  # whether a write of the last value has had an unknown outcome
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether a close or a logout waits for the cluster's decision."""
+        return self.is_closing or self.logout is Logout.RUNNING
+
+    @property
+    def is_in_callback(self) -> bool:
+        """Whether its `on_release` may be running. A worker runs that without a request."""
+        return self.state in UNCONFIRMED if self.holder.is_remote else self.state is State.RELEASING
+
+    @property
+    def is_in_release(self) -> bool:
+        """Whether its `on_release` may be running, or has left a last value that is not saved yet."""
+        return self.is_in_callback or self.state is State.UNSAVED
+
+
+class HandleIndex:
+    """The entries of one node, by session. Only the node's event loop changes it."""
+
+    def __init__(self, runtime: Admission) -> None:
+        self._runtime = runtime
+        self.live: dict[str, HandleEntry] = {}  # Their handles may have become false a moment ago.
+        self.unreleased: dict[str, HandleEntry] = {}  # those that are neither LIVE nor SETTLED
+        # The last retired entry, until the session is bound again, and while a call, a worker or `logouts` keeps it.
+        self.remembered: WeakValueDictionary[str, HandleEntry] = WeakValueDictionary()
+        self.logouts: Notes[HandleEntry] = Notes(lambda _, entry: self.can_log_out(entry))
+
+    def advance(self, entry: HandleEntry, event: Event) -> None:
+        """Make a transition, and file the entry under its new state. Raises KeyError if the table forbids it."""
+        session_id, previous = entry.session_id, entry.state
+        entry.state = TRANSITIONS[previous][event]
+        if previous is State.LIVE:
+            self.remembered[session_id] = entry  # This comes first, so that another thread finds it throughout.
+            del self.live[session_id]
+        if entry.state not in SETTLED:
+            self.unreleased[session_id] = entry
+        elif self.unreleased.get(session_id) is entry:
+            del self.unreleased[session_id]
+
+    def newest(self, session_id: str) -> HandleEntry | None:
+        """Return the entry of the session's handle, even if that has ended, unless this node has bound it since.
+
+        That is how a failed logout is repeated, and how a lost worker's last value is still saved.
+        """
+        return self.live.get(session_id) or self.remembered.get(session_id)
+
+    def entry_of(self, handle: BaseHandle) -> HandleEntry | None:
+        """Return the handle's entry, or None if the node is done with it. Any thread may call this."""
+        for entry in (self.newest(handle.session_id), self.unreleased.get(handle.session_id)):
+            if entry is not None and entry.handle is handle:
+                return entry
+        return None
+
+    def is_taken(self, session_id: str) -> bool:
+        """Return whether the session has a handle, or the program is currently closing one or logging it out."""
+        entry = self.newest(session_id)
+        return entry is not None and (entry.handle.reason is None or entry.is_leaving)
+
+    def own_record_of(self, entry: HandleEntry) -> SessionRecord | None:
+        """Return the session if it still has the handle's life and owner."""
+        record, bound = living(self._runtime, entry.session_id, self._runtime.node_id), entry.bound
+        is_same = record is not None and (record.created_at_ms, record.epoch) == (bound.created_at_ms, bound.epoch)
+        return record if is_same else None
+
+    def can_log_out(self, entry: HandleEntry) -> bool:
+        """Return whether this handle's logout was called in time, and the session has not been bound or moved since."""
+        is_newest = self.newest(entry.session_id) is entry
+        return entry.handle._is_logout_called and is_newest and self.own_record_of(entry) is not None
+
+    def has_open_logout(self, session_id: str) -> bool:
+        """Return whether the program wants to end this session, and has not succeeded yet."""
+        entry = self.newest(session_id)
+        return entry is not None and self.can_log_out(entry)

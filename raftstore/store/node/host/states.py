@@ -1,0 +1,74 @@
+"""The states through which a handle ends, and the only transitions between them.
+
+Only the node's event loop makes a transition. LIVE does not mean that the handle is true, because time alone or the
+watchdog's thread can make it false. In every other state it is false.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+
+class State(Enum):
+    """How far the release of a handle has come."""
+
+    LIVE = auto()
+    ENDED = auto()  # The node has not requested the release yet. A worker begins it without a request.
+    RELEASING = auto()
+    VETOED = auto()  # `on_release` has failed, so the program may still pass traffic.
+    OVERDUE = auto()  # A worker is alive and has not answered, so its copy may even be true.
+    LOST = auto()  # The worker's deadline has passed. It may wake up, and still send a last value.
+    UNSAVED = auto()  # It is released, and its last value is in memory.
+    DONE = auto()
+
+
+class Event(Enum):
+    """What can happen to a handle."""
+
+    RETIRED = auto()
+    RETIRED_WITHOUT_CALLBACK = auto()
+    REQUESTED = auto()
+    FAILED = auto()
+    UNANSWERED = auto()
+    CONFIRMED = auto()
+    CONFIRMED_WITH_VALUE = auto()
+    DEADLINE_PASSED = auto()
+    SUPERSEDED = auto()  # The session has got its next handle, which inherits a veto.
+    DEPARTED = auto()  # The session has ended, or was taken over.
+    SAVED = auto()
+    DROPPED = auto()  # The loss of the last value is logged.
+
+
+_RELEASES = {
+    Event.CONFIRMED: State.DONE,
+    Event.CONFIRMED_WITH_VALUE: State.UNSAVED,
+    Event.DEADLINE_PASSED: State.LOST,
+}
+_WHILE_IDLE = {
+    Event.REQUESTED: State.RELEASING,
+    Event.FAILED: State.VETOED,
+    Event.DEPARTED: State.DONE,
+}
+
+TRANSITIONS: dict[State, dict[Event, State]] = {
+    State.LIVE: {Event.RETIRED: State.ENDED, Event.RETIRED_WITHOUT_CALLBACK: State.DONE},
+    State.ENDED: _RELEASES | _WHILE_IDLE,
+    State.RELEASING: _RELEASES | {Event.FAILED: State.VETOED, Event.UNANSWERED: State.OVERDUE},
+    State.VETOED: _RELEASES | _WHILE_IDLE | {Event.SUPERSEDED: State.DONE},
+    State.OVERDUE: _RELEASES | _WHILE_IDLE,
+    State.LOST: {Event.CONFIRMED_WITH_VALUE: State.UNSAVED, Event.SUPERSEDED: State.DONE},
+    State.UNSAVED: {Event.SAVED: State.DONE, Event.DROPPED: State.DONE},
+    State.DONE: {},
+}
+
+IDLE = (State.ENDED, State.VETOED, State.OVERDUE)  # The release is owed, and the node is not waiting for it.
+UNCONFIRMED = (*IDLE, State.RELEASING)
+SETTLED = (State.DONE, State.LOST)  # Only in these states may the node give the session up.
+
+
+class Logout(Enum):
+    """How far a handle's logout has come. It is independent of the release, and can be repeated after it."""
+
+    NONE = auto()
+    WANTED = auto()
+    RUNNING = auto()
