@@ -1,12 +1,13 @@
 """Did every `login` and `reconnect` of a `SessionHost` follow its rules?
 
-Besides the events that `handles.py` explains, the simulator records these two. Both name their `cluster`, because a
+Besides the events that `handles.py` explains, the simulator records these three. All name their `cluster`, because a
 restored cluster has forgotten what the lost one did last.
 
     host_call    the `call` (login, reconnect, or an operator's migrate), its `outcome` and `until` when it ran. A login
                  has a `binding` of its own and a `value`. A reconnect has a `binding`, a `counter` or a `token`, and
                  the `cluster` and `state_version` of the session that was `verified`. `got_value` is that of a handle.
                  A claim is a login whose `replace` is false. A call that raised has the `reason`.
+    host_vetoed  a node has kept the session, because its release or the write of its last value has failed
     transition   an audit event, as soon as it is committed. It has the session's `value` too, unless the same log entry
                  has changed the session again. The `detail` of a binding transition is the binding.
 
@@ -31,6 +32,7 @@ PROOF_TWICE = "a proof of freshness counted twice in one life"
 OTHER_LIFE = "a reconnect continued another life than the verified one"
 WRONG_LOGIN = "a login did not begin exactly one life"
 EVICTED = "a replayed or stale request evicted a live handle"
+REFUSAL_EVICTED = "a refused login or reconnect ended a handle"
 CLAIM_EVICTED = "a login with replace=False ended, moved or bound another life"
 TWO_WINNERS = "two logins with replace=False won one vacancy"
 NOT_TAKEN = "a login with replace=False was refused an id that had no life"
@@ -52,6 +54,7 @@ class SessionHistory:
         self.calls: list[Event] = []
         self.transitions: list[Event] = []
         self.handles: list[Handle] = []
+        self.vetoes: list[Event] = []
         self.made: list[Event] = []  # see `handles.py`
 
     def life_at(self, version: int) -> int:
@@ -94,9 +97,14 @@ def stories_of(history: Sequence[Event]) -> list[SessionHistory]:
     """
     stories: dict[tuple[str, str], SessionHistory] = defaultdict(SessionHistory)
     for event in history:
-        if event["f"] in ("host_call", "host_made", "transition"):
+        if event["f"] in ("host_call", "host_made", "host_vetoed", "transition"):
             story = stories[event["value"]["cluster"], event["key"]]
-            lists = {"host_call": story.calls, "host_made": story.made, "transition": story.transitions}
+            lists = {
+                "host_call": story.calls,
+                "host_made": story.made,
+                "host_vetoed": story.vetoes,
+                "transition": story.transitions,
+            }
             lists[event["f"]].append(event)
     for handle in handles_of(history).values():
         stories[handle.opened["value"]["cluster"], handle.opened["key"]].handles.append(handle)
@@ -105,10 +113,12 @@ def stories_of(history: Sequence[Event]) -> list[SessionHistory]:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded calls of hosts. "not checked" if there are none."""
-    errors = Errors(PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED, CLAIM_EVICTED, TWO_WINNERS, NOT_TAKEN)
+    errors = Errors(
+        PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED, REFUSAL_EVICTED, CLAIM_EVICTED, TWO_WINNERS, NOT_TAKEN
+    )
     stories = stories_of(history)
     for story in stories:
-        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story), *_claims(story)):
+        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story), *_refusals(story), *_claims(story)):
             errors.add(kind, what)
     calls = sum(len(story.calls) for story in stories)
     return errors.verdict(NAME, {"calls": calls}, not_checked="" if calls else "no call of a host was recorded")
@@ -177,6 +187,35 @@ def _evictions(story: SessionHistory) -> Iterator[Finding]:
         suspects = [call for call in stale if _was_in_flight(call, end, AFTERMATH_NS)]
         if suspects and not any(_may_evict(call, end) for call in fresh):
             yield EVICTED, f"{handle} ended with {handle.reason} for {_words(suspects[-1])}, which came too late"
+
+
+def _refusals(story: SessionHistory) -> Iterator[Finding]:
+    """If a call ends a handle, there must be a drain, a failed release, or a call that was not refused."""
+    fresh = [call for call in story.calls if not _is_stale(story, call) and not _is_claim(call)]
+    for handle in story.handles:
+        end = handle.ended_at_node
+        if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
+            continue
+        suspects = [call for call in fresh if _is_refused(call) and _was_in_flight(call, end, AFTERMATH_NS)]
+        if suspects and not any(_explains(story, call, end) for call in fresh):
+            what = f"{handle} ended with {handle.reason} for {_words(suspects[-1])}"
+            yield REFUSAL_EVICTED, f"{what}, which was refused with {suspects[-1]['value'].get('reason')}"
+
+
+def _explains(story: SessionHistory, call: Event, end: Event) -> bool:
+    """Whether this call may have ended the handle, and was allowed to."""
+    if not _is_refused(call):
+        return _was_in_flight(call, end, _may_be_late_ns(story, end) if _is_unknown(call) else 0)
+    if not _was_in_flight(call, end, 0):
+        return False
+    # Allowed by docs/embed/embed.md, "Results and errors": "A refused login or reconnect leaves the client's current
+    # handle alone, unless its session has ended."
+    if call["value"].get("reason") == "SESSION_TERMINATED":
+        return True
+    # Allowed by docs/embed/embed.md, "Results and errors": "Three things can still end a handle without moving its
+    # session: a release that fails, an owner older than 0.7.0, and a refused low-level `attach` or `migrate`."
+    vetoes = (veto for veto in story.vetoes if veto["node"] == end["node"] and veto["index"] > end["index"])
+    return call["value"]["call"] == "migrate" or any(_was_in_flight(call, veto, 0) for veto in vetoes)
 
 
 def _has_other_cause(handle: Handle, end: Event) -> bool:
@@ -255,10 +294,14 @@ def _only_claims_explain(story: SessionHistory, calls: Sequence[Event], event: E
 
     Allowed by docs/embed/embed.md, "Results and errors": "`OutcomeUnknown` | Maybe, or in part."
     """
-    unchanged_since = max((one["time"] for one in story.transitions if one["index"] < event["index"]), default=0)
-    late_ns = event["time"] - unchanged_since + AFTERMATH_NS
+    late_ns = _may_be_late_ns(story, event)
     suspects = [call for call in calls if _was_in_flight(call, event, late_ns if _is_unknown(call) else 0)]
     return suspects[-1] if suspects and all(map(_is_claim, suspects)) else None
+
+
+def _may_be_late_ns(story: SessionHistory, event: Event) -> int:
+    unchanged_since = max((one["time"] for one in story.transitions if one["index"] < event["index"]), default=0)
+    return int(event["time"] - unchanged_since + AFTERMATH_NS)
 
 
 def _claimed_handles(story: SessionHistory) -> Iterator[Finding]:
@@ -287,6 +330,10 @@ def _was_vacant(story: SessionHistory, call: Event) -> bool:
     if before:
         return bool(before[-1]["to_state"] == "TERMINATED")
     return bool(story.transitions) and story.transitions[0]["value"]["event"] in BIRTHS
+
+
+def _is_refused(call: Event) -> bool:
+    return bool(call["value"]["outcome"] == "fail")
 
 
 def _is_unknown(call: Event) -> bool:

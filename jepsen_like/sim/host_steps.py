@@ -40,6 +40,7 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime.bindings.writes.detach_later = partial(_detached_later, load, process, runtime.bindings.writes.detach_later)
     runtime.bindings.writes.renew = partial(_renewed, process, runtime.bindings.writes.renew)
     runtime.bindings.writes.save_last_value = partial(_saved_last, process, runtime.bindings.writes.save_last_value)
+    runtime.releases.failure = partial(_vetoed, process, runtime.releases.failure)
     runtime.bindings.open = partial(_made, process, runtime.bindings.open)
 
 
@@ -74,6 +75,11 @@ def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRec
     if handle.reason is not None:
         note_end()
     return entry
+
+
+def _vetoed(process: Process, failure: Callable[..., Exception], session_id: str, problem: Exception) -> Exception:
+    _record(process, "host_vetoed", session_id)
+    return failure(session_id, problem)
 
 
 async def _saved_last(

@@ -30,8 +30,10 @@ class StateWatch:
         self._advance(entry, event)
 
     def _checked_open(self, record: SessionRecord, *more: Any) -> Any:
+        """`checkers/handles.py` reports a release that is still to come or running, because programs can see that."""
         entry = self._open(record, *more)
-        if previous := self._index.unreleased.get(record.session_id):
+        previous = self._index.unreleased.get(record.session_id)
+        if previous is not None and previous.state in (State.VETOED, State.OVERDUE, State.UNSAVED):
             self._report(previous, "but the session has got its next handle")
         return entry
 

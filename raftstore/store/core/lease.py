@@ -62,7 +62,6 @@ LOOP_STALLED = "LOOP_STALLED"
 GIVEN_UP = "GIVEN_UP"  # A cancelled caller gave it up, or it was bound while this process was giving it up or leaving.
 OWN_TIMEOUT_MS = 2_000  # for the node's own proposals, however short `timing.op_timeout_ms` is for callers
 REFUSED_MAX = 5  # how many times per lease duration a node retries after it is refused a lease
-FLOOR_MARGIN_PPM = 10_000  # keeps `TimeFloor` behind even if `max_clock_drift_ppm` is set too low
 
 
 class ClusterClock:
@@ -124,34 +123,6 @@ class ClusterClock:
             f"the wall clock of this node is {problem}; cluster time resumes without a jump, so sessions live longer "
             "by the length of the outage; check the clocks of all nodes"
         )
-
-
-class TimeFloor:
-    """A time that the leader's clock has reached, for refusing expired requests. No lease depends on it.
-
-    An entry that arrives late, as after a partition, sets `ClusterClock` back by its delay. This bound ignores such an
-    entry. It runs slower than any permitted clock, so that drift cannot carry it ahead. It starts over with each term,
-    because a new leader may continue from an earlier time.
-    """
-
-    def __init__(self) -> None:
-        self._term = 0
-        self._anchor_ms = 0
-        self._anchor_ns = 0
-        self._speed_ppm = 0
-
-    def note(self, term: int, cluster_ms: int, now_ns: int, drift_ppm: int) -> None:
-        """Take account of the timestamp of an entry that was just applied."""
-        if term != self._term or cluster_ms >= self.at_ms(now_ns):
-            self._term = term
-            self._anchor_ms = cluster_ms
-            self._anchor_ns = now_ns
-            self._speed_ppm = 1_000_000 - 2 * drift_ppm - FLOOR_MARGIN_PPM
-
-    def at_ms(self, now_ns: int) -> int:
-        """Return the bound for a time that the caller has read from the local clock."""
-        passed_ms = (now_ns - self._anchor_ns) // 1_000_000
-        return self._anchor_ms + passed_ms * self._speed_ppm // 1_000_000
 
 
 class Owned:

@@ -185,9 +185,9 @@ class HandOverRequest(NamedTuple):
 class HandOverAnswer(NamedTuple):
     """An owner's response to a handover request. An empty reason means that the session was handed over.
 
-    The form of a refusal shows how far the owner got, and all releases follow this convention. A refusal by the owner
-    itself has a detail, unless it is for a replay. A refusal by the machine has only a retry time. A bare reason comes
-    from an OutcomeUnknown.
+    The form of a refusal shows how far the owner got. A refusal by the owner itself has a detail, unless it is for a
+    replay. One by the machine has only a retry time, and from 0.7.0 on so has any that follows a successful release. A
+    bare reason comes from an OutcomeUnknown.
     """
 
     reason: str
@@ -196,7 +196,7 @@ class HandOverAnswer(NamedTuple):
 
     @property
     def may_have_frozen(self) -> bool:
-        """Whether the owner may have frozen the session before it hit this refusal."""
+        """Whether the owner may have released or frozen the session before it hit this refusal."""
         return not self.detail and self.reason != Reason.REPLAY_DETECTED
 
     @property

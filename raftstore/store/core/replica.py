@@ -30,7 +30,7 @@ from typing import Protocol
 
 from raftstore.protocol import ops
 from raftstore.status import HistogramStatus
-from raftstore.store.core.lease import GIVEN_UP, OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned, TimeFloor
+from raftstore.store.core.lease import GIVEN_UP, OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
 from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected
 from raftstore.store.ownership.events import Event, RecentEvents
 from raftstore.store.ownership.machine import StateMachine, Step
@@ -110,7 +110,6 @@ class Replica:
         self.recent_events = RecentEvents()
         self.outcomes: dict[tuple[str, str], int] = {}  # counts by (operation, "committed" or the reason)
         self.commit_latency = Histogram()  # from the submission of an operation to its answer, of any kind
-        self.time_floor = TimeFloor()
         self._local_clock = core.clock
         self._clock: ClusterClock = core.cluster_clock
         self._owned: Owned = core.owned
@@ -143,7 +142,6 @@ class Replica:
             self.early_ends += 1  # before a later operation of the entry can grant a new lease
         self._take_anchor(applied)
         now_ns = self._local_clock.now_ns()
-        self.time_floor.note(term, applied.now_ms, now_ns, drift_ppm)
         assigned: list[SessionRecord] = []
         if self._core.raft.is_leader_ready:
             # An owner must learn promptly what others have done to its sessions.

@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.protocol import ops
-from raftstore.store.core.lease import ClusterClock, TimeFloor
+from raftstore.store.core.lease import ClusterClock
 from tests.support.node_parts import FakeClock, ReplicaRig
 from tests.support.virtual_cluster import MS, ready_world
 
@@ -55,26 +55,6 @@ def test_a_follower_takes_its_anchor_from_every_entry_and_a_leader_keeps_its_own
     rig.raft.is_leader_ready = False
     rig.by("vpn-2", ops.renew_lease)
     assert rig.cluster_clock.now_ms() == 2_010
-
-
-def test_a_delayed_entry_lowers_the_floor_only_in_a_new_term() -> None:
-    floor = TimeFloor()
-    floor.note(term=1, cluster_ms=5_000, now_ns=0, drift_ppm=10_000)
-    floor.note(term=1, cluster_ms=5_010, now_ns=1_000 * MS, drift_ppm=10_000)
-    assert floor.at_ms(1_000 * MS) == 5_970
-    floor.note(term=2, cluster_ms=5_020, now_ns=1_000 * MS, drift_ppm=10_000)
-    assert floor.at_ms(1_000 * MS) == 5_020
-
-
-@pytest.mark.parametrize(("allowed_ppm", "real_ppm"), [(10_000, 10_000), (200_000, 200_000), (1, 500)])
-def test_a_fast_clock_does_not_carry_the_floor_past_a_slow_leader(allowed_ppm: int, real_ppm: int) -> None:
-    """Its node would refuse every hand-over as expired."""
-    floor = TimeFloor()
-    for real_ms in range(0, DAY_MS, DAY_MS // 100):
-        leader_ms = real_ms * (1_000_000 - real_ppm) // 1_000_000
-        local_ns = real_ms * (1_000_000 + real_ppm)
-        assert floor.at_ms(local_ns) <= leader_ms
-        floor.note(1, leader_ms, local_ns, allowed_ppm)
 
 
 def test_a_leader_without_an_anchor_takes_it_from_its_resume_entry() -> None:

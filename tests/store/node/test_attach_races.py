@@ -183,13 +183,9 @@ async def test_an_owner_does_not_obey_a_request_for_another_epoch():
         assert answer.reason == Reason.SESSION_FROZEN and await owner.get("s") == again
 
 
-async def test_an_owner_releases_nothing_for_an_expired_request_that_follows_a_delayed_entry():
-    """A partition delays both, and the entry sets the owner's estimate of cluster time back."""
-
+async def test_an_owner_releases_nothing_for_an_expired_request():
     async def ask_late(runtime):
-        clock = runtime.core.cluster_clock
-        sent_ms = clock.now_ms() - 2_000
-        clock.anchor(sent_ms)
+        sent_ms = runtime.core.cluster_clock.now_ms() - 2_000
         return await hand_over(runtime, "vpn-2", HandOverRequest("s", 5, deadline_ms=sent_ms + 1_000))
 
     async with local_cluster(3, timing=CALM) as nodes:

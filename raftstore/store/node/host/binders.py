@@ -10,6 +10,9 @@ that binds the session, or whose outcome is unknown.
 **A stale proof evicts no one.** It is checked here before each step, by the owner before it releases the session, and
 by the machine in the transition that spends it. Calls and hand-overs take turns, so no check goes stale before its
 release.
+
+**A refusal has ended no handle,** unless a release has failed. An owner ends its handle before it freezes the session,
+so the log cannot rule that out. A call is therefore refused only if each owner that it has asked has declined in time.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
 from raftstore.store.node.host.arguments import Verified
 from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import REPLACED
-from raftstore.store.node.host.slots import Rank, Slot
+from raftstore.store.node.host.slots import Rank, Slot, may_queue_ms
 from raftstore.store.node.host.writes import extends, is_same_binding, is_transient
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.upkeep import why_not_taken
@@ -55,6 +58,8 @@ class Binder(Claim[HandleEntry]):
         self._nonce = request.nonce
         self._asked_ttl_ms: int | None = None
         self._slot = Slot(self._bindings.slots)
+        self._reserve_ms = 0  # With less time left, a hand-over would probably only disconnect the client.
+        self._owners_refusal: Rejected | None = None
         self._is_abandoned = False
         self._entry: HandleEntry | None = None
 
@@ -73,7 +78,8 @@ class Binder(Claim[HandleEntry]):
             self._bindings.writes.drop(self._entry)
 
     async def _claim(self) -> HandleEntry:
-        attempts = 0
+        attempts, left_ms = 0, self._left_ms()
+        self._reserve_ms = left_ms - may_queue_ms(left_ms)
         while (entry := await self._attempt()) is None:
             assert self._obstacle is not None
             self._obstacle.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
@@ -101,6 +107,9 @@ class Binder(Claim[HandleEntry]):
         finally:
             self._slot.give_back()
 
+    def _may_have_begun(self) -> bool:
+        return self._has_begun or self._fetch.is_in_doubt
+
     async def _take_slot(self) -> None:
         await self._holder.queue_for(self._slot, self._left_ms(), Rank.BIND)
 
@@ -116,7 +125,12 @@ class Binder(Claim[HandleEntry]):
                 await self._holder.queue_for(at_owner, self._left_ms(), Rank.BIND)
                 if not lease_left_ms(self._runtime, session.owner):
                     raise Rejected(Reason.OWNER_STILL_LIVE, session, detail="its owner was lost while the call waited")
+                if self._owners_refusal is not None and self._left_ms() < self._reserve_ms:
+                    raise self._owners_refusal
                 await super()._ask_owner(session)
+            except Rejected as refusal:
+                self._owners_refusal = refusal
+                raise
             finally:
                 at_owner.give_back()
 
@@ -309,8 +323,14 @@ class Login(Binder):
             return
         request = self._request(ops.terminate, record.state_version, NEW_LOGIN, False)
         request.is_own_version = True
+        previous = self._bindings.index.live.get(self._session_id)
         async with self._long_wait() if self._bindings.unreleased.must_release(self._session_id) else nullcontext():
-            await self._commit(request)
+            try:
+                await self._commit(request)
+            except (Rejected, Unavailable) as refusal:
+                has_evicted = previous is not None and previous.handle.reason == NEW_LOGIN
+                self._has_begun |= has_evicted and refusal.reason is not Reason.NOT_RELEASED
+                raise
 
 
 class FirstLogin(Login):

@@ -78,9 +78,12 @@ class Claim(ABC, Generic[T]):
         """Return whether this call is guaranteed to have left no effect, and to have none later."""
         if isinstance(refusal, Rejected) and _reports_termination(refusal):
             return await self._fetch.is_over(self._read)
-        if self._has_begun:
+        if self._may_have_begun():
             return False
         return await self._fetch.is_over(self._read) and not await self._fetch.may_have_frozen()
+
+    def _may_have_begun(self) -> bool:
+        return self._has_begun
 
     def _retry_after_ms(self, record: SessionRecord | None) -> int:
         lease_ms = 0 if record is None else lease_recheck_ms(self._runtime, record.owner)

@@ -10,9 +10,9 @@ from __future__ import annotations
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HAND_OVER_AGAIN_MS, HandOverAnswer, HandOverRequest
-from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Requests
+from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Answer, Request, Requests
 from raftstore.store.node.intake.session_lists import usable
-from raftstore.store.node.moves.migration import move, resume_unclaimed, unclaimed_session
+from raftstore.store.node.moves.migration import finish_move, resume_unclaimed, unclaimed_session
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership.records import why_stale
 from raftstore.types import Reason
@@ -49,16 +49,9 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
         return HandOverAnswer(Reason.OWNERSHIP_CONFLICT, f"the session has just moved to {node.node_id}", stays_ms)
     if not node.is_node_live(to):
         return HandOverAnswer(Reason.NODE_NOT_LIVE, f"{to} is not accepting sessions", HAND_OVER_AGAIN_MS)
-    if asked.deadline_ms is not None and _has_passed(node, asked.deadline_ms):
+    if asked.deadline_ms is not None and asked.deadline_ms < node.core.cluster_clock.now_ms():
         return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
     return None
-
-
-def _has_passed(node: ServingNode, deadline_ms: int) -> bool:
-    """A partition delays requests and entries alike, so the usual estimate is behind just when a request is late."""
-    core = node.core
-    now_ns = core.clock.now_ns()
-    return deadline_ms < max(core.cluster_clock.at_ms(now_ns), core.replica.time_floor.at_ms(now_ns))
 
 
 async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
@@ -73,10 +66,32 @@ async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverA
     version = node.machine.sessions[asked.session_id].state_version
     freeze = requests.make(ops.freeze, (asked.session_id, version, "MIGRATION", to))
     freeze.deadline_ms = asked.deadline_ms
-    try:
-        await move(node, requests, freeze, is_own_version=True)
-    except (Rejected, Unavailable) as problem:
-        return HandOverAnswer(problem.reason, problem.detail, HAND_OVER_AGAIN_MS)
-    except OutcomeUnknown as unknown:
-        return HandOverAnswer(unknown.reason)
-    return HandOverAnswer("")
+    freeze.is_own_version = True
+    return await _HandOver(node, requests, freeze).run()
+
+
+class _HandOver:
+    """The release and the steps of one hand-over that has passed its checks."""
+
+    def __init__(self, node: ServingNode, requests: Requests, freeze: Request) -> None:
+        self._node = node
+        self._requests = requests
+        self._freeze = freeze
+        self._is_released = False
+
+    async def run(self) -> HandOverAnswer:
+        try:
+            moved = await self._node.give_up(self._freeze, self._propose)
+            if not moved.record.transferred:
+                await finish_move(self._node, self._requests, moved.record, self._freeze.timeout_ms)
+        except (Rejected, Unavailable) as problem:
+            # A detail tells the requester that its client is undisturbed, or that the release has failed.
+            return HandOverAnswer(problem.reason, "" if self._is_released else problem.detail, HAND_OVER_AGAIN_MS)
+        except OutcomeUnknown as unknown:
+            return HandOverAnswer(unknown.reason)
+        return HandOverAnswer("")
+
+    async def _propose(self, freeze: Request) -> Answer:
+        """This runs after the release, whose writes have advanced the version that the freeze expects."""
+        self._is_released = True
+        return await self._node.execute(freeze)

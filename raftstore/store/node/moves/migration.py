@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from raftstore.errors import Rejected
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Request, Requests
+from raftstore.store.core.proposals import Requests
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import SessionRecord, to_session
@@ -35,18 +35,14 @@ async def migrate(
     interruption raises OutcomeUnknown.
     """
     freeze = requests.make(ops.freeze, (session_id, version, reason, to), timeout_ms)
-    return await move(node, requests, freeze, is_own_version=reason == "DRAIN")
-
-
-async def move(node: ServingNode, requests: Requests, freeze: Request, *, is_own_version: bool) -> Session:
-    """Like `migrate`, starting with this freeze.
-
-    `is_own_version` means that the node, not a caller, chose the version.
-    """
-    freeze.is_own_version = is_own_version
+    freeze.is_own_version = reason == "DRAIN"
     frozen = await node.give_up(freeze)
-    step = (freeze.session_id, frozen.record.state_version)
-    timeout_ms = freeze.timeout_ms
+    return await finish_move(node, requests, frozen.record, timeout_ms)
+
+
+async def finish_move(node: ServingNode, requests: Requests, frozen: SessionRecord, timeout_ms: int | None) -> Session:
+    """Transfer a session that this node has frozen. If the cluster rejects that, thaw it and raise the rejection."""
+    step = (frozen.session_id, frozen.state_version)
     try:
         moved = await node.execute(requests.make(ops.transfer, step, timeout_ms), begun=True)
     except Rejected as refusal:
