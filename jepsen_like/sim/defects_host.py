@@ -13,7 +13,9 @@ from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconne
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.unreleased import Unreleased
+from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.moves import hand_over
+from raftstore.store.node.serving.releases import Releases
 from raftstore.store.ownership import transitions
 
 
@@ -68,6 +70,36 @@ def _continues_after_create(original: Any) -> Any:
         return None if record is None else bound
 
     return step_here
+
+
+def _leaves_it_to_the_freeze(original: Any) -> Any:
+    async def save_last_value(self: Any, entry: Any, timeout_ms: int) -> None:
+        runtime, record = self._runtime, self._record_for_last_value(entry)
+        if record is None or entry.handle.reason != "MOVED" or entry.session_id not in runtime.releases._running:
+            await original(self, entry, timeout_ms)
+            return
+        write = runtime.requests.make(ops.set_value, (entry.session_id, record.state_version, entry.last_value))
+        vars(runtime).setdefault("last_writes", {})[entry.session_id] = write
+
+    return save_last_value
+
+
+def _pairs_it_with_the_freeze(original: Any) -> Any:
+    def give_up(self: Any, session_id: str, request: Any, propose: Any, stop_timer: Any) -> Any:
+        node = self._node
+
+        async def propose_both(freeze: Any) -> Any:
+            write = vars(node).get("last_writes", {}).pop(session_id, None)
+            if write is None:
+                return await (propose or node.execute)(freeze)
+            freeze.fields = (session_id, write.field("expected_version") + 1, *freeze.fields[2:])
+            answer = await node.pairs.execute(write, freeze)
+            is_only_written = answer.record.state_version == freeze.field("expected_version")
+            return await node.execute(freeze) if is_only_written else answer
+
+        return original(self, session_id, request, propose_both, stop_timer)
+
+    return give_up
 
 
 async def _releases_nothing(self: Any, request: Any) -> bool:
@@ -138,6 +170,24 @@ HOST_MUTANTS: dict[str, Defect] = {
         "The value that `on_release` returns is not saved.",
         "handle_writes",
         edit(Unreleased._call, "last_value_from(result, entry.session_id, log)", "None"),
+    ),
+    "last-value-paired-with-the-freeze": Defect(
+        "A last value is proposed together with the freeze, so another write can take its place.",
+        "handle_writes",
+        several(
+            attribute(HandleWrites, "save_last_value", _leaves_it_to_the_freeze),
+            attribute(Releases, "_give_up", _pairs_it_with_the_freeze),
+        ),
+    ),
+    "refused-after-the-release": Defect(
+        "A call is refused if no freeze can commit, although the owner may have ended its handle.",
+        "host_rules",
+        edit(Binder._may_have_begun, " or self._fetch.is_in_doubt", ""),
+    ),
+    "release-skips-the-table": Defect(
+        "A release runs without the transition to RELEASING.",
+        "handles",
+        edit(Unreleased._run_callback, "self._advance(entry, Event.REQUESTED)", "pass"),
     ),
     "arrival-not-offered": Defect(
         "`on_arrival` gets no handle for a session that has arrived or returned.",

@@ -6,6 +6,7 @@ what each login and reconnect did, regardless of the result that its caller rece
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, cast
@@ -13,12 +14,12 @@ from typing import Any, cast
 from jepsen_like.checkers.models import EFFECTS
 from jepsen_like.checkers.trail import is_transition
 from jepsen_like.sim.host_program import text_of
-from jepsen_like.sim.load import SimLoad, kind_of, observe
+from jepsen_like.sim.load import Done, SimLoad, Taken, kind_of, observe
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.world import World
 from raftstore import Node, RaftstoreError, Rejected
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.writes import may_succeed_later
 from raftstore.store.node.workers.worker import RemoteHandle
@@ -40,6 +41,7 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime.bindings.writes.detach_later = partial(_detached_later, load, process, runtime.bindings.writes.detach_later)
     runtime.bindings.writes.renew = partial(_renewed, process, runtime.bindings.writes.renew)
     runtime.bindings.writes.save_last_value = partial(_saved_last, process, runtime.bindings.writes.save_last_value)
+    _PairRecorder(load, process)
     runtime.releases.failure = partial(_vetoed, process, runtime.releases.failure)
     runtime.bindings.open = partial(_made, process, runtime.bindings.open)
 
@@ -111,28 +113,73 @@ def _detached_later(
     detach(record, reason)
 
 
-async def _recorded(
-    load: SimLoad, process: Process, propose: Callable[..., Awaitable[Answer]], request: Request, **options: Any
-) -> Answer:
+def _note_request(load: SimLoad, process: Process, request: Request) -> tuple[Taken, Done] | None:
+    """Record that an operation is about to be submitted. Returns None unless the history shows it as a call."""
     if request.op in (ops.freeze, ops.reconnect):
         session_id, version, *_ = request.fields
         _record(process, "host_hands_on", session_id, state_version=version)
     kind = kind_of(request.op)
     if kind not in RECORDED:
-        return await propose(request, **options)
+        return None
     asked = {field.name: value for field, value in zip(request.op.fields, request.fields, strict=True)}
     binding, value = asked.get("binding"), asked.get("value")
     asked |= {"binding": binding and binding[0], "value": value and value.decode()}
     asked.pop("token", None)
+    return load.note_call(process, load.known_as(asked["session_id"]), kind, asked, process.rng)
+
+
+async def _recorded(
+    load: SimLoad, process: Process, propose: Callable[..., Awaitable[Answer]], request: Request, **options: Any
+) -> Answer:
+    if (noted := _note_request(load, process, request)) is None:
+        return await propose(request, **options)
     answers: list[Answer] = []
 
     async def call() -> Session:
         answers.append(await propose(request, **options))
         return to_session(answers[0].record)
 
-    taken, done = load.note_call(process, load.known_as(asked["session_id"]), kind, asked, process.rng)
-    await observe(process, kind, call, taken, done)
+    await observe(process, kind_of(request.op), call, *noted)
     return answers[0]
+
+
+class _PairRecorder:
+    """Records the steps of a pair as two concurrent calls."""
+
+    def __init__(self, load: SimLoad, process: Process) -> None:
+        self._load = load
+        self._process = process
+        self._submitted: dict[Request, tuple[Ticket, Done]] = {}
+        pairs: Any = process.node._runtime.pairs
+        self._submit, pairs._submit = pairs._submit, self._recorded_submit
+        self._execute, pairs.execute = pairs.execute, self._recorded_execute
+
+    def _recorded_submit(self, ticket: Ticket) -> Any:
+        if noted := _note_request(self._load, self._process, ticket.request):
+            self._process.op_taken[asyncio.current_task()], done = noted
+            self._submitted[ticket.request] = ticket, done
+        return self._submit(ticket)
+
+    async def _recorded_execute(self, *steps: Request) -> Any:
+        try:
+            answer = await self._execute(*steps)
+        except (RaftstoreError, asyncio.CancelledError):
+            self._complete(steps)
+            raise
+        self._complete(steps)
+        return answer
+
+    def _complete(self, steps: Sequence[Request]) -> None:
+        for ticket, done in (self._submitted.pop(step) for step in steps if step in self._submitted):
+            answer = ticket.answer
+            if answer is None or ticket.deliver is None:
+                done("info", "CALLER_LEFT", None)
+            elif not answer.decided:
+                done("info", str(answer.reason), None)
+            elif answer.reason is None:
+                done("ok", None, to_session(answer.record))
+            else:
+                done("fail", str(answer.reason), answer.record and to_session(answer.record))
 
 
 class Transitions:

@@ -27,6 +27,7 @@ from jepsen_like.sim.kernel import Kernel, Kernels, SimGateway
 from jepsen_like.sim.links import SimLinks
 from jepsen_like.sim.network import SimNetwork
 from jepsen_like.sim.pace import Pace
+from jepsen_like.sim.pair_faults import delay_some_steps
 from jepsen_like.sim.plan import Plan
 from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimClock, SimLoop
 from jepsen_like.sim.watch import Promise, Tracker
@@ -435,6 +436,7 @@ class Process:
             self._owner_of,
             has_other_threads=not self.world.plan.is_calm,  # They query hundreds of sessions on each change.
         )
+        delay_some_steps(self)
         submit = runtime.submit
 
         def noted(ticket: Any) -> None:

@@ -233,11 +233,24 @@ class Ticket:
     how long the caller waits. It is a little longer, so that the deciding entry has time to arrive.
     """
 
-    __slots__ = ("answer", "begun_ns", "deadline_ms", "deliver", "epoch", "group", "op", "proposed", "request", "seq")
+    __slots__ = (
+        "answer",
+        "begun_ns",
+        "deadline_ms",
+        "deliver",
+        "epoch",
+        "group",
+        "on_answer",
+        "op",
+        "proposed",
+        "request",
+        "seq",
+    )
 
     def __init__(self, request: Request, deliver: Callback | None = None) -> None:
         self.request = request
         self.deliver = deliver  # receives the answer. None if there is no caller, or it has gone.
+        self.on_answer: Callback | None = None  # also receives the answer, for a release that waits for this write
         self.answer: Answer | None = None
         self.seq = 0  # the sequence number, or 0 until the node accepts the operation
         self.op = b""  # the operation as the log holds it
@@ -252,6 +265,8 @@ class Ticket:
         self.answer = answer
         if self.deliver is not None:
             self.deliver(answer)
+        if self.on_answer is not None:
+            self.on_answer(answer)
 
 
 class _SentGroup:

@@ -286,6 +286,7 @@ async def test_a_move_that_stops_after_the_freeze_is_not_a_refusal(
                 raise failure or Rejected(Reason.NODE_DRAINING)
             return await execute(request, **options)
 
+        monkeypatch.setattr(owner._runtime.pairs, "execute", lambda freeze, transfer: execute(freeze))
         monkeypatch.setattr(owner._runtime, "execute", without_transfer)
         with pytest.raises(OutcomeUnknown):
             await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
@@ -32,7 +31,6 @@ from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import REPLACED
 from raftstore.store.node.host.slots import Rank, Slot, may_queue_ms
 from raftstore.store.node.host.writes import extends, is_same_binding, is_transient
-from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.moves.claim import Claim
 from raftstore.store.node.moves.fetch import lease_left_ms
@@ -193,9 +191,10 @@ class Binder(Claim[HandleEntry]):
         if record is None or record.state == TERMINATED or record.owner == self._node.node_id:
             return await self._step_here(record)
         self._check_takes_sessions()
-        taken = await self._take(to_session(record), None)
+        await self._take(to_session(record), None)
         self._has_begun = True
-        if taken.owner != self._node.node_id:  # This replica may not have applied the owner's hand-over yet.
+        taken = self._record()
+        if taken is None or taken.epoch == record.epoch:  # This replica may not have applied the owner's hand-over yet.
             await self._read(self._left_ms())
         return None
 
@@ -218,21 +217,27 @@ class Binder(Claim[HandleEntry]):
         return self._holder.requests.make(op, (self._session_id, *fields), self._left_ms())
 
     async def _commit(self, request: Request) -> SessionRecord:
-        try:
-            record = await self._bindings.writes.commit(request)
-        except (Rejected, Unavailable) as refusal:
-            self._on_record = refusal
-            raise
+        record = await self._propose(self._bindings.writes.commit(request))
         self._has_begun = True
         return record
+
+    async def _bind_after(self, first: Request, binding: Request) -> SessionRecord | None:
+        """Commit a step that binds nothing together with the binding. Returns None if only the first took effect."""
+        record: SessionRecord = (await self._propose(self._runtime.pairs.execute(first, binding))).record
+        self._has_begun = True
+        return record if record.state == ATTACHED else None
+
+    def _has_previous(self) -> bool:
+        """Return whether a previous handle of the session is unreleased, or still writing."""
+        bindings, session_id = self._bindings, self._session_id
+        return bindings.unreleased.must_release(session_id) or bool(bindings.undecided.in_flight(session_id))
 
     async def _release_previous(self, request: Request) -> bool:
         """Let the session's previous handle finish before this request. Returns whether there was anything to wait for.
 
         That includes its write in flight. Otherwise a handle that saves steadily would win every race for the version.
         """
-        writes_in_flight = partial(self._bindings.undecided.in_flight, self._session_id)
-        if not self._bindings.unreleased.must_release(self._session_id) and not writes_in_flight():
+        if not self._has_previous():
             return False
         if refusal := why_not_taken(self._runtime.core, request):
             raise refusal
@@ -240,12 +245,12 @@ class Binder(Claim[HandleEntry]):
         try:
             async with self._long_wait():
                 await self._bindings.unreleased.release(self._session_id, self._left_ms())
-                await waiting.becomes_true(self._runtime.core, lambda: not writes_in_flight(), self._left_ms())
+                await self._bindings.undecided.wait(self._session_id, self._left_ms())
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
         finally:
             self._bindings.arrivals.offer(self._session_id)  # It gets a new handle unless this call binds it.
-        if writes_in_flight():
+        if self._bindings.undecided.in_flight(self._session_id):
             raise self._still_writing()
         return True
 
@@ -304,6 +309,8 @@ class Login(Binder):
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         self._check_takes_sessions()
+        if record is not None and self._has_just_arrived(record):
+            return await self._replace_arrival(record)
         if record is not None and record.state != TERMINATED:
             await self._end_life(record)
             return None
@@ -314,6 +321,21 @@ class Login(Binder):
         else:
             request = self._request(ops.create, *self._options)
         return None if await self._release_previous(request) else await self._commit(request)
+
+    def _has_just_arrived(self, record: SessionRecord) -> bool:
+        """Such a life needs no release. During one, the node could not put the next life on its list."""
+        is_ours = record.state == FROZEN and record.transferred and record.owner_inc == self._runtime.incarnation
+        return is_ours and not self._has_previous()
+
+    async def _replace_arrival(self, record: SessionRecord) -> SessionRecord | None:
+        """End a life that nobody serves, and start the next one.
+
+        **Why the login may go with the end.** It needs an ended life, and any other end is as good as this one. The
+        machine itself checks that the last owner has stopped.
+        """
+        end = self._request(ops.terminate, record.state_version, NEW_LOGIN, False)
+        login = self._request(ops.login, *self._options, record.state_version + 1, self._value)
+        return await self._bind_after(end, login)
 
     async def _end_life(self, record: SessionRecord) -> None:
         if record.owner_inc != self._runtime.incarnation:
@@ -361,7 +383,7 @@ class Reconnect(Binder):
     """Continues the life that the caller has verified. `request` carries the proof of freshness.
 
     Each step follows a check, and the binding expects the version that was checked. So no other write comes between
-    the comparison of the value and the transition that spends the proof.
+    the comparison of the value and the transition that spends the proof, except for the end of a freeze.
     """
 
     def __init__(
@@ -408,12 +430,26 @@ class Reconnect(Binder):
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
         if record.state == FROZEN:
-            await self._commit(self._request(ops.resume, record.state_version, None))
-            return None
-        ttl_ms = self._new_ttl_ms(record)
-        proof = (self._nonce, self._token)
-        request = self._request(ops.reconnect, record.state_version, self._binding, *proof, ttl_ms, self._value)
+            return await self._resume(record)
+        request = self._reconnect_at(record, record.state_version)
         return None if await self._release_previous(request) else await self._commit(request)
+
+    async def _resume(self, record: SessionRecord) -> SessionRecord | None:
+        """End the freeze of a session that has arrived, and bind it unless a release must come in between.
+
+        **Why the reconnect may go with the resume.** It needs a living session of this node that is not frozen. Only
+        another resume or the freeze timeout can make it so, and both keep the life and the value that were checked. The
+        machine itself checks the proof, and this call has the session's turn, so no handle opens in between.
+        """
+        resume = self._request(ops.resume, record.state_version, None)
+        if self._has_previous():
+            await self._commit(resume)
+            return None
+        return await self._bind_after(resume, self._reconnect_at(record, record.state_version + 1))
+
+    def _reconnect_at(self, record: SessionRecord, version: int) -> Request:
+        proof = (self._nonce, self._token)
+        return self._request(ops.reconnect, version, self._binding, *proof, self._new_ttl_ms(record), self._value)
 
     def _new_ttl_ms(self, record: SessionRecord) -> int | None:
         """Without a TTL from the caller, the reconnect doubles as a renewal of `keep_alive`."""

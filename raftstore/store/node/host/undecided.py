@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown
@@ -29,6 +30,7 @@ class UndecidedWrites:
     def __init__(self, runtime: Admission) -> None:
         self._runtime = runtime
         self._in_flight: dict[str, list[Ticket]] = {}
+        self._landed: dict[str, asyncio.Event] = {}  # for each session with writes in flight that a call waits for
         self._in_doubt: Notes[int] = Notes(self._is_current)  # the version that a write of unknown outcome expects
 
     async def track(self, ticket: Ticket, proposal: Awaitable[T]) -> T:
@@ -46,6 +48,15 @@ class UndecidedWrites:
             tickets.remove(ticket)
             if not tickets:
                 del self._in_flight[session_id]
+                if landed := self._landed.pop(session_id, None):
+                    landed.set()
+
+    async def wait(self, session_id: str, within_ms: int) -> None:
+        """Return when no write to the session is in flight, or after that time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_ms / 1_000):
+                while session_id in self._in_flight:
+                    await self._landed.setdefault(session_id, asyncio.Event()).wait()
 
     def in_flight(self, session_id: str) -> Sequence[Ticket]:
         """Return the writes to the session that are waiting for the cluster's decision."""

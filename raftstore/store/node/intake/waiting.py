@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from raftstore.store.core.core import Core
-
-if TYPE_CHECKING:
-    pass
 
 POLL_S = 0.02  # how often a condition is checked
 

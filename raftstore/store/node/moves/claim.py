@@ -26,6 +26,7 @@ from raftstore.store.ownership.ungated import hold_of
 from raftstore.types import Binding, Reason, Session, SessionState
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 AGAIN_S = 0.05  # how long a call waits between checks, for example of whether the owner's lease has expired
 TIMER_SLACK_MS = 3  # how long before the deadline a read can time out, because timeouts and timers are rounded
@@ -135,7 +136,7 @@ class Claim(ABC, Generic[T]):
     async def _ask_owner(self, session: Session) -> None:
         await self._fetch.ask(session, self._left_ms())
 
-    async def _propose(self, step: Awaitable[Session]) -> Session:
+    async def _propose(self, step: Awaitable[R]) -> R:
         try:
             return await step
         except (Rejected, Unavailable) as refusal:

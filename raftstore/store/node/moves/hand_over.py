@@ -78,6 +78,7 @@ class _HandOver:
         self._requests = requests
         self._freeze = freeze
         self._is_released = False
+        self._has_rival = node.owned.is_giving_up(freeze.field("session_id"))  # Its freeze may name another node.
 
     async def run(self) -> HandOverAnswer:
         try:
@@ -92,6 +93,16 @@ class _HandOver:
         return HandOverAnswer("")
 
     async def _propose(self, freeze: Request) -> Answer:
-        """This runs after the release, whose writes have advanced the version that the freeze expects."""
+        """This runs after the release, whose writes have advanced the version that the freeze expects.
+
+        **Why the transfer may go with the freeze.** It needs the session frozen at this node, and only this node can
+        freeze it. Each of its freezes follows a release, and it acts again only once all such steps are decided.
+        """
         self._is_released = True
-        return await self._node.execute(freeze)
+        node = self._node
+        will_fail = node.core.replica.will_refuse(freeze) or not node.is_node_live(freeze.field("to"))
+        if will_fail or self._has_rival or node.core.is_stopping:
+            return await node.execute(freeze)
+        transfer = self._requests.make(ops.transfer, (freeze.session_id, freeze.field("expected_version") + 1))
+        transfer.is_upkeep = True  # An overloaded node that accepts the freeze must accept this too.
+        return await node.pairs.execute(freeze, transfer)

@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from weakref import WeakValueDictionary
@@ -35,8 +35,8 @@ from raftstore.errors import Unavailable
 from raftstore.protocol import ops
 from raftstore.status import UnreleasedSession
 from raftstore.store.core.proposals import Answer, Request, Ticket
-from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.intake.session_lists import for_each, living_sessions
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving import dispatch
@@ -65,8 +65,10 @@ class Release:
 
     async def version_after_writes(self, version: int) -> int:
         """Wait for the writes, and return the version that they advanced the session to from `version`."""
-        core = self.node.core
-        await waiting.becomes_true(core, self._are_answered, core.config.timing.op_timeout_ms)
+        if self.writes:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.node.config.timing.op_timeout_ms / 1_000):
+                    await self._wait_for_answers()
         for write in self.writes:
             answer = write.answer
             is_committed = answer is not None and answer.decided and answer.reason is None
@@ -74,8 +76,12 @@ class Release:
                 version += 1
         return version
 
-    def _are_answered(self) -> bool:
-        return all(write.answer is not None for write in self.writes)
+    async def _wait_for_answers(self) -> None:
+        for write in self.writes:  # The list may grow meanwhile.
+            if write.answer is None:
+                answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+                write.on_answer = partial(settle, answered)
+                await answered
 
 
 _current: ContextVar[Release | None] = ContextVar("release", default=None)  # set inside `on_release`

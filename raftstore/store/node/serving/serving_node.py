@@ -20,6 +20,7 @@ from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving.attached_gateway import AttachedGateway
 from raftstore.store.node.serving.comeback import Comeback
 from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.store.node.serving.pairs import Pairs
 from raftstore.store.node.serving.promises import PROMISED, Promises
 from raftstore.store.node.serving.releases import WRITES, Releases
 from raftstore.store.node.serving.server import Servers
@@ -50,6 +51,7 @@ class ServingNode(Admission):
         self.promises = Promises(self)
         self.releases = Releases(self, self.server, self.promises)
         self.give_up = self.releases.give_up
+        self.pairs = Pairs(self, self.caller_left)
         self.comeback = Comeback(self, self.server, self.assigned)
         self.turns = SessionTurns()
         self.freezes = Freezes(node_id)
