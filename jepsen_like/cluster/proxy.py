@@ -12,10 +12,12 @@ import asyncio
 import contextlib
 import os
 import random
+import time
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 READ_BYTES_MAX = 65_536
+CHUNKS_IN_FLIGHT_MAX = 64  # for each direction of a connection; beyond that the proxy stops reading
 DIAL_WAIT_S = 0.2  # how long to keep a connection to a node that is not listening before closing it
 PIPES_MAX = 256  # concurrent connections; any more are closed immediately
 
@@ -28,6 +30,11 @@ class Shape(NamedTuple):
     loss: float = 0.0
     duplicate: float = 0.0
     reorder: float = 0.0
+
+
+class _Chunk(NamedTuple):
+    data: bytes
+    due_s: float
 
 
 class Proxies:
@@ -113,14 +120,28 @@ class Proxies:
                     end.transport.abort()
 
     async def _pump(self, source: str, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Forward one direction. Reading goes on during a delay, or the delays of successive chunks would add up."""
+        in_flight: asyncio.Queue[_Chunk | None] = asyncio.Queue(CHUNKS_IN_FLIGHT_MAX)
+        async with asyncio.TaskGroup() as tasks:
+            reading = tasks.create_task(self._read(source, target, reader, in_flight))
+            with contextlib.suppress(OSError):
+                while chunk := await in_flight.get():
+                    await asyncio.sleep(chunk.due_s - time.monotonic())
+                    await self._passable(source, target)
+                    writer.write(chunk.data)
+                    await writer.drain()
+            reading.cancel()
+
+    async def _read(
+        self, source: str, target: str, reader: asyncio.StreamReader, in_flight: asyncio.Queue[_Chunk | None]
+    ) -> None:
+        """Queue what the source sends, and None at the end of its stream."""
         with contextlib.suppress(OSError):
             while data := await reader.read(READ_BYTES_MAX):
-                shape = self._shape
-                if shape.delay_ms or shape.jitter_ms:
-                    await asyncio.sleep((shape.delay_ms + self._rng.random() * shape.jitter_ms) / 1_000)
+                delay_ms = self._shape.delay_ms + self._rng.random() * self._shape.jitter_ms
+                await in_flight.put(_Chunk(data, time.monotonic() + delay_ms / 1_000))
                 await self._passable(source, target)
-                writer.write(data)
-                await writer.drain()
+        await in_flight.put(None)
 
     async def _passable(self, source: str, target: str) -> None:
         while (source, target) in self._cuts:

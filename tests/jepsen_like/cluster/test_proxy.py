@@ -85,6 +85,26 @@ async def test_delay_is_added() -> None:
         assert time.monotonic() - began > 0.07
 
 
+async def test_delays_overlap() -> None:
+    """Data does not wait for the delay of earlier data to end before its own begins. The clock is virtual."""
+    async with pair() as found:
+        found.proxies.shape(Shape(delay_ms=1_000))
+        found.near[1].write(b"one")
+        await asyncio.sleep(0.1)
+        found.near[1].write(b"two")
+        assert await asyncio.wait_for(found.far[0].readexactly(6), 1.5) == b"onetwo"
+
+
+async def test_delayed_data_arrives_in_order_and_before_the_close() -> None:
+    async with pair() as found:
+        found.proxies.shape(Shape(delay_ms=80, jitter_ms=80))
+        for number in range(10):
+            found.near[1].write(bytes([number]))
+            await asyncio.sleep(0.001)
+        found.near[1].close()
+        assert await found.far[0].readexactly(10) == bytes(range(10))
+
+
 async def test_closing_one_end_closes_the_other() -> None:
     """If one side closes the connection, the other side does not stay open."""
     async with pair() as found:
