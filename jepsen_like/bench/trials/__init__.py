@@ -15,6 +15,7 @@ from jepsen_like.bench.trials.lost_worker import LostWorker
 from jepsen_like.bench.trials.minority import Minority
 from jepsen_like.bench.trials.outage import Outage
 from jepsen_like.bench.trials.resting_worker import RestingWorker
+from jepsen_like.bench.trials.round_trips import RoundTrips
 from jepsen_like.bench.trials.scale import Scale
 from jepsen_like.bench.trials.soak import Soak
 from jepsen_like.bench.trials.storm import Storm
@@ -22,6 +23,7 @@ from jepsen_like.bench.trials.storm import Storm
 TRIALS: dict[str, Trial] = {
     trial.name: trial
     for trial in (
+        RoundTrips(),
         Outage(),
         Minority(),
         Storm(),
@@ -37,6 +39,7 @@ TRIALS: dict[str, Trial] = {
     )
 }
 QUICK: dict[str, Mapping[str, Any]] = {
+    "round-trips": {"repeats": 1},
     "outage": {"kills": 3},
     "minority": {"seconds": 1.0},
     "storm": {"client_counts": (1_000,), "kills": 1},

@@ -13,6 +13,7 @@ import pytest
 
 from jepsen_like.bench import trials
 from jepsen_like.bench.caller_process import BenchFailed
+from jepsen_like.bench.findings import SUBJECTS
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.targets import lease_watch
 from jepsen_like.bench.trials import close_calls, idle, minority, numbers, outage, soak
@@ -198,6 +199,6 @@ def test_a_soak_samples_every_node_throughout(short_directory: Path, monkeypatch
 def test_every_trial_says_what_it_is() -> None:
     """The table and the progress output need that. Each trial also has a quick size."""
     for name, trial in trials.TRIALS.items():
-        assert trial.name == name and trial.about and trial.target in "45678"
+        assert trial.name == name and trial.about and trial.target in SUBJECTS
         quick = trials.sized(name, quick=True, given={})
         assert 0 < quick.estimate_seconds < trial.estimate_seconds
