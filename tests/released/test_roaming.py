@@ -1,0 +1,107 @@
+"""Clients roam between released and new nodes, as they do during a rolling upgrade.
+
+A new node proposes the steps of a roam in pairs, and 0.6.0 proposes them one by one. Either can be at either end.
+"""
+
+import asyncio
+import itertools
+
+import pytest
+
+from raftstore import Binding, Rejected, WorkerHost
+from tests.released import audit_files
+from tests.released.cluster import Cluster
+from tests.released.releases import WITH_WORKERS
+from tests.released.trees import PRESENT
+
+SINCE_0_6_0 = WITH_WORKERS[2:]
+WIFI = Binding("t1", "udp", "198.51.100.7:51820")
+MOBILE = Binding("t2", "udp", "203.0.113.9:4500")
+UNFINISHED = b"unfinished"  # A handle with this value leaves a last value.
+LAST_VALUE = b"finished"
+
+
+async def leave_last_value(handle):
+    return LAST_VALUE if handle.value == UNFINISHED else None
+
+
+def worker_at(cluster, node_id):
+    return WorkerHost(f"{cluster.directory}/run/{node_id}.sock", on_release=leave_last_value)
+
+
+async def reconnect(host, session_id, counter):
+    return await host.reconnect(await host.get(session_id), binding=MOBILE, counter=counter)
+
+
+def check_moved(previous, handle, value):
+    assert not previous and previous.reason == "MOVED"
+    assert handle and (handle.value, handle.binding) == (value, MOBILE)
+    assert handle.session.owner != previous.session.owner
+    assert handle.epoch > previous.epoch
+
+
+async def check_reconnect(source, target, session_id):
+    previous = await source.login(session_id, binding=WIFI, value=b"key")
+    handle = await reconnect(target, session_id, 1)
+    check_moved(previous, handle, b"key")
+    return handle
+
+
+async def check_last_value(source, target, session_id):
+    previous = await source.login(session_id, binding=WIFI, value=UNFINISHED)
+    handle = await reconnect(target, session_id, 1)
+    check_moved(previous, handle, LAST_VALUE)
+    return handle
+
+
+async def check_replacing_login(source, target, session_id):
+    previous = await source.login(session_id, binding=WIFI, value=b"key")
+    handle = await target.login(session_id, binding=MOBILE, value=b"next key")
+    check_moved(previous, handle, b"next key")
+    with pytest.raises(Rejected) as refusal:
+        await source.reconnect(previous.session, binding=WIFI, counter=1)
+    assert refusal.value.reason == "SESSION_TERMINATED"
+    return handle
+
+
+async def check_replay(source, target, session_id):
+    """The counter that one version has spent is refused by the other, and the next one takes the client back."""
+    previous = await check_reconnect(source, target, session_id)
+    with pytest.raises(Rejected) as refusal:
+        await reconnect(source, session_id, 1)
+    assert refusal.value.reason == "REPLAY_DETECTED"
+    await previous.save(b"still served")
+    handle = await reconnect(source, session_id, 2)
+    check_moved(previous, handle, b"still served")
+    return handle
+
+
+async def roam(cluster, source_id, target_id, leader_id):
+    async with worker_at(cluster, source_id) as source, worker_at(cluster, target_id) as target:
+        for check in (check_reconnect, check_last_value, check_replacing_login, check_replay):
+            handle = await check(source, target, f"{check.__name__}-{source_id}-to-{target_id}-under-{leader_id}")
+            await handle.logout()  # It raises if the handle has ended meanwhile.
+
+
+@pytest.mark.parametrize("third", ["released", "new"])
+@pytest.mark.parametrize("release", SINCE_0_6_0)
+def test_clients_roam_both_ways(release, third, tree_of):
+    """Clients move between a released vpn-1 and a new vpn-2, while each of the three nodes leads in turn."""
+    released = tree_of(release)
+    with Cluster(released) as cluster:
+        cluster.begin(released)
+        for node_id in ["vpn-2", "vpn-3"] if third == "new" else ["vpn-2"]:
+            cluster.stop(node_id)
+            cluster.start(PRESENT, node_id)
+            cluster.wait_ready(*cluster.ids)
+
+        for leader_id in cluster.ids:
+            cluster.make_leader(leader_id)
+            for source_id, target_id in itertools.permutations(["vpn-1", "vpn-2"]):
+                asyncio.run(roam(cluster, source_id, target_id, leader_id))
+
+        first, *others = (api.sessions() for api in cluster.api.values())
+        assert first and others == [first, first]
+        cluster.stop(*cluster.ids)
+        for tree in (released, PRESENT):
+            audit_files.verify(cluster, tree)
