@@ -7,22 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 from raftstore.store.core.proposals import Ticket
-
-if TYPE_CHECKING:
-    from jepsen_like.sim.process import Process
-    from jepsen_like.sim.world import World
 
 DELAYED = 0.15  # the share of steps that are sent later. For a first step that reverses the order.
 DELAYS_S = (0.001, 0.005, 0.03)
 
 
-def delay_some_steps(process: Process) -> None:
-    """From now on, some steps of this process's pairs wait in its queue of proposals."""
-    runtime, world = process.runtime, cast("World", process.world)
-    submit, rng = runtime.pairs._submit, Random(f"pairs:{world.plan.seed}:{process.name}")
+def delay_some_steps(runtime: Any, rng: Random) -> None:
+    """From now on, some steps of this node's pairs wait in its queue of proposals."""
+    submit = runtime.pairs._submit
 
     def send(ticket: Ticket) -> None:
         unsent = runtime.core.proposals._unsent
@@ -33,7 +28,6 @@ def delay_some_steps(process: Process) -> None:
     def submit_or_delay(ticket: Ticket) -> Any:
         answered = submit(ticket)
         if ticket.seq and rng.random() < DELAYED:
-            world.reached[f"delayed {ticket.request.op.name} of a pair"] += 1
             runtime.core.proposals._unsent.remove(ticket)
             asyncio.get_running_loop().call_later(rng.choice(DELAYS_S), send, ticket)
         return answered

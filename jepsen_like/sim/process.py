@@ -436,7 +436,7 @@ class Process:
             self._owner_of,
             has_other_threads=not self.world.plan.is_calm,  # They query hundreds of sessions on each change.
         )
-        delay_some_steps(self)
+        delay_some_steps(runtime, Random(f"pairs:{self.world.plan.seed}:{self.name}"))
         submit = runtime.submit
 
         def noted(ticket: Any) -> None:
