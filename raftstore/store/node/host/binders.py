@@ -18,7 +18,7 @@ so the log cannot rule that out. A call is therefore refused only if each owner 
 from __future__ import annotations
 
 from abc import abstractmethod
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
@@ -432,7 +432,10 @@ class Reconnect(Binder):
         if record.state == FROZEN:
             return await self._resume(record)
         request = self._reconnect_at(record, record.state_version)
-        return None if await self._release_previous(request) else await self._commit(request)
+        if await self._release_previous(request):
+            return None
+        with self._noting_doubt(request):
+            return await self._commit(request)
 
     async def _resume(self, record: SessionRecord) -> SessionRecord | None:
         """End the freeze of a session that has arrived, and bind it unless a release must come in between.
@@ -445,7 +448,12 @@ class Reconnect(Binder):
         if self._has_previous():
             await self._commit(resume)
             return None
-        return await self._bind_after(resume, self._reconnect_at(record, record.state_version + 1))
+        request = self._reconnect_at(record, record.state_version + 1)
+        with self._noting_doubt(request):
+            return await self._bind_after(resume, request)
+
+    def _noting_doubt(self, request: Request) -> AbstractContextManager[None]:
+        return nullcontext() if self._value is None else self._bindings.undecided.noting_doubt(request)
 
     def _reconnect_at(self, record: SessionRecord, version: int) -> Request:
         proof = (self._nonce, self._token)
@@ -501,7 +509,9 @@ class TakeUp(Binder):
         if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
             detail = "its previous handle is being released"
             raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
-        return super()._may_open()
+        if not super()._may_open():  # The next offer makes another binding, which settles that write.
+            raise self._still_writing()
+        return True
 
 
 class NothingToTakeUp(Exception):  # noqa: N818 - an outcome, not a failure

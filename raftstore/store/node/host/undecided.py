@@ -6,18 +6,19 @@ process matter. Each is noted here before it is proposed, and a handle is opened
 which none can commit at the current version. From that step on, no earlier handle proposes anything (writes.py).
 
 A write that is in flight is simply awaited. One whose outcome is unknown may stay so until its deadline, so the next
-handle gets a binding of its own. That raises the version, and the write has then either committed, or never will.
+handle gets a binding of its own. That raises the version, and the write has then either committed, or never will. The
+same goes for a reconnect that carries a value. As the second step of a pair, it expects a version yet to come.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown
-from raftstore.store.core.proposals import Ticket
+from raftstore.store.core.proposals import Request, Ticket
 from raftstore.store.node.host.notes import Notes
 from raftstore.store.node.intake.admission import Admission
 
@@ -31,25 +32,33 @@ class UndecidedWrites:
         self._runtime = runtime
         self._in_flight: dict[str, list[Ticket]] = {}
         self._landed: dict[str, asyncio.Event] = {}  # for each session with writes in flight that a call waits for
-        self._in_doubt: Notes[int] = Notes(self._is_current)  # the version that a write of unknown outcome expects
+        self._in_doubt: Notes[int] = Notes(self._is_open)  # the version that a write of unknown outcome expects
 
     async def track(self, ticket: Ticket, proposal: Awaitable[T]) -> T:
         """Await the coroutine that proposes this write."""
-        session_id, version = ticket.request.fields[:2]
+        session_id = ticket.request.field("session_id")
         tickets = self._in_flight.setdefault(session_id, [])
         tickets.append(ticket)
         try:
-            return await proposal
-        except (OutcomeUnknown, asyncio.CancelledError):
-            if self._is_current(session_id, version):
-                self._in_doubt.put(session_id, version)
-            raise
+            with self.noting_doubt(ticket.request):
+                return await proposal
         finally:
             tickets.remove(ticket)
             if not tickets:
                 del self._in_flight[session_id]
                 if landed := self._landed.pop(session_id, None):
                     landed.set()
+
+    @contextmanager
+    def noting_doubt(self, request: Request) -> Iterator[None]:
+        """Remember the write that the block proposes, if the block ends without its outcome."""
+        try:
+            yield
+        except (OutcomeUnknown, asyncio.CancelledError):
+            session_id, version = request.fields[:2]
+            if self._is_open(session_id, version):
+                self._in_doubt.put(session_id, max(version, self._in_doubt.get(session_id) or 0))
+            raise
 
     async def wait(self, session_id: str, within_ms: int) -> None:
         """Return when no write to the session is in flight, or after that time."""
@@ -65,12 +74,12 @@ class UndecidedWrites:
     def may_commit(self, session_id: str) -> bool:
         """Return whether any write can still change the session."""
         versions = [ticket.request.field("expected_version") for ticket in self.in_flight(session_id)]
-        return any(self._is_current(session_id, one) for one in versions) or self._in_doubt.get(session_id) is not None
+        return any(self._is_open(session_id, one) for one in versions) or self._in_doubt.get(session_id) is not None
 
     def tick(self) -> None:
         """Forget writes that can no longer commit. Call this periodically."""
         self._in_doubt.prune()
 
-    def _is_current(self, session_id: str, version: int) -> bool:
+    def _is_open(self, session_id: str, version: int) -> bool:
         record = self._runtime.machine.sessions.get(session_id)
-        return record is not None and record.state_version == version
+        return record is not None and record.state_version <= version

@@ -8,17 +8,17 @@ from raftstore.testing.waiting import until
 
 
 class HeldCommits:
-    """The held operations of one kind, oldest first."""
+    """The held operations of some kinds, oldest first."""
 
-    def __init__(self, server, op):
+    def __init__(self, server, kinds):
         self._node = server.node
         self._submit = server.node._runtime.submit
-        self._op = op
+        self._kinds = kinds
         self.tickets = []
         self.sent = []  # the last field of each one that the node has tried to propose
 
     def submit(self, ticket):
-        if ticket.request.op is self._op:
+        if ticket.request.op in self._kinds:
             self.sent.append(ticket.request.fields[-1])
             self.tickets.append(ticket)
         else:
@@ -47,8 +47,8 @@ class HeldCommits:
 
 
 @contextmanager
-def held(server, op):
-    commits = HeldCommits(server, op)
+def held(server, *kinds):
+    commits = HeldCommits(server, kinds)
     runtime = server.node._runtime
     runtime.submit = commits.submit
     try:

@@ -117,3 +117,23 @@ async def test_a_save_that_has_lost_to_a_reconnect_does_not_delay_the_new_handle
             assert (await call).value == b"0"
         with pytest.raises(Rejected):
             await save
+
+
+@pytest.mark.parametrize("has_moved", [False, True], ids=["alone", "with a resume"])
+async def test_an_undecided_reconnect_cannot_change_the_value_of_the_next_arrival(has_moved):
+    async with servers(on_release=lambda _: None, reaches_clients=True) as (server, other, _):
+        await (other if has_moved else server).login(value=b"first")
+        with held(server, ops.reconnect, ops.resume) as commits:
+            call = asyncio.create_task(server.reconnect(counter=1, value=b"late"))
+            await commits.time_out()
+            if has_moved:
+                await commits.refuse()
+            with pytest.raises(OutcomeUnknown):
+                await call
+            if has_moved:
+                await until(lambda: len(commits.tickets) == 2)
+                commits.tickets.reverse()  # The arrival's own resume produces the version that the reconnect expects.
+                await commits.let_through()
+            arrival = await server.arrival()
+            await commits.let_through()
+        assert arrival and (await server.node.get("alice")).value == b"first"
