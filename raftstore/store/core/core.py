@@ -296,6 +296,11 @@ class Core:
         self._guard(work)
         self._guard(self._send_out)
 
+    def speak_soon(self, work: Callable[[], None]) -> None:
+        """Like `speak`, but the next step sends the messages, so that those of many callers share one write."""
+        self._guard(work)
+        self.ask_step()
+
     def _step(self) -> None:
         self._step_asked = False
         self._takes_ops = False

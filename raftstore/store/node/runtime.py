@@ -318,7 +318,7 @@ class Runtime(ServingNode):
 
         async def work() -> None:
             refusal = await hand_over(self, to, request)
-            self.core.speak(lambda: answer(refusal))
+            self.core.speak_soon(lambda: answer(refusal))
 
         if len(self._handing_over) >= HAND_OVERS_MAX:
             answer(HandOverAnswer(Reason.OVERLOADED, f"{self.node_id} is handing over too many sessions"))

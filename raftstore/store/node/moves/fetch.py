@@ -110,7 +110,7 @@ class Fetch:
         core = self._runtime.core
 
         def ask(deliver: Callable[[HandOverAnswer | None], object]) -> None:
-            core.speak(lambda: core.exchange.ask_hand_over(owner, request, deliver))
+            core.speak_soon(lambda: core.exchange.ask_hand_over(owner, request, deliver))
 
         answer = asyncio.ensure_future(self._node._bridge.ask(ask, None))
         try:

@@ -57,12 +57,13 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
 async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
     """The freeze carries the request's deadline, so no move starts after the caller of `attach` has been refused."""
     requests = Requests(node.config, node.current_map, f"node:{to}")
-    try:
-        await resume_unclaimed(node, requests, asked.session_id)
-    except RaftstoreError as problem:
-        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} could not resume the session: {problem}")
-    if refusal := _why_kept(node, to, asked._replace(is_certain=True)):
-        return refusal
+    if unclaimed_session(node, asked.session_id):
+        try:
+            await resume_unclaimed(node, requests, asked.session_id)
+        except RaftstoreError as problem:
+            return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} could not resume the session: {problem}")
+        if refusal := _why_kept(node, to, asked._replace(is_certain=True)):
+            return refusal
     version = node.machine.sessions[asked.session_id].state_version
     freeze = requests.make(ops.freeze, (asked.session_id, version, "MIGRATION", to))
     freeze.deadline_ms = asked.deadline_ms
