@@ -151,6 +151,7 @@ class Core:
         self.removed_by = self.membership.removed_by
         self._followed: ClusterMap | None = None  # the cluster map whose members the links connect to
         self._announced_cluster_id = self.known_map().cluster_id  # what this node announces in its hellos
+        self._unspoken: list[Callable[[], None]] = []  # see `speak_soon`
         self._step_asked = False
         self._timer = StepTimer(loop, clock, self._step)
         self._tick_due_ns = clock.now_ns()
@@ -297,9 +298,16 @@ class Core:
         self._guard(self._send_out)
 
     def speak_soon(self, work: Callable[[], None]) -> None:
-        """Like `speak`, but the next step sends the messages, so that those of many callers share one write."""
-        self._guard(work)
-        self.ask_step()
+        """Like `speak`, but in the loop's next iteration, so that the messages of many callers share one write."""
+        if not self._unspoken:
+            self._loop.call_soon(self._speak_all)
+        self._unspoken.append(work)
+
+    def _speak_all(self) -> None:
+        unspoken, self._unspoken = self._unspoken, []
+        for work in unspoken:
+            self._guard(work)
+        self._guard(self._send_out)
 
     def _step(self) -> None:
         self._step_asked = False
