@@ -43,13 +43,11 @@ class Suite(click.Group):
 def main(context: click.Context) -> None:
     """Inject faults into a raftstore cluster, and check that no session ever had two owners.
 
-    `check` tests a gateway of your own under faults. The other commands test raftstore itself.
-
-    `sim` runs whole clusters in one process, on virtual time. `mutants` plants known defects and shows that the
-    checkers find them. `test` runs real nodes and injects disk, network and process faults. `test-all` does so for many
-    combinations. `analyze` rechecks a stored run. `serve` shows the reports of all runs in a browser. `bench` compares
-    raftstore's performance with other systems. `tunnel` injects faults into WireGuard gateways while a client uses
-    them. `workers` reloads, kills and pauses real worker processes, and checks that no session's value is lost.
+    \b
+    Examples:
+      python -m jepsen_like test --nodes 3 --time-limit 30   # real nodes
+      python -m jepsen_like sim --seeds 0:10                 # simulated ones
+      python -m jepsen_like check mymodule:MyGateway         # your own code
 
     The exit status is 0 if everything passed, 1 if something failed, 2 if the verdict is unknown, 254 for bad arguments
     and 255 after a crash.

@@ -302,12 +302,16 @@ def cancel_when_interrupted(work: asyncio.Future[Any]) -> None:
 
 
 _WORDS = {PASS: "PASS", FAIL: "FAIL", UNKNOWN: "UNKNOWN", UNAVAILABLE: "unavailable", INTERRUPTED: "interrupted"}
-_SAID: dict[Valid, str] = {True: "ok", False: "FAILED", "unknown": "unknown", "not checked": "not checked"}
+_SAID: dict[Valid, str] = {True: "ok", False: "FAILED", "unknown": "unknown"}
 
 
 def show(results: dict[str, Any], directory: Path) -> int:
     """Print the verdict with its reasons, and what the run covered. Returns the exit status."""
+    unchecked = []
     for verdict in map(Verdict.from_dict, results["checkers"].values()):
+        if verdict.valid == "not checked":
+            unchecked.append(verdict.checker)
+            continue
         click.echo(f"  {verdict.checker:16} {_SAID[verdict.valid]}{': ' if verdict.why else ''}{verdict.why}")
         for kind in verdict.kinds:
             click.echo(f"    {kind.total} x {error_title(kind.what)}")
@@ -315,9 +319,12 @@ def show(results: dict[str, Any], directory: Path) -> int:
                 click.echo(f"      {error}")
         if verdict.remark:
             click.echo(f"    Note: {verdict.remark}")
+    if unchecked:
+        click.echo(f"  Not checked, as the report explains: {', '.join(unchecked)}")
     status = {True: PASS, False: FAIL}.get(results["valid"], UNKNOWN)
     for line in lines(results["covered"]):
         click.echo(f"  {line}")
+    click.echo(f"  Report: {directory / 'index.html'}")
     click.echo(f"{_WORDS[status]}: {results['events']} events, {directory}")
     return status
 

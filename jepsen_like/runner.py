@@ -353,5 +353,5 @@ async def show_progress(run: Run, say: Say, every_s: float) -> None:
         await asyncio.sleep(every_s)
         counts = run.recorder.counts if run.recorder is not None else {}
         faults = "; ".join(run.nemeses.current.values()) if run.nemeses is not None else ""
-        ops = ", ".join(f"{counts.get(kind, 0)} {kind}" for kind in ("ok", "fail", "info"))
+        ops = f"{counts.get('ok', 0)} succeeded, {counts.get('fail', 0)} refused, {counts.get('info', 0)} unknown"
         say(f"{time.monotonic() - began:5.0f} s  {run.phase:8}  {ops}  {faults}")

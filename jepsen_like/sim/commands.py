@@ -26,6 +26,7 @@ from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 from raftstore import IS_COMPILED, __version__
 from raftstore.config.tables import MODES
 from raftstore.system.time_options import Duration
+from raftstore.system.wording import counted
 
 PASSED, FAILED, UNKNOWN, BAD_ARGUMENTS = 0, 1, 2, 254
 NO_EXTRAS = "nothing"
@@ -141,7 +142,7 @@ def sim(
 
 def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | None) -> int:
     began, worst, faults, events = time.monotonic(), PASSED, 0, 0
-    bar = click.progressbar(length=len(seeds), label="seeds", show_pos=True, file=sys.stderr)
+    bar = click.progressbar(length=len(seeds), label="Simulating", show_pos=True, file=sys.stderr)
     with bar:
         for result in run_seeds(seeds, options, jobs):
             bar.update(1)
@@ -155,7 +156,7 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
     took = time.monotonic() - began
     word = {PASSED: "passed", FAILED: "FAILED", UNKNOWN: "unknown"}[worst]
     click.echo(
-        f"{word}: {len(seeds)} seeds, {faults} faults, {events} events in {took:.1f} s "
+        f"{word}: {counted(len(seeds), 'seed')}, {counted(faults, 'fault')}, {events} events in {took:.1f} s "
         f"({len(seeds) / took:.2f} seeds/s)"
     )
     return worst

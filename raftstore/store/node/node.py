@@ -613,7 +613,7 @@ class Node(Caller):
 
     def isolate(self, peers: set[str]) -> None:
         """Cut this node off from these peers, until you call the method again without them. For tests."""
-        self._call(lambda runtime: runtime.links.isolate(peers))
+        self._call(lambda runtime: runtime.isolate(peers))
 
     # --- callbacks ---------------------------------------------------------------------------------------------------
     def on_fenced(self, callback: FencedCallback) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from random import Random
 from weakref import WeakSet
@@ -312,6 +312,14 @@ class Runtime(ServingNode):
         if self.is_open:
             self.is_open = False
             self.core.forget_after_fork()
+
+    def isolate(self, peers: Iterable[str]) -> None:
+        """Cut the links to these peers. A misspelled id would let a test pass without its partition."""
+        isolated, members = set(peers), (self.current_map() or self.config).node_ids
+        if unknown := sorted(map(repr, isolated.difference(members))):
+            message = "%s is isolated from %s, but no member has such an id. The members are %s"
+            log.warning(message, self.node_id, ", ".join(unknown), ", ".join(members))
+        self.links.isolate(isolated)
 
     def _hand_over(self, to: str, request: HandOverRequest, answer: Callable[[HandOverAnswer], None]) -> None:
         """Hand a session over to another node at its request."""
