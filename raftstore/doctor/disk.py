@@ -10,9 +10,9 @@ from pathlib import Path
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import StorageError
+from raftstore.store.storage.copy_mark import check_not_copied
 from raftstore.store.storage.failures import advice_on_read_only
 from raftstore.store.storage.identity import check_identity, read_identity
-from raftstore.store.storage.pinned_disk import check_not_copied
 from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.system.disk import OsDisk
 

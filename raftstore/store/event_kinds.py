@@ -42,8 +42,9 @@ FATAL_KINDS: Mapping[str, Severity] = {
     # The node saw something impossible in a correct cluster: two leaders in one term, or a committed entry that is
     # contradicted. Find out whether someone restored a directory from a copy. Then proceed as for `STATE_DIVERGENCE`.
     "INVARIANT_VIOLATION": Severity.PAGE,
-    # Another process answers at this node's address, so a peer has refused this one. If this machine is a copy, disable
-    # the service here, and delete its data directory.
+    # Another process answers at this node's address, so a peer has refused this one. Disable the service on the
+    # machine that is the copy. If no peer had admitted this process, the node does not start again while its data
+    # directory contains the file `copied`.
     "NODE_DUPLICATE": Severity.PAGE,
     # Another process has joined under this node's id. Find it, and make sure that only one service manager on one
     # machine starts the node.

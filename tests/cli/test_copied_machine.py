@@ -30,10 +30,14 @@ def start_copy(cluster, node_id, bind, *, has_data=True):
     cluster.thaw(node_id)
     config = directory / CONFIG_NAME
     config.write_text(config.read_text().replace(f'id = "{node_id}"\n', f'id = "{node_id}"\nbind = "{bind}"\n'))
+    boot_copy(cluster, node_id, config)
+    return config
+
+
+def boot_copy(cluster, node_id, config):
     cluster.start_process(
         "copy", [sys.executable, "-m", "raftstore", "run", "--config", str(config), "--node", node_id]
     )
-    return config
 
 
 def others(cluster, node_id):
@@ -49,7 +53,7 @@ async def test_a_copy_that_can_listen_exits_and_the_status_names_both_addresses(
     async with LocalProcesses(3, timing=TIMING) as cluster:
         leader = await cluster.leader()
         await cluster.clients[leader].create("alice", binding=Binding("t", "udp", "198.51.100.7:1"))
-        start_copy(cluster, leader, f"127.0.0.1:{free_ports(1)[0]}", has_data=has_data)
+        config = start_copy(cluster, leader, f"127.0.0.1:{free_ports(1)[0]}", has_data=has_data)
         await until(lambda: len(cluster.running()) < 4)
 
         assert cluster.running() == cluster.node_ids and cluster.processes["copy"].wait(1) == 1
@@ -60,6 +64,11 @@ async def test_a_copy_that_can_listen_exits_and_the_status_names_both_addresses(
         text = " ".join(status.output.split())
         assert status.exit_code == 6
         assert f"as {leader} from 127.0.0.1," in text and str(cluster.config.node(leader).peer) in text
+
+        cluster.kill(*cluster.node_ids)
+        boot_copy(cluster, leader, config)
+        await until(lambda: not cluster.is_running("copy"))
+        assert cluster.processes["copy"].wait(1) == 1 and "DIRECTORY_COPIED" in cluster.log("copy")
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -52,6 +52,7 @@ from raftstore.store.raft.messages import Outbox
 from raftstore.store.raft.seams import InvariantViolation, RaftTiming
 from raftstore.store.raft.snapshots import SnapshotStore
 from raftstore.store.storage import replaced_mark
+from raftstore.store.storage.copy_mark import COPY_MARK
 from raftstore.system.clock import Clock
 from raftstore.types import Reason
 
@@ -120,6 +121,8 @@ class Core:
         self.is_stopping = False  # whether callers' operations are refused because the node is shutting down
         self.why_storage_refuses: Callable[[], str | None] = lambda: None
         self.mark_replaced: Callable[[str], None] = lambda text: None  # keeps this node from starting again
+        self.mark_copied: Callable[[str], None] = lambda text: None  # likewise
+        self._was_admitted = False  # whether this process has ever been connected to a peer
         self._loop = loop
         self._links = links = make_links(self)
         self.cluster_clock = ClusterClock(clock, machine.clock_ms)
@@ -172,6 +175,7 @@ class Core:
     def peer_connected(self, peer_id: str, hello: Hello) -> None:
         """Handle a new connection, and record what the peer reported about itself."""
         self.known_refusal = None  # This connection may be the one that was missing for a majority.
+        self._was_admitted = True
         self.levels[peer_id] = hello.level_min, hello.level_max
         self.exchange.link_up(peer_id, hello.incarnation)
         self.membership.greeted(hello.map_version)
@@ -532,9 +536,24 @@ class Core:
         self.fail(replaced_mark.CLUSTER_REPLACED, detail)
 
     def refused_as_duplicate(self, peer_id: str, detail: str) -> None:
-        """Stop permanently, because this process would otherwise take the original's place at its next restart."""
-        remedy = "if this machine is a copy, disable the service here and delete its data directory"
-        self.fail("NODE_DUPLICATE", f"{peer_id} refuses this process, because {detail}; {remedy}")
+        """Stop permanently, because this process would otherwise take the original's place at its next restart.
+
+        A mark keeps it out after a reboot too. A process that was a member first gets none, because it may well be the
+        original, whose address a copy has taken over.
+        """
+        if self.stopped is not None:
+            return
+        advice = (
+            f"{peer_id} refuses this process, because {detail}; if this machine is a copy, disable the service here; "
+            "if it is the real node, stop the other process, make that address lead here"
+        )
+        if self._was_admitted:
+            text = f"{advice}, and start this node again (it was connected to the cluster before this refusal)"
+        else:
+            mark = self.file_config.node(self.node_id).data_dir / COPY_MARK
+            text = f"{advice}, delete {mark}, and start this node again"
+            self._guard(self.mark_copied, text)
+        self.fail("NODE_DUPLICATE", text)
 
     def awaits_address(self, is_waiting: bool) -> None:
         """Record whether this process has yet to get its address. Until then even a sole member elects nobody."""

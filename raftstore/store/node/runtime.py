@@ -151,6 +151,7 @@ class Runtime(ServingNode):
         self.core.why_storage_refuses = persistence.watch.why_refused
         self.core.lease.on_extended = self._follow_lease
         self.core.mark_replaced = persistence.mark_replaced
+        self.core.mark_copied = persistence.mark_copied
         self._watchdog = self.environment.watchdog(
             clock=self.clock,
             stall_max_ms=self.core.config.timing.loop_stall_max_ms,

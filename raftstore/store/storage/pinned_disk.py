@@ -30,15 +30,14 @@ from typing import NamedTuple
 
 from raftstore.errors import StorageError
 from raftstore.store.storage import hard_state
+from raftstore.store.storage.copy_mark import COPY_MARK, DIRECTORY_COPIED, write_copy_mark
 from raftstore.store.storage.identity import read_identity
 from raftstore.store.storage.wal_reading import SEGMENT_SUFFIX
-from raftstore.system.disk import Disk, File, replace_file
+from raftstore.system.disk import Disk, File
 
 DIRECTORY_CHANGED = "DIRECTORY_CHANGED"  # The path now points to another data directory, on which the node may restart.
-DIRECTORY_COPIED = "DIRECTORY_COPIED"  # It points to a copy, which has the same seat and may have forgotten votes.
 DIRECTORY_LOST = "DIRECTORY_LOST"  # It points to no data directory. A restart could find a half-restored copy.
 
-COPY_MARK = "copied"  # Only the existence of this file counts, so it has no format.
 AUDIT_SUFFIX = ".jsonl"
 MISSING_CHECKS_MAX = 20  # how many times a missing directory or file is checked for before the node stops
 MISSING_PAUSE_S = 0.1
@@ -237,19 +236,13 @@ class PinnedDisk:
         return None
 
     def _mark_copy(self) -> str:
-        """Mark the copy and return the message. A reboot or a container runtime restarts a node after any exit."""
+        """Mark the copy and return the message."""
         detail = _copied(self._directory)
         try:
-            replace_file(self._disk, f"{self._directory}/{COPY_MARK}", f"{detail}\n".encode())
+            write_copy_mark(self._disk, self._directory, detail)
         except OSError as problem:
             detail += f"; that file could not be written ({problem}), so make sure that the node does not start again"
         return detail
-
-
-def check_not_copied(disk: Disk, directory: str) -> None:
-    """Raise StorageError if a running node has found this directory to be a copy of its own."""
-    if disk.exists(f"{directory}/{COPY_MARK}"):
-        raise StorageError(f"{DIRECTORY_COPIED}: {_copied(directory)}")
 
 
 def _pin(path: str) -> _Pin:

@@ -4,7 +4,7 @@
     DATA/identity        which node the directory belongs to (identity.py)
     DATA/first_start     the marker of `raftstore init`, until the node belongs to a cluster (start_mark.py)
     DATA/replaced        a marker: a restored cluster has replaced this node's cluster (replaced_mark.py)
-    DATA/copied          a marker: this is a copy that replaced the directory of a running node (pinned_disk.py)
+    DATA/copied          a marker: this directory was found to be a copy (copy_mark.py)
     DATA/hard_state      term and vote (hard_state.py)
     DATA/wal/*.wal       the log (wal.py)
     DATA/snapshots/*     the newest snapshots (snapshot.py)
@@ -35,6 +35,7 @@ from contextlib import ExitStack, contextmanager
 
 from raftstore.errors import CorruptionError, DirectoryInUseError, StorageError
 from raftstore.store.storage import identity as identities
+from raftstore.store.storage.copy_mark import write_copy_mark
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.hard_state import HardStateFile
 from raftstore.store.storage.replaced_mark import write_replaced_mark
@@ -357,6 +358,11 @@ class Store:
         """Prevent any node from starting on this directory, because its cluster has a successor, which `text` names."""
         with self._guard("recording that the cluster was replaced"):
             write_replaced_mark(self._disk, self.directory, text)
+
+    def mark_copied(self, text: str) -> None:
+        """Prevent any node from starting on this directory, because it seems to be a copy. `text` says why."""
+        with self._guard("recording that this directory is a copy"):
+            write_copy_mark(self._disk, self.directory, text)
 
     def free_bytes(self) -> int:
         """Return how many bytes are free on the disk of the data directory."""

@@ -62,8 +62,8 @@ class RefusalReason(StrEnum):
     # The node has connected to itself, or to a process with its id. Correct the address or the file that the message
     # names.
     SELF_CONNECTION = "SELF_CONNECTION"
-    # A process has the id of a member, but another one answers at that member's address. It is probably a copy of the
-    # machine, so disable its service and delete its data.
+    # A process has the id of a member, but another one answers at that member's address. Find out which of the two
+    # machines is the copy, and disable its service.
     DUPLICATE = "DUPLICATE"
     # Two clusters were bootstrapped under the same name, and their nodes have met. Find out which node is in the wrong
     # cluster, and start it with an empty data directory.
@@ -241,15 +241,15 @@ def says_replaced(refusal: Refusal, local: LocalIdentity, certified: PeerName | 
 
 
 def why_duplicate(hello: Hello, source: str, answers: Mapping[int, object]) -> Refusal | None:
-    """Refuse the process that has sent `hello` from the host `source`, if only others answer at the member's addresses.
+    """Refuse the process that has sent `hello` from the host `source`, if only others answer at the member's address.
 
     `answers` has the address at which each incarnation has answered a probe.
     """
     if not answers or hello.incarnation in answers:
         return None
     address = next(iter(answers.values()))
-    claim = f"a second process has connected as {hello.node_id} from {source}"
-    return Refusal(RefusalReason.DUPLICATE, f"{claim}, while {hello.node_id} answers at its address {address}")
+    claim = f"two processes have one id: one has connected as {hello.node_id} from {source}"
+    return Refusal(RefusalReason.DUPLICATE, f"{claim}, while the other answers at its address {address}")
 
 
 def says_duplicate(refusal: Refusal, local: LocalIdentity, certified: PeerName | None) -> bool:

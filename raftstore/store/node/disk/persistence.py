@@ -42,9 +42,10 @@ from raftstore.store.raft.entries import check_entry_formats
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
+from raftstore.store.storage.copy_mark import check_not_copied
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.owned_disk import OwnedDisk, is_run_for_another
-from raftstore.store.storage.pinned_disk import PinnedDisk, check_not_copied
+from raftstore.store.storage.pinned_disk import PinnedDisk
 from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
@@ -275,6 +276,10 @@ class Persistence:
     def mark_replaced(self, text: str) -> None:
         """Queue the mark that keeps this node from starting again. `close` waits for it."""
         self._worker.submit(lambda store: store.mark_replaced(text))
+
+    def mark_copied(self, text: str) -> None:
+        """Queue the mark of a copy, which has the same effect."""
+        self._worker.submit(lambda store: store.mark_copied(text))
 
     # --- the journal's storage (LogStorage) ----------------------------------------------------------------------
     @property
