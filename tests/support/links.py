@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import dataclasses
 import random
+import socket
 import ssl
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -182,6 +183,13 @@ async def running(*peers: Peer) -> AsyncIterator[None]:
 async def linked(one: Peer, other: Peer) -> None:
     await until(lambda: other.node_id in one.links.connected(), f"{one.node_id} connected to {other.node_id}")
     await until(lambda: one.node_id in other.links.connected(), f"{other.node_id} connected to {one.node_id}")
+
+
+@contextlib.contextmanager
+def hung_process() -> Iterator[Endpoint]:
+    """Yield an address at which the kernel accepts connections that nobody reads."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        yield Endpoint(*listening.getsockname())
 
 
 class Stranger:

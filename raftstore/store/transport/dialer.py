@@ -4,13 +4,15 @@ Both nodes do this for each other, because only one of them may know the other's
 larger id waits for a while before it dials, so they seldom open two connections at the same moment.
 
 After each failure the dialer waits a little longer, so that a node that is down costs little. It resolves the host
-names for each attempt, so a node may get a new address while the others keep running.
+names for each attempt, so a node may get a new address while the others keep running. If a lookup fails or is slow, it
+dials the last known address. That is safe, because TLS proves who answers there.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -30,17 +32,14 @@ QUIET_BACKOFFS = 3  # Failures are not logged until there has been no connection
 INSECURE = "without certificates, nodes can use only loopback addresses (do not set insecure, and use certificates)"
 
 
-async def resolve(links: PeerLinks, endpoint: Endpoint) -> list[Resolved]:
-    """Return the addresses at which a peer may be dialed. Raises OSError."""
-    if links.tls is None and not endpoint.is_loopback():
-        raise OSError(INSECURE)
-    return await links.resolver.resolve(endpoint)
+def may_dial(links: PeerLinks, endpoint: Endpoint) -> bool:
+    """Return whether this address is allowed. Without TLS, only those of this machine are."""
+    return links.tls is not None or endpoint.is_loopback()
 
 
-async def open_connection(links: PeerLinks, connection: Connection, resolved: Resolved) -> None:
-    """Connect, and complete the TLS handshake. Raises OSError."""
+async def open_connection(links: PeerLinks, connection: Connection, sock: socket.socket) -> None:
+    """Complete the TLS handshake on a connected socket. Raises OSError."""
     timeout_s = links.limits.handshake_timeout_ms / 1000
-    sock = await connect(resolved, timeout_s)
     tls: dict[str, Any] = {}
     if links.tls is not None:
         # `PeerLinks.transport_ready` checks the node's id instead of a host name.
@@ -67,6 +66,7 @@ class Dialer:
         self._dial_delay_ms = 0 if dials_first(links.node_id, peer_id) else links.limits.dial_delay_ms
         self._backoff_ms = links.limits.backoff_min_ms
         self._alone_since_ns = links.clock.now_ns()
+        self._was_silent = False  # whether the peer has left the last TLS handshake unfinished
         self._woken = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self._run())  # ends soon after `stop`
 
@@ -98,6 +98,7 @@ class Dialer:
             if connection is None:
                 delay_ms = self.backoff_ms(None)
                 continue
+            self._was_silent = False
             # Awaiting `ended` itself would cancel it when the dialer is cancelled, and others wait for it too.
             await asyncio.wait([connection.ended])
             self._alone_since_ns = self._links.clock.now_ns()
@@ -132,27 +133,69 @@ class Dialer:
         failed: tuple[Endpoint, OSError] | None = None
         has_reached = False  # If so, `PeerLinks` has logged what went wrong.
         for endpoint in self._addresses:
-            try:
-                resolved = await resolve(self._links, endpoint)
-            except OSError as problem:  # includes TimeoutError
-                failed = (endpoint, problem)
+            if not may_dial(self._links, endpoint):
+                failed = (endpoint, OSError(INSECURE))
                 continue
-            for address in resolved:
-                connection = self._links.new_connection(self._peer_id)
-                if connection is None:
-                    return None
+            for address in await self._resolve(endpoint):
                 try:
-                    await open_connection(self._links, connection, address)
+                    connection = await self._greet(address)
                 except OSError as problem:
                     failed = (endpoint, problem)
                     continue
+                if connection is None:
+                    return self._links.current.get(self._peer_id)
                 has_reached = True
-                await asyncio.wait([connection.greeted])
                 if connection.peer is not None:
                     return connection
+                if connection.certified is not None and connection.doomed is LinkEvent.HANDSHAKE_TIMEOUT:
+                    return None  # The peer is here, and is still checking this process (duplicates.py).
         if failed is not None and not has_reached:
             self._failed(*failed)
         return None
+
+    async def _greet(self, address: Resolved) -> Connection | None:
+        """Connect and exchange hellos. Returns None if no connection is needed any more. Raises OSError.
+
+        TCP connects before the turn, so that machines that are down take no turns from the others.
+        """
+        links = self._links
+        timeout_s = self._limits.handshake_timeout_ms / 1000
+        if not links.needs_connection(self._peer_id):
+            return None
+        sock = await connect(address, timeout_s)
+        must_wait = links.dial_turns.must_wait(self._was_silent)
+        if must_wait:
+            sock.close()  # The peer's timeout would run meanwhile.
+        async with links.dial_turns.take(self._was_silent):
+            if not links.needs_connection(self._peer_id):
+                sock.close()
+                return None
+            if must_wait:
+                sock = await connect(address, timeout_s)
+            connection = links.new_connection(self._peer_id)
+            self._was_silent = True
+            await open_connection(links, connection, sock)
+            self._was_silent = False
+            await asyncio.wait([connection.greeted])
+        return connection
+
+    async def _resolve(self, endpoint: Endpoint) -> list[Resolved]:
+        """Return the addresses to dial. If the lookup fails, log that, and return the last known ones."""
+        links = self._links
+        subject = f"lookup of {endpoint.host}"
+        try:
+            resolved = await links.resolver.resolve(endpoint)
+        except OSError as problem:  # includes TimeoutError
+            resolved = links.resolver.last_known(endpoint)
+            if not resolved:
+                links.count(LinkEvent.DIAL_FAILED)
+            if resolved or self.has_failed_for_long():
+                action = "dials its last known address" if resolved else "keeps trying"
+                text = f"this node cannot resolve the name of {self._peer_id} and {action}: {in_words(problem)}"
+                links.notices.say(subject, f"{text} (check the name, and the name servers in /etc/resolv.conf)")
+        else:
+            links.notices.clear(subject)
+        return resolved
 
     def _failed(self, address: Endpoint, problem: OSError) -> None:
         links = self._links

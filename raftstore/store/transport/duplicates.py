@@ -6,9 +6,16 @@ that it has not admitted before, it therefore *probes* that address, and asks wh
 
 | within one ping timeout | that is | the process is |
 |---|---|---|
-| The same process answers at one of the member's addresses. | a restart, a replaced disk, a new address | admitted |
+| The same process answers there. | a restart, a replaced disk, a new address | admitted |
 | Only another one answers. | a copy, or a process that has a successor | refused |
 | None answers. | a successor of a hung process, an unreachable address, a copy of a node that is down | admitted |
+
+The address in the cluster map decides if a process answers there, and otherwise the one in `cluster.conf`. That file
+may still name the machine from which the member has moved. A host name is resolved anew for the same reason, and the
+timeout starts after that.
+
+A slow name server or a busy machine can make a check take longer than the claimant waits. The check therefore outlives
+its connection, and the claimant's next attempt gets the result.
 
 **Why this is safe.** A refusal grants nothing, and an admission is what would happen without the probe, so no argument
 about ownership depends on it. **Why it stops no sole process.** A process is refused only after a different one has
@@ -28,15 +35,19 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftstore.members import Hello
 from raftstore.store.transport.connection import Connection
 from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.dialer import open_connection, resolve
-from raftstore.store.transport.hello import PROBE_GENERATION, Refusal, why_duplicate
+from raftstore.store.transport.dialer import may_dial, open_connection
+from raftstore.store.transport.hello import PROBE_GENERATION, why_duplicate
 from raftstore.store.transport.interfaces import Endpoint
-from raftstore.store.transport.sockets import Resolved
+from raftstore.store.transport.sockets import Resolved, connect
 
 if TYPE_CHECKING:
     from raftstore.store.transport.links import PeerLinks
 
 DUPLICATE_SHOWN_S = 900  # how long `raftstore status` reports a second process with a member's id after its refusal
+CHECKS_MAX = 128  # how many processes are checked at once. Another one is disconnected (ACCEPT_LIMIT), and dials again.
+RESULT_KEPT_S = 60  # how long the result of a check waits for the claimant's next attempt. A later one is checked anew.
+
+Answers = dict[int, Endpoint]  # by incarnation, the address at which it has answered
 
 
 class _Refused(NamedTuple):
@@ -44,14 +55,44 @@ class _Refused(NamedTuple):
     detail: str
 
 
+class _Claim(NamedTuple):
+    """A connection whose hello waits for a check."""
+
+    connection: Connection
+    hello: Hello
+
+
+class _Check:
+    """The check of one process. `claim` is its latest attempt to connect."""
+
+    def __init__(self, claim: _Claim) -> None:
+        self.claim = claim
+        self._renewed = asyncio.Event()
+
+    def renew(self, claim: _Claim) -> None:
+        """Take another attempt, and close the earlier one. Their hellos may have overtaken each other."""
+        earlier, self.claim = sorted((self.claim, claim), key=lambda one: one.hello.generation)
+        earlier.connection.close(LinkEvent.SUPERSEDED)
+        self._renewed.set()
+
+    async def wait_for_claimant(self) -> None:
+        """Wait until the process has an open connection, for at most `RESULT_KEPT_S`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RESULT_KEPT_S):
+                while self.claim.connection.doomed is not None:
+                    self._renewed.clear()
+                    await self._renewed.wait()
+
+
 class Duplicates:
-    """The checks of one node. Each belongs to a connection that is still a stranger, so the listener bounds them."""
+    """The checks of one node."""
 
     def __init__(self, links: PeerLinks) -> None:
         self._links = links
         self._admitted: dict[str, int] = {}  # by member, the incarnation that was admitted last
         self._refused: dict[str, _Refused] = {}  # by member
-        self._checks: set[asyncio.Task[None]] = set()
+        self._checks: dict[tuple[str, int], _Check] = {}  # by member and incarnation
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def is_admitted(self, hello: Hello) -> bool:
         """Return whether this process needs no check, because no other has been admitted since it was."""
@@ -74,63 +115,100 @@ class Duplicates:
     def check(self, connection: Connection, hello: Hello, addresses: Sequence[Endpoint]) -> None:
         """Hold an accepted connection until the probes have decided, and then greet or refuse it."""
         connection.hold()
-        task = asyncio.get_running_loop().create_task(self._check(connection, hello, addresses))
-        self._checks.add(task)
-        task.add_done_callback(self._checks.discard)
-        connection.ended.add_done_callback(lambda _: task.cancel())
+        claim = _Claim(connection, hello)
+        process = (hello.node_id, hello.incarnation)
+        if check := self._checks.get(process):
+            check.renew(claim)
+        elif len(self._checks) >= CHECKS_MAX:
+            connection.close(LinkEvent.ACCEPT_LIMIT)
+        else:
+            check = self._checks[process] = _Check(claim)
+            task = asyncio.get_running_loop().create_task(self._run(check, addresses))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
         """End all checks."""
-        for task in self._checks:
+        for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._checks, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _check(self, connection: Connection, hello: Hello, addresses: Sequence[Endpoint]) -> None:
-        links = self._links
-        begun_ns = links.clock.now_ns()
-        answers = await _Probes(links, hello).run(addresses)
-        took_ms = (links.clock.now_ns() - begun_ns) // 1_000_000
-        if connection.doomed is not None:
-            return
+    async def _run(self, check: _Check, addresses: Sequence[Endpoint]) -> None:
+        hello = check.claim.hello
+        try:
+            answers = await _who_answers(self._links, hello, addresses)
+            if answers and hello.incarnation in answers:
+                self.note_admitted(hello)  # This result does not expire.
+            current = self._links.current.get(hello.node_id)
+            await check.wait_for_claimant()
+        finally:
+            del self._checks[hello.node_id, hello.incarnation]
+        is_outdated = self._links.current.get(hello.node_id) not in (None, current)  # The original may be back.
+        if answers is None or is_outdated:
+            check.claim.connection.close(LinkEvent.HANDSHAKE_TIMEOUT)
+        elif check.claim.connection.doomed is None:
+            self._decide(*check.claim, answers)
+
+    def _decide(self, connection: Connection, hello: Hello, answers: Answers) -> None:
         if refusal := why_duplicate(hello, connection.host, answers):
-            self._refuse(connection, hello, refusal)
-        elif not answers and took_ms > links.limits.idle_timeout_ms + links.limits.ping_interval_ms:
-            connection.close(LinkEvent.HANDSHAKE_TIMEOUT)  # This process was paused, so the silence proves nothing.
+            self._refused[hello.node_id] = _Refused(self._links.clock.now_ns(), refusal.detail)
+            self._links.refuse(connection, refusal)
         else:
             self.note_admitted(hello)
             connection.greet_now(hello)
 
-    def _refuse(self, connection: Connection, hello: Hello, refusal: Refusal) -> None:
-        self._refused[hello.node_id] = _Refused(self._links.clock.now_ns(), refusal.detail)
-        self._links.refuse(connection, refusal)
+
+async def _who_answers(links: PeerLinks, claim: Hello, addresses: Sequence[Endpoint]) -> Answers | None:
+    """Probe all addresses at once, and return the first result of `_Probes.run` in their order that is not silence."""
+    answers: Answers | None = {}
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(_Probes(links, claim, one).run()) for one in addresses if may_dial(links, one)]
+        for task in tasks:
+            if answers == {}:
+                answers = await task
+            else:
+                task.cancel()
+    return answers
 
 
 class _Probes:
-    """The probes for one claim, to all addresses of the member at once."""
+    """The probes for one claim at one address of the member. There are several if its name has several IP addresses."""
 
-    def __init__(self, links: PeerLinks, claim: Hello) -> None:
+    def __init__(self, links: PeerLinks, claim: Hello, endpoint: Endpoint) -> None:
         self._links = links
         self._claim = claim
-        self._answers: dict[int, Endpoint] = {}  # by incarnation
+        self._endpoint = endpoint
+        self._answers: Answers = {}
 
-    async def run(self, addresses: Sequence[Endpoint]) -> dict[int, Endpoint]:
-        """Return which incarnations have answered, and where. This ends early if the claimant is among them."""
+    async def run(self) -> Answers | None:
+        """Return which incarnations have answered. This ends early if the claimant is among them.
+
+        Returns None if it is not, and this process was paused for half a timeout. Silence then proves nothing.
+        """
+        links, limits = self._links, self._links.limits
+        paused_ms = links.paused_ms()
+        try:
+            resolved = await links.resolver.resolve(self._endpoint, limits.probe_lookup_ms / 1000)
+        except OSError:
+            return self._unless_paused(paused_ms, limits.probe_lookup_ms)
+        paused_ms = links.paused_ms()
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._links.limits.idle_timeout_ms / 1000) as self._timeout:
-                async with asyncio.TaskGroup() as self._tasks:
-                    for endpoint in addresses:
-                        self._tasks.create_task(self._probe_all(endpoint))
-        return self._answers
+            async with asyncio.timeout(limits.idle_timeout_ms / 1000) as self._timeout, asyncio.TaskGroup() as group:
+                for address in resolved:
+                    group.create_task(self._probe(address))
+        if self._claim.incarnation in self._answers:
+            return self._answers
+        return self._unless_paused(paused_ms, limits.idle_timeout_ms)
 
-    async def _probe_all(self, endpoint: Endpoint) -> None:
-        with suppress(OSError):
-            for address in await resolve(self._links, endpoint):
-                self._tasks.create_task(self._probe(endpoint, address))
+    def _unless_paused(self, paused_before_ms: int, timeout_ms: int) -> Answers | None:
+        was_paused = self._links.paused_ms() - paused_before_ms > timeout_ms / 2
+        return None if was_paused else self._answers
 
-    async def _probe(self, endpoint: Endpoint, address: Resolved) -> None:
+    async def _probe(self, address: Resolved) -> None:
         probe = Connection(self._links, dialed=self._claim.node_id, generation=PROBE_GENERATION)
         try:
-            await open_connection(self._links, probe, address)
+            sock = await connect(address, self._links.limits.handshake_timeout_ms / 1000)
+            await open_connection(self._links, probe, sock)
         except OSError:
             return
         try:
@@ -138,6 +216,6 @@ class _Probes:
         finally:
             probe.close(LinkEvent.PROBE_ENDED)
         if probe.probed is not None:
-            self._answers[probe.probed.incarnation] = endpoint
+            self._answers[probe.probed.incarnation] = self._endpoint
         if self._claim.incarnation in self._answers and not self._timeout.expired():
             self._timeout.reschedule(0)

@@ -45,6 +45,9 @@ class LinkLimits(AcceptLimits):
     # The ping timeout. A peer that is silent for this long is disconnected (IDLE_PEER). A member's new process waits at
     # most this long while the node asks whether another one answers at the member's address.
     idle_timeout_ms: int = 2_000
+    # How long the node waits for the lookup of that address first, which is enough for two silent name servers of
+    # three. After that it goes on as if nobody had answered there.
+    probe_lookup_ms: int = 12_000
     # How long to wait before dialing again. The time doubles with each attempt, from the first value to the second. It
     # starts over after a connection that has lasted for at least the second value.
     backoff_min_ms: int = 50

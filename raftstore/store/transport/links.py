@@ -32,6 +32,7 @@ from raftstore.members.lineage import is_successor
 from raftstore.members.revoked_names import NOBODY
 from raftstore.store.transport.connection import LINGER_S, Connection
 from raftstore.store.transport.counters import LinkEvent, Notices
+from raftstore.store.transport.dial_turns import DialTurns
 from raftstore.store.transport.dialer import INSECURE, Dialer
 from raftstore.store.transport.duplicates import Duplicates
 from raftstore.store.transport.hello import (
@@ -119,12 +120,14 @@ class PeerLinks:
         self._is_dialing = False  # whether there should be a dialer for each peer
         self._dialers: dict[str, Dialer] = {}
         self._dialer_tasks: set[asyncio.Task[None]] = set()  # includes stopped dialers that have not finished yet
+        self.dial_turns = DialTurns(nodes=len(self._peers) + 1)
         self._dials = 0  # how many connections this node has opened, which also numbers them
         self._connections: set[Connection] = set()  # all that have an open socket
         self.current: dict[str, Connection] = {}  # the current connection of each peer
         self._isolated: frozenset[str] = frozenset()  # see `isolate`
         self._beat_timer: asyncio.TimerHandle | None = None
         self._beat_ns = 0
+        self._paused_ns = 0  # see `paused_ms`; up to the last beat
 
     # --- what the node calls
 
@@ -175,10 +178,10 @@ class PeerLinks:
         for dialer in self._dialers.values():
             dialer.stop()
         await asyncio.gather(*self._dialer_tasks, return_exceptions=True)
-        self.resolver.close()
         if self._listener is not None:
             await self._listener.close()
         await self._duplicates.close()
+        self.resolver.close()
         for connection in list(self._connections):
             connection.leave(LinkEvent.CLOSED_HERE)
         if self._connections:
@@ -295,10 +298,16 @@ class PeerLinks:
         """Count an event."""
         self.counters[event] += 1
 
-    def new_connection(self, peer_id: str) -> Connection | None:
-        """Return the object for a new connection to a peer, or None while this node must not connect to it."""
-        if peer_id in self._isolated or self._is_duplicate:
-            return None
+    def paused_ms(self) -> int:
+        """Return for how long this process has been paused in total, or too busy to read from its peers."""
+        return (self._paused_ns + self._overslept_ns(self.clock.now_ns())) // 1_000_000
+
+    def needs_connection(self, peer_id: str) -> bool:
+        """Return whether to dial a peer. If it is connected, another address could lead to its previous machine."""
+        return peer_id not in self.current and peer_id not in self._isolated and not self._is_duplicate
+
+    def new_connection(self, peer_id: str) -> Connection:
+        """Return the object for a new connection to a peer."""
         self._dials += 1
         return Connection(self, dialed=peer_id, generation=self._dials)
 
@@ -498,19 +507,24 @@ class PeerLinks:
                 self._dialer_tasks.add(dialer.task)
                 dialer.task.add_done_callback(self._dialer_tasks.discard)
 
+    def _overslept_ns(self, now_ns: int) -> int:
+        """Return the time since the last beat if that is more than a ping interval, and otherwise 0."""
+        gap_ns = now_ns - self._beat_ns
+        return gap_ns if gap_ns > self.limits.ping_interval_ms * 1_000_000 else 0
+
     def _beat(self) -> None:
         """Ping silent peers, disconnect those that have not responded, and schedule the next check."""
         now_ns = self.clock.now_ns()
-        interval_ns = self.limits.ping_interval_ms * 1_000_000
         # If this process was paused, messages from the peers may still be unread, so the peers get more time.
-        overslept = now_ns - self._beat_ns > interval_ns
+        overslept_ns = self._overslept_ns(now_ns)
+        self._paused_ns += overslept_ns
         self._beat_ns = now_ns
         if self.tls is not None and self._revocations != (seen := self.tls.look_again()):
             self._revocations = seen
             for connection in list(self._connections):
                 self._refuse_revoked(connection)
         for connection in list(self.current.values()):
-            if overslept:
+            if overslept_ns:
                 connection.heard_ns = now_ns
             if now_ns - connection.heard_ns > self.limits.idle_timeout_ms * 1_000_000:
                 connection.close(LinkEvent.IDLE_PEER)

@@ -129,7 +129,7 @@ class Listener:
     # --- the sockets
 
     async def _open(self) -> None:
-        """Listen on whatever the address resolves to now. If resolution fails, log that and change nothing."""
+        """Listen on whatever the address resolves to now. If resolution fails, use its last answer."""
         if isinstance(self.bind, Path):
             self._replace_sockets([listen_unix(self.bind, self._limits.backlog)])
             with contextlib.suppress(OSError):  # The next check finds it missing.
@@ -139,10 +139,10 @@ class Listener:
         try:
             resolved = await self._resolver.resolve(self.bind)
         except OSError as problem:  # includes TimeoutError
-            if not self._has_address():  # Otherwise a name server that is down does no harm here.
-                text = f"{self._who} cannot resolve {self.bind.host}, which {self._key} in cluster.conf names"
-                self._out_of_reach(f"{text}, and {self._tries_again()}: {in_words(problem)} (is the name server up?)")
-            return
+            resolved = self._resolver.last_known(self.bind)  # A slow name server's answers arrive only this way.
+            if not resolved:
+                self._cannot_resolve(self.bind, problem)
+                return
         self.has_resolved = True
         self._listen_on(self.bind, resolved)
 
@@ -254,6 +254,11 @@ class Listener:
             )
         else:
             self._in_reach("" if bind.ip is not None else f", which is {hosts}")
+
+    def _cannot_resolve(self, bind: Endpoint, problem: OSError) -> None:
+        if not self._has_address():  # Otherwise a name server that is down does no harm here.
+            text = f"{self._who} cannot resolve {bind.host}, which {self._key} in cluster.conf names"
+            self._out_of_reach(f"{text}, and {self._tries_again()}: {in_words(problem)} (is the name server up?)")
 
     def _cannot_listen(self, problem: TransportError) -> None:
         self._out_of_reach(f"{problem}; {self._tries_again()}")

@@ -13,6 +13,7 @@ import os
 import socket
 import ssl
 import stat
+from collections import OrderedDict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -26,12 +27,14 @@ from raftstore.system.socket_paths import short_path
 from raftstore.system.threads import DaemonExecutor
 
 ADDRESSES_MAX = 4  # how many addresses of one host name are tried
-LOOKUPS_MAX = 4  # how many names are resolved concurrently
+LOOKUPS_MAX = 64  # how many names are resolved concurrently, which is one for each member. Others wait their turn.
+NAMES_MAX = 256  # how many names' last addresses are remembered. The one that was resolved longest ago is forgotten.
 ANSWER_TIMEOUT_S = 1.0  # how long another process may take to accept a connection on its Unix socket
 # The kernel detects a dead peer after 11 seconds: it waits for 5 idle seconds, then sends three probes 2 seconds apart.
 _KEEPALIVE = ((TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_KEEPCNT, 3))
 
 Resolved = tuple[socket.AddressFamily, tuple[Any, ...]]
+_Lookup = asyncio.Future[list[Resolved] | OSError]
 
 NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _LISTEN_REMEDIES = {
@@ -43,6 +46,10 @@ _LISTEN_REMEDIES = {
 
 class AddressMissingError(TransportError):
     """This machine does not have the address. It may get it later, for example from DHCP."""
+
+
+class LookupTimeoutError(TimeoutError):
+    """A host name has not been resolved in time. That says nothing about the host."""
 
 
 def prepare_socket(sock: socket.socket) -> None:
@@ -63,53 +70,68 @@ def prepare_socket(sock: socket.socket) -> None:
 class Resolver:
     """Resolves host names in threads, so that a hanging name server cannot block the event loop.
 
+    A lookup takes as long as /etc/resolv.conf allows, which is five seconds for each silent server by default. It goes
+    on when its caller gives up. Later callers share it, and `last_known` keeps its answer, however late that is.
+
     The threads are daemons. Otherwise the process could not exit before the name server has answered. They stay until
     `close`, because Python 3.12 starts no threads during shutdown, when a node may still have to reconnect.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._turns = asyncio.Semaphore(LOOKUPS_MAX)
         self._threads = DaemonExecutor("raftstore-resolve", LOOKUPS_MAX)
+        self._running: dict[Endpoint, _Lookup] = {}
+        self._known: OrderedDict[Endpoint, list[Resolved]] = OrderedDict()
 
     def close(self) -> None:
         """Let the threads exit once their lookups have finished."""
         self._threads.shutdown()
 
-    async def resolve(self, endpoint: Endpoint) -> list[Resolved]:
-        """Return the addresses of an endpoint, at most `ADDRESSES_MAX`. Nothing is cached, so a host may move.
+    async def resolve(self, endpoint: Endpoint, timeout_s: float | None = None) -> list[Resolved]:
+        """Return the addresses of an endpoint, at most `ADDRESSES_MAX`. They are never cached, so a host may move.
 
-        Raises OSError if the name has no address, and TimeoutError, which is an OSError, if the lookup times out.
+        Raises OSError if the name has no address, and LookupTimeoutError, which is an OSError, after the timeout.
         """
         if endpoint.ip is not None:
             return look_up(endpoint)  # This does not query a name server.
-        async with asyncio.timeout(self._timeout_s):
-            await self._turns.acquire()
-            found: asyncio.Future[list[Resolved]] = asyncio.get_running_loop().create_future()
-            try:
-                self._threads.submit(self._ask, endpoint, found)
-            except RuntimeError as problem:  # This process cannot start another thread now. The caller retries.
-                self._turns.release()
-                raise OSError(f"the name cannot be resolved: {problem}") from None
-            return await found
+        lookup = self._running.get(endpoint) or self._begin(endpoint)
+        await asyncio.wait([lookup], timeout=self._timeout_s if timeout_s is None else timeout_s)
+        if not lookup.done():
+            raise LookupTimeoutError
+        answer = lookup.result()
+        if isinstance(answer, OSError):
+            raise answer
+        return answer
 
-    def _ask(self, endpoint: Endpoint, found: asyncio.Future[list[Resolved]]) -> None:
+    def last_known(self, endpoint: Endpoint) -> list[Resolved]:
+        """Return the answer of the last successful lookup, if any. The host may have moved since."""
+        return self._known.get(endpoint, [])
+
+    def _begin(self, endpoint: Endpoint) -> _Lookup:
+        loop = asyncio.get_running_loop()
+        try:
+            self._threads.submit(self._ask, endpoint, loop)
+        except RuntimeError as problem:  # This process cannot start another thread now. The caller retries.
+            raise OSError(f"the name cannot be resolved: {problem}") from None
+        self._running[endpoint] = loop.create_future()
+        return self._running[endpoint]
+
+    def _ask(self, endpoint: Endpoint, loop: asyncio.AbstractEventLoop) -> None:
         answer: list[Resolved] | OSError
         try:
             answer = look_up(endpoint)
         except OSError as problem:
             answer = problem
         with contextlib.suppress(RuntimeError):  # The event loop has closed in the meantime.
-            found.get_loop().call_soon_threadsafe(self._answered, found, answer)
+            loop.call_soon_threadsafe(self._answered, endpoint, answer)
 
-    def _answered(self, found: asyncio.Future[list[Resolved]], answer: list[Resolved] | OSError) -> None:
-        self._turns.release()  # Only now, because a thread whose caller has given up still counts until it finishes.
-        if found.done():
-            return
-        if isinstance(answer, OSError):
-            found.set_exception(answer)
-        else:
-            found.set_result(answer)
+    def _answered(self, endpoint: Endpoint, answer: list[Resolved] | OSError) -> None:
+        self._running.pop(endpoint).set_result(answer)
+        if not isinstance(answer, OSError):
+            self._known[endpoint] = answer
+            self._known.move_to_end(endpoint)
+            if len(self._known) > NAMES_MAX:
+                self._known.popitem(last=False)
 
 
 def look_up(endpoint: Endpoint) -> list[Resolved]:
@@ -246,6 +268,8 @@ def in_words(problem: BaseException) -> str:
         return f"its certificate is not accepted: {problem.verify_message}"
     if isinstance(problem, ssl.SSLError):
         return f"TLS failed: {problem.reason or problem}"
+    if isinstance(problem, LookupTimeoutError):
+        return "the name server did not answer in time"
     if isinstance(problem, TimeoutError):
         return "there was no answer in time"
     if isinstance(problem, OSError) and problem.errno and not isinstance(problem, socket.gaierror):

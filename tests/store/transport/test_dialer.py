@@ -29,7 +29,7 @@ def test_a_dial_that_is_cancelled_as_it_succeeds_ends_its_connection(run, pki, m
             return transport_ready(made)
 
         monkeypatch.setattr(links, "transport_ready", cancel_when_ready)
-        dialing = asyncio.create_task(dialer.open_connection(links, connection, None))
+        dialing = asyncio.create_task(dialer.open_connection(links, connection, ours))
         while not dialing.done():
             await asyncio.sleep(0)
             if has_tls:
@@ -42,10 +42,6 @@ def test_a_dial_that_is_cancelled_as_it_succeeds_ends_its_connection(run, pki, m
         finally:
             await links.close()
 
-    async def connected(*_):
-        return ours
-
-    monkeypatch.setattr(dialer, "connect", connected)
     with ExitStack() as sockets:
         server = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
         ours = sockets.enter_context(socket.create_connection(server.getsockname()))

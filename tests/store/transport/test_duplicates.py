@@ -3,16 +3,18 @@
 import asyncio
 import dataclasses
 import socket
-from contextlib import contextmanager
+import time
 
 import pytest
 
-from raftstore.store.transport.interfaces import Endpoint
+from raftstore.store.transport import duplicates
+from raftstore.store.transport.interfaces import Endpoint, LinkLimits
 from raftstore.testing.waiting import until
-from tests.support.links import NOWHERE, QUICK, Pki, linked, make, running
+from tests.support.links import NOWHERE, QUICK, Pki, hung_process, introduce, linked, make, running
 
 MEMBERS = ("a", "b")
 PATIENT = dataclasses.replace(QUICK, idle_timeout_ms=20_000, handshake_timeout_ms=30_000)
+USUAL = LinkLimits(dial_delay_ms=60_000)
 EAGER = dataclasses.replace(PATIENT, dial_delay_ms=0)
 
 
@@ -27,13 +29,6 @@ def incarnations(peer):
 
 def is_told_to_stop(peer):
     return any(kind == "duplicate" for kind, _, _ in peer.handler.events)
-
-
-@contextmanager
-def hung_process():
-    """Yield an address at which the kernel accepts connections that nobody reads."""
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        yield Endpoint(*listening.getsockname())
 
 
 @pytest.mark.parametrize("store_id", [9, 10], ids=["copied disk", "empty disk"])
@@ -75,14 +70,101 @@ async def test_the_original_displaces_a_copy_that_entered_while_it_was_away(pki)
             assert incarnations(judge) == [copy.local.incarnation, original.local.incarnation]
 
 
-async def test_a_process_at_a_new_address_is_admitted_although_the_previous_one_still_answers(pki):
-    previous, judge = make(pki, "a", MEMBERS, limits=PATIENT), make(pki, "b", MEMBERS, limits=PATIENT)
-    moved = make(pki, "a", MEMBERS, limits=PATIENT)
+async def test_the_first_address_decides_between_a_moved_node_and_its_previous_machine(pki):
+    previous, judge, moved = (make(pki, name, MEMBERS, limits=PATIENT) for name in "aba")
     async with running(previous), running(judge), running(moved):
-        judge.locate("a", previous.bound, moved.bound)
+        judge.locate("a", moved.bound, previous.bound)
         moved.locate("b", judge.bound)
         await linked(moved, judge)
-        assert not judge.links.duplicates()
+        previous.locate("b", judge.bound)
+        await until(lambda: is_told_to_stop(previous) or previous.handler.ups())
+        assert incarnations(judge) == [moved.local.incarnation] and not moved.handler.downs()
+
+
+async def test_the_second_address_decides_if_the_first_is_silent(pki):
+    renumbered, judge, copy = (make(pki, name, MEMBERS, limits=USUAL) for name in "aba")
+    with hung_process() as silent:
+        async with running(renumbered), running(judge), running(copy):
+            judge.locate("a", silent, renumbered.bound)
+            copy.locate("b", judge.bound)
+            renumbered.locate("b", judge.bound)
+            await until(lambda: is_told_to_stop(copy) and judge.handler.ups(), within_s=30)
+            assert incarnations(judge) == [renumbered.local.incarnation]
+
+
+async def test_a_node_that_has_been_dialed_meanwhile_does_not_dial_the_previous_machine(pki):
+    judge = make(pki, "a", MEMBERS, limits=LinkLimits())
+    moved, previous = make(pki, "b", MEMBERS, limits=LinkLimits(dial_delay_ms=0)), make(pki, "b", MEMBERS, limits=USUAL)
+    with hung_process() as silent:
+        async with running(judge), running(moved), running(previous):
+            judge.locate("b", silent, previous.bound)
+            await asyncio.sleep(1)  # The dial is stuck at the first address.
+            judge.locate("b", moved.bound, previous.bound)
+            moved.locate("a", judge.bound)
+            await asyncio.sleep(10)
+            assert incarnations(judge) == [moved.local.incarnation]
+
+
+@pytest.mark.parametrize("pause_s", [2.2, 2.8, 10])
+async def test_a_node_that_was_paused_during_a_probe_admits_no_claimant(pki, monkeypatch, pause_s):
+    """The original answers, but the probe's timeout fires before the node has read that."""
+    original, judge, copy = (make(pki, name, MEMBERS, limits=USUAL) for name in "aba")
+    pauses_s = [pause_s]
+    open_connection = duplicates.open_connection
+
+    def pause_once(*arguments):
+        if pauses_s:
+            time.sleep(pauses_s.pop())
+        return open_connection(*arguments)
+
+    monkeypatch.setattr(duplicates, "open_connection", pause_once)
+    async with running(original), running(judge), running(copy):
+        judge.locate("a", original.bound)
+        copy.locate("b", judge.bound)
+        await until(lambda: is_told_to_stop(copy) or judge.handler.ups(), within_s=30)
+        assert not pauses_s and not judge.handler.ups()
+
+
+async def give_up_during_check(claimant, judge, silent):
+    """Let the claimant leave before the judge has found the member's address silent."""
+    judge.locate("a", silent)
+    claimant.locate("b", judge.bound)
+    await asyncio.sleep(1)
+    claimant.links.follow({})
+    await asyncio.sleep(USUAL.idle_timeout_ms / 1000)
+
+
+async def test_the_next_attempt_gets_the_result_of_a_check(pki):
+    claimant, judge = (make(pki, name, MEMBERS, limits=USUAL) for name in MEMBERS)
+    with hung_process() as silent:
+        async with running(claimant), running(judge):
+            await give_up_during_check(claimant, judge, silent)
+            claimant.locate("b", judge.bound)
+            await until(judge.handler.ups, within_s=1)
+
+
+async def test_a_kept_result_admits_no_copy_once_the_original_is_back(pki):
+    original, judge, copy = (make(pki, name, MEMBERS, limits=USUAL) for name in "aba")
+    with hung_process() as silent:
+        async with running(original), running(judge), running(copy):
+            await give_up_during_check(copy, judge, silent)
+            introduce(original, judge)
+            await linked(original, judge)
+            copy.locate("b", judge.bound)
+            await until(lambda: is_told_to_stop(copy) or copy.handler.ups())
+            assert incarnations(judge) == [original.local.incarnation]
+
+
+async def test_checks_are_bounded_and_a_kept_result_expires(pki, monkeypatch):
+    monkeypatch.setattr(duplicates, "CHECKS_MAX", 1)
+    monkeypatch.setattr(duplicates, "RESULT_KEPT_S", 2)
+    first, judge, second = (make(pki, name, MEMBERS, limits=USUAL) for name in "aba")
+    with hung_process() as silent:
+        async with running(first), running(judge), running(second):
+            await give_up_during_check(first, judge, silent)
+            introduce(second, judge)
+            await linked(second, judge)
+            assert judge.links.counters["ACCEPT_LIMIT"]
 
 
 async def test_the_successor_of_a_hung_process_is_admitted_after_one_ping_timeout(pki):
@@ -147,4 +229,4 @@ async def test_a_refused_copy_whose_program_keeps_running_leaves_its_peers_for_g
         await linked(copy, misled)
         copy.locate("b", judge.bound)
         await until(lambda: is_told_to_stop(copy))
-        assert not copy.links.connected() and copy.links.new_connection("b") is None
+        assert not copy.links.connected() and not copy.links.needs_connection("b")
