@@ -88,6 +88,7 @@ STEPS = [
         ignores=[*PAGES, *TESTS],
     ),
     part("store-tests", "test the store and its hosts on the real clock", ignores=NOTES),
+    part("cold-start", "start 32 nodes at once on one CPU", "-n 0", ignores=[*PAGES, *SIMULATOR, *CHECKERS]),
     part("gateway-tests", "test gateways and hooks on the real clock", ignores=NOTES),
     part("tool-tests", "test the commands, the page and the shipped files on the real clock"),
     part("example-tests", "test the examples on the real clock", ignores=NOTES),

@@ -24,6 +24,7 @@ SEEDS = "jepsen_like/sim/test_pinned_seeds.py"
 ON_ANY_CLOCK = {
     "false-alarms": [f"{SEEDS}::test_a_seed_that_raised_a_false_alarm_passes"],
     "pinned-seeds": [SEEDS],
+    "cold-start": ["integration/test_cold_start.py"],
     "podman": ["places/test_image.py"],
     "releases": ["released/"],
     "systemd": ["systemd/"],
