@@ -5,7 +5,6 @@ from contextlib import closing, suppress
 
 import pytest
 
-from raftstore.config.timings import DISTANT
 from raftstore.errors import RaftstoreError
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
@@ -13,13 +12,26 @@ from raftstore.testing.waiting import until
 NODES = 32
 VOTERS = 5
 START_MAX_S = 300
+# The leader gets a 32nd of the CPU, which is too little for the usual timing. No key changes the links' timeouts.
+TIMING = {
+    "heartbeat_interval_ms": 500,
+    "election_timeout_min_ms": 6_000,
+    "election_timeout_max_ms": 10_000,
+    "lease_ttl_ms": 40_000,
+    "op_timeout_ms": 10_000,
+}
 
 pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(4 * START_MAX_S)]
 
 
 class CrowdedCluster(LocalProcesses):
-    def enter(self, node_id):
-        return ["taskset", "--cpu-list", str(max(os.sched_getaffinity(0)))]
+    def start_together(self):
+        for node_id in self.node_ids:
+            self.start(node_id)
+            self.freeze(node_id)
+            for thread in os.listdir(f"/proc/{self.processes[node_id].pid}/task"):
+                os.sched_setaffinity(int(thread), {max(os.sched_getaffinity(0))})
+        self.thaw(*self.node_ids)
 
     async def has_bootstrapped(self):
         async with self.client(self.node_ids[0]) as client:
@@ -38,14 +50,13 @@ class CrowdedCluster(LocalProcesses):
 
 async def test_a_large_cluster_bootstraps_and_returns_after_a_power_failure():
     nodes = {f"vpn-{n}": {} if n <= VOTERS else {"role": "learner"} for n in range(1, NODES + 1)}
-    # The leader gets too little of the CPU for the default election timeout. No timing changes the links' timeouts.
-    with closing(CrowdedCluster(nodes, timing=dict(DISTANT.keys))) as cluster:
-        cluster.start(*nodes)
+    with closing(CrowdedCluster(nodes, timing=TIMING)) as cluster:
+        cluster.start_together()
         await until(cluster.has_bootstrapped, within_s=START_MAX_S, poll_s=1)
         await until(cluster.is_ready_and_connected, within_s=START_MAX_S, poll_s=1)
 
         cluster.kill(*nodes)
-        cluster.start(*nodes)
+        cluster.start_together()
         await until(cluster.is_ready_and_connected, within_s=START_MAX_S, poll_s=1)
         async with cluster.client(f"vpn-{NODES}") as client:
             assert await client.create("alice")
