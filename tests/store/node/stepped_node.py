@@ -20,7 +20,7 @@ class SteppedNode:
         self.rig = ReplicaRig()
         self.rig.configure(level=level)
         self.requests = REQUESTS
-        self.core = SimpleNamespace(why_not_taken=lambda: None)
+        self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica)
         self.gateway = AttachedGateway()
         self.turns = SessionTurns()
         self.server = SimpleNamespace(resumes_every_arrival=lambda: True)

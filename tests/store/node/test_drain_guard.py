@@ -161,6 +161,23 @@ async def test_a_drain_that_waits_for_fetches_ends_immediately(anchor, end):
     assert not node.is_drained()
 
 
+@pytest.mark.parametrize("awaited", ["a fetch", "a thaw"])
+async def test_a_forced_drain_stops_waiting_when_the_last_successor_is_lost(awaited):
+    node = Gateways(HEALTHY, HEALTHY, UNABLE)
+    if awaited == "a fetch":
+        node.gateway.steering = Steering(None, lambda session: True, fetch_timeout_s=3_600)
+    else:
+        await node.execute(node.requests.make(ops.freeze, ("a", 1, "DRAIN", "vpn-2")))
+    stay = len(NAMES) if awaited == "a fetch" else 1
+    running = asyncio.create_task(node.drain.run(node.requests, None, force=True))
+    await until(lambda: (node.drain.progress() or {}).get("remaining") == stay)
+    node.dead = {"vpn-2", "vpn-3"}
+    await until(running.done)
+    progress = await running
+    assert progress["failed"] == stay and "no other node can take sessions" in progress["last_problem"]
+    assert node.is_drained()
+
+
 async def test_a_node_without_a_gateway_is_drained_again_after_a_drain_was_undone_immediately():
     node = Gateways(None, None, None)
     progress, _ = await asyncio.gather(node.drain.run(node.requests, None), node.drain.undo(node.requests))

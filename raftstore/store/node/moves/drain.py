@@ -36,6 +36,7 @@ from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 from raftstore.store.ownership.records import FROZEN, SessionRecord
+from raftstore.store.ownership.ungated import may_serve
 from raftstore.types import Reason
 
 # How many times a drain tries to move a session that keeps changing, or whose target does, before counting it as
@@ -51,6 +52,7 @@ CHANGED_MEANWHILE = (Reason.VERSION_MISMATCH, Reason.OWNERSHIP_CONFLICT, Reason.
 ENDED = (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
 END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left
 UNDONE = "the drain was undone"
+NO_SUCCESSOR = "no other node can take sessions now"
 HOW_TO_FORCE = "Fix that first, or drain it anyway with --force (`force` in the API)"
 
 
@@ -124,7 +126,7 @@ class Drain(DrainBase):
         if refusal := why_not_taken(node.core):  # Otherwise the missing majority would look like a missing target.
             raise refusal
         if not successors(node, without=node.node_id).weights:
-            raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
+            raise Rejected(Reason.NODE_NOT_LIVE, detail=NO_SUCCESSOR)
         self._is_forced = force
         self._lacks_successor = None
         if why := self._why_no_fit_successor():
@@ -202,6 +204,27 @@ class Drain(DrainBase):
     def _check_not_aborted(self) -> None:
         if why := self._why_aborted():
             raise Unavailable(Reason.CHANGE_REFUSED, why)
+
+    def _why_waiting_is_futile(self) -> str | None:
+        """Return why no node would come for the sessions, or None. This ends the waits of a forced drain too."""
+        node = self._node
+        if not any(map(node.is_node_live, node.machine.nodes)):
+            return NO_SUCCESSOR
+        # Without a majority, nobody can record the successor's death. Once this node's lease is over, it serves nobody.
+        if self._is_stopping and not node.core.lease.is_held and not node.core.raft.sees_majority():
+            return f"{node.node_id} has lost the majority"
+        anchor = node.gateway.steering.anchor
+        holder = None if anchor is None else owner_of(node, anchor)
+        if holder is not None and self._waits_for_operator(holder):
+            return f"{holder} holds {anchor} and is gone. Run `raftstore status`"
+        return None
+
+    def _waits_for_operator(self, node_id: str) -> bool:
+        """Return whether that node is gone, and no other one will take over from it automatically."""
+        core = self._node.core
+        if node_id not in core.replica.gone:
+            return False
+        return core.config.takeover != "auto" or may_serve(self._node.machine, node_id)
 
     async def _roll_back(self, progress: DrainProgress, why: str) -> None:
         """Accept clients again. If none has left, the drain had no effect and is refused."""
@@ -292,7 +315,8 @@ class Drain(DrainBase):
             left = await self._await_fetches(progress, left)
         if left and not progress["failed"]:
             holder = owner_of(self._node, anchor) or "nobody"
-            why = self._why_aborted() or f"{holder} holds {anchor} but has not fetched this session; see its status"
+            unfetched = f"{holder} holds {anchor} but has not fetched this session; see its status"
+            why = self._why_aborted() or self._why_waiting_is_futile() or unfetched
             progress["last_problem"] = f"{left[0]}: {why}"
         progress["failed"] += len(left)
         progress["remaining"] -= len(left)
@@ -312,7 +336,7 @@ class Drain(DrainBase):
                 progress["remaining"] -= len(mine) - len(records)
                 mine = [record.session_id for record in records]
             is_awaited = any(node.gateway.steering.is_fetched(to_session(record)) for record in records)
-            if not is_awaited or self._why_aborted():
+            if not is_awaited or self._why_aborted() or self._why_waiting_is_futile():
                 break
             await asyncio.sleep(FETCH_POLL_S)
         return mine
@@ -348,7 +372,7 @@ class Drain(DrainBase):
                 break
             target = self._successors().preferred_node(session_id)
             if target is None:
-                raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
+                raise Rejected(Reason.NODE_NOT_LIVE, detail=NO_SUCCESSOR)
             try:
                 if tries_left < MOVE_TRIES - 1 or not self._bulk.is_possible:
                     await migrate(self._node, self._requests, session_id, record.state_version, target, "DRAIN", None)
@@ -380,7 +404,7 @@ class Drain(DrainBase):
         """Return the session as soon as it is not frozen, or None if this node no longer owns it.
 
         A frozen session is resumed here, is transferred, or thaws when its freeze timeout expires. Raises if the drain
-        is aborted.
+        is aborted, or if no node is left to take the session.
         """
         node = self._node
         wait_s = int(node.machine.params["freeze_timeout_ms"]) / 1_000 + THAW_GRACE_S
@@ -395,6 +419,8 @@ class Drain(DrainBase):
                 if free and unclaimed_session(node, session_id):
                     await resume_unclaimed(node, self._requests, session_id)
                     continue
+            if why := self._why_waiting_is_futile():
+                raise Rejected(Reason.NODE_NOT_LIVE, detail=why)
             await asyncio.sleep(THAW_POLL_S)
         raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
 
