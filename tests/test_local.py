@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import tempfile
@@ -111,3 +112,20 @@ async def test_on_entry_each_node_knows_that_the_others_have_joined(monkeypatch:
     monkeypatch.setattr("raftstore.local.LocalNode", JoinsInTurn)
     async with local_cluster(3):
         assert [len(node.status()["nodes"]) for node in nodes.values()] == [3, 3, 3]
+
+
+@pytest.mark.parametrize(("short_lease_ms", "remaining_ms"), [(0, [200, 2_000, 4_000]), (500, [100, 400])])
+async def test_a_node_whose_lease_is_nearly_spent_is_not_ready_yet(
+    monkeypatch: pytest.MonkeyPatch, short_lease_ms: int, remaining_ms: list[int]
+) -> None:
+    unread = iter(remaining_ms)
+
+    async def status(node_id: str) -> dict[str, object]:
+        timing = {"lease_ttl_ms": 6_000, "short_lease_ms": short_lease_ms}
+        return {"ready": True, "lease_remaining_ms": next(unread), "timing": timing}
+
+    with contextlib.closing(LocalProcesses(1)) as cluster:
+        monkeypatch.setattr(cluster, "status", status)
+        monkeypatch.setattr(cluster, "is_running", lambda node_id: True)
+        await cluster.wait_ready("vpn-1")
+    assert list(unread) == []

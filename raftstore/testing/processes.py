@@ -24,6 +24,7 @@ from raftstore.testing.waiting import WaitFailed, until
 
 READY_WAIT_S = 30.0
 CALL_TIMEOUT_S = 12.0  # longer than a node takes to bootstrap a cluster, or to say why it cannot
+FRESH_LEASE_SHARE = 0.625  # how much of its lease a ready node must have left. A healthy one keeps two thirds.
 POLL_S = 0.05
 LOG_SHOWN_CHARS = 3_000
 
@@ -227,9 +228,12 @@ class LocalProcesses(ProcessCluster):
         return None
 
     async def wait_ready(self, *node_ids: str) -> None:
-        """Wait until these nodes can serve. Raises NodeFailed if one exits or takes longer than READY_WAIT_S."""
+        """Wait until these nodes can serve, with enough of their lease left to renew it in time.
+
+        Raises NodeFailed if one exits or takes longer than READY_WAIT_S.
+        """
         for node_id in node_ids:
-            await self._wait_for_status(node_id, lambda status: bool(status.get("ready")), "was not ready")
+            await self._wait_for_status(node_id, _stays_ready, "was not ready")
 
     async def _wait_for_status(self, node_id: str, holds: Callable[[Status], bool], otherwise: str) -> None:
         async def is_satisfied(node_id: str) -> bool:
@@ -255,3 +259,13 @@ class LocalProcesses(ProcessCluster):
             return await until(ready_leader, within_s=READY_WAIT_S, poll_s=POLL_S)
         except WaitFailed:
             raise self._failed(f"no node was leader of a majority after {READY_WAIT_S:g} s", *self.node_ids) from None
+
+
+def _stays_ready(status: Status) -> bool:
+    """A lease counts from its request. If a fault has delayed that, the node may be ready for only milliseconds."""
+    if not status.get("ready"):
+        return False
+    if "timing" not in status:  # An earlier release does not report the length of its lease.
+        return True
+    lease_ms = status["timing"]["short_lease_ms"] or status["timing"]["lease_ttl_ms"]
+    return status["lease_remaining_ms"] > FRESH_LEASE_SHARE * lease_ms

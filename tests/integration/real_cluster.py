@@ -31,7 +31,6 @@ from tests.support import prepared
 from tests.support.effort import SMALL_STORAGE
 
 STOP_TIMEOUT_S = 15.0
-FRESH_LEASE_MS = 750  # Healthy nodes keep two thirds of their lease, and the shortest that a test sets is 1,200 ms.
 VERIFY_EVERY_S = 0.1  # Every poll rereads all audit files from the start.
 SETTINGS = {
     "cluster": "itest",
@@ -108,19 +107,6 @@ class RealCluster(LocalProcesses):
 
         self.start(*self.node_ids)
         asyncio.run(begin())
-
-    async def wait_ready(self, *node_ids: str) -> None:
-        """Wait until these nodes serve, with enough of their lease left to renew it in time.
-
-        A lease counts from when it was requested. If a fault has delayed the request, the node may be ready for only a
-        few milliseconds, and then refuses until its next renewal.
-        """
-
-        def stays_ready(status: dict[str, Any]) -> bool:
-            return status["ready"] and status["lease_remaining_ms"] > FRESH_LEASE_MS
-
-        for node_id in node_ids:
-            await self._wait_for_status(node_id, stays_ready, "was not ready with a fresh lease")
 
     def pid(self, node_id: str) -> int:
         return self.processes[node_id].pid
