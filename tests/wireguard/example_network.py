@@ -120,11 +120,11 @@ class ExampleNetwork:
     def _received_bytes(self) -> int:
         return int(sh(self.client, "wg show wg0 transfer").split()[1])
 
-    def connect(self, dials: str = VIRTUAL_IP) -> None:
+    def connect(self, dials: str = VIRTUAL_IP, addresses: tuple[str, ...] = CLIENT) -> None:
         """Bring the client's tunnel up."""
         device = make_device(self.client)
         self._stack.callback(device.remove)
-        lines = ["[Interface]", f"PrivateKey = {self._private_key}", f"Address = {', '.join(CLIENT)}"]
+        lines = ["[Interface]", f"PrivateKey = {self._private_key}", f"Address = {', '.join(addresses)}"]
         lines += ["[Peer]", f"PublicKey = {SERVER}", f"Endpoint = {dials}:{PORT}"]
         device.connect("\n".join([*lines, f"AllowedIPs = {', '.join(SERVERS.values())}", "PersistentKeepalive = 25"]))
 

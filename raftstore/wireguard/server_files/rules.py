@@ -17,13 +17,13 @@ from raftstore.wireguard.server_files.nat import DELETES, adds_source_nat
 
 _FIREWALL = re.compile(r"\b(ip6?tables|nft|ufw|firewall-cmd)\b")
 _OTHER_FILE = re.compile(r"\bnft (-f|--file)\b|tables-restore\b|^((ba)?sh|source) |^\S+\.(sh|bash|py)( |$)")
+_FORWARDS = re.compile(r"\b(dnat|redirect)\b|--add-forward-port", re.IGNORECASE)
+_LOCAL_TARGET_PORT = re.compile(r"(?:\bto(?:-ports?|-destination)?[ =]:?|\btoport=)(\d{1,5})(?![\w.:])")
 _EFFECTS = {
     re.compile(r"\b(drop|reject|deny)\b", re.IGNORECASE): (
         "denies packets. The gateways will allow them until you add this rule to each gateway's firewall"
     ),
-    re.compile(r"\b(dnat|redirect)\b|--add-forward-port", re.IGNORECASE): (
-        "forwards a port. That stops working until you add this rule to each gateway's firewall"
-    ),
+    _FORWARDS: ("forwards a port. That stops working until you add this rule to each gateway's firewall"),
     re.compile(r"\bTCPMSS\b|\bmaxseg\b"): (
         "clamps the TCP MSS. That stops working until you add this rule to each gateway's firewall"
     ),
@@ -31,6 +31,10 @@ _EFFECTS = {
         "may exempt packets from NAT. With `masquerade`, the gateways translate those too"
     ),
 }
+_SECOND_PORT = (
+    "gives WireGuard a second port. Translate that port at the router instead. With this rule on each gateway, its "
+    'clients lose about 15 seconds at every failover. See "A second port" in the manual'
+)
 _OTHER_NAT = (
     "does not apply to client traffic leaving the tunnel, so `masquerade` does not replace it. That NAT stops until "
     "you add this rule to each gateway's firewall"
@@ -50,7 +54,7 @@ def changes_for_packets(server: Server) -> Iterator[Note]:
     if server.wg_easy_line is not None:
         yield Note(server.wg_easy_line, _WG_EASY_FIREWALL)
     for command in server.commands:
-        if effect := _effect(command):
+        if effect := _effect(command, server.port):
             yield Note(command.line, f"`{shown(command.text)}` {effect}.")
     if nat_rules := [
         command for command in server.commands if command.is_nat and len(command.text) <= COMMAND_CHARS_MAX
@@ -74,7 +78,7 @@ def newly_translated_interfaces(server: Server, interfaces: Iterable[str]) -> It
         )
 
 
-def _effect(command: Command) -> str | None:
+def _effect(command: Command, port: int | None) -> str | None:
     text = command.text
     if len(text) > COMMAND_CHARS_MAX:
         return "is too long to analyze. If it denies or forwards packets, add its rules to each gateway"
@@ -85,6 +89,8 @@ def _effect(command: Command) -> str | None:
     if not command.is_nat:
         if adds_source_nat(text):
             return _OTHER_NAT
+        if _FORWARDS.search(text) and str(port) in _LOCAL_TARGET_PORT.findall(text):
+            return _SECOND_PORT
         return next((effect for sign, effect in _EFFECTS.items() if sign.search(text)), None)
     effects = []
     if source := _FIXED_SOURCE.search(text):

@@ -125,6 +125,13 @@ def changes(commands, peers=None):
         ("ufw route deny in on %i", "denies packets"),
         ("iptables -P FORWARD DROP", "denies packets"),
         ("iptables -t nat -A PREROUTING -p tcp --dport 80 -j DNAT --to 192.0.2.2", "forwards a port"),
+        (
+            "iptables -t nat -A PREROUTING -p udp --dport 443 -j REDIRECT --to-ports 51820",
+            "gives WireGuard a second port",
+        ),
+        ("iptables -t nat -A PREROUTING -p udp --dport 53 -j REDIRECT --to-ports 5353", "forwards a port"),
+        ("nft add rule ip nat pre udp dport 53 dnat to :51820", "gives WireGuard a second port"),
+        ("firewall-cmd --add-forward-port=port=443:proto=udp:toport=51820", "gives WireGuard a second port"),
         ("iptables -t mangle -A FORWARD -p tcp -j TCPMSS --clamp-mss-to-pmtu", "clamps the TCP MSS"),
         (f"{NAT} -d 10.0.0.0/8 -j RETURN", "may exempt packets from NAT"),
         (f"{NAT} ! -d 10.0.0.0/8 -j MASQUERADE", "translates only some packets"),
