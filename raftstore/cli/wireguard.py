@@ -254,7 +254,7 @@ def list_(target: Target, expired: bool) -> None:
     \b
       connected   It had a handshake in the last three minutes.
       idle        It has connected before, and its gateway is ready for it.
-      never_seen  Its gateway is ready for it, but it has never connected.
+      never_seen  Its gateway is ready for it, but knows of no connection. `disable` can erase that record.
       waiting     It has no gateway yet.
       refused     Its gateway cannot serve it. The reason is shown.
       disabled    No gateway serves it.
