@@ -24,7 +24,8 @@ PAGES = 'severity="page"'
 PAGE_WITHIN_S = 40
 UNANSWERED_PAGE_WITHIN_S = 90
 DEPARTED_COUNT_S = 60  # How long a gateway counts departed clients as unanswered.
-LONGEST_WAIT_S = 320  # of any rule
+LONGEST_WAIT_S = 320  # of any rule but that for drains
+FORGOTTEN_DRAIN_S = 1_200
 SCRAPES = 8  # of each case. More would only cost time.
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
 GATEWAY = {
@@ -43,6 +44,7 @@ NEW_METRICS = re.compile(r"raftstore_(ready|draining|gateway_|virtual_ip|session
 AWAY = None  # used instead of the changes to a node's status
 ALONE = {"quorum": False, "role": "candidate", "ready": False, "lease_remaining_ms": 0}
 NEW = ALONE | {"role": "new", "cluster_id": "", "peers": [], "nodes": [], "fitness": "unable"}
+WITNESS = {"is_witness": True, "ready": False, "lease_remaining_ms": 0}
 UNABLE = {"fitness": "unable", "trouble": "it is broken", "warnings": ["it goes on"]}
 FAILS_PROBE = UNABLE | {"fitness": "doubtful", "probed": PASSING | {"forwarding": "fails"}}
 FORWARDING_CLOSED = {"probed": PASSING | {"forwarding": "closed"}}
@@ -99,6 +101,11 @@ def gateways(real):
 def changed(statuses, changes):
     pairs = zip(statuses.items(), changes, strict=True)
     return {name: Unanswered("away") if change is AWAY else status | change for (name, status), change in pairs}
+
+
+def with_drained(statuses, *drained):
+    leases = [lease | {"draining": lease["node"] in drained} for lease in statuses["vpn-1"]["nodes"]]
+    return changed(statuses, [{"nodes": leases} | ({"ready": False} if name in drained else {}) for name in statuses])
 
 
 def pages_of(views):
@@ -242,6 +249,35 @@ def test_the_metrics_report_trials_of_the_virtual_ip(gateways, home, away):
     assert f"raftstore_virtual_ip_away {away}.0" in pages["vpn-1"]
     assert "raftstore_virtual_ip_tried_gateways 2.0" in pages["vpn-1"]
     assert "raftstore_virtual_ip_" not in pages["vpn-2"]
+
+
+@pytest.mark.parametrize(
+    ("third", "duration_s", "has_standby"),
+    [
+        ("witness", FORGOTTEN_DRAIN_S, False),
+        ("witness", LONGEST_WAIT_S, False),
+        ("no gateway", FORGOTTEN_DRAIN_S, False),
+        ("gateway", FORGOTTEN_DRAIN_S, True),
+    ],
+)
+def test_a_drain_of_the_last_standby_is_a_ticket_if_it_lasts(tmp_path, real, gateways, third, duration_s, has_standby):
+    if third != "gateway":
+        gateways["vpn-3"] = real["vpn-3"] | (WITNESS if third == "witness" else {})
+    views = with_drained(gateways, "vpn-2")
+    assert causes_in(views) == (set() if has_standby else {"no_standby"})
+    alerts = [] if has_standby or duration_s < FORGOTTEN_DRAIN_S else ["ticket no_standby vpn-2"]
+    recorded(tmp_path, gateways, views, duration_s).assert_raised(alerts, by="severity,cause,instance")
+
+
+def test_a_standby_that_only_prometheus_misses_still_counts(tmp_path, gateways):
+    views = changed(with_drained(gateways, "vpn-2"), ({}, {}, AWAY))
+    recorded(tmp_path, gateways, views, FORGOTTEN_DRAIN_S).assert_raised(["RaftstoreSilent"])
+
+
+@pytest.mark.parametrize(("kind", "alerts"), [({}, ["RaftstoreNoStandby"]), ({"strategy": "sticky", "peers": []}, [])])
+def test_drained_nodes_without_gateways_are_a_ticket_unless_they_are_sticky(tmp_path, real, kind, alerts):
+    before = changed(real, (kind, kind, kind))
+    recorded(tmp_path, before, with_drained(before, "vpn-2", "vpn-3"), FORGOTTEN_DRAIN_S).assert_raised(alerts)
 
 
 def test_unserved_sessions_are_a_ticket(tmp_path, real):

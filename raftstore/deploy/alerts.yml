@@ -27,6 +27,9 @@ groups:
               "node", "$1", "peer", "(.+)"
             )
           )
+      - record: raftstore:possible_owner
+        # The gateways of a cluster, or all its nodes if it has none.
+        expr: '(raftstore:node and on (job, instance) raftstore_gateway_fitness) or on (job, cluster) raftstore:node'
 
       # Nodes up to 0.3.0 export only the counts of their events. The next three rules derive times and severities.
       - record: raftstore:counting_node
@@ -177,7 +180,7 @@ groups:
         labels: { severity: page, cause: sessions_wait }
         annotations:
           summary: '{{ $value }} sessions are waiting for {{ $labels.owner }}, which has no lease'
-          description: 'Start it, or run `raftstore failover --from {{ $labels.owner }}`. If it has no gate, stop its VPN first.'
+          description: 'Start it, or run `raftstore failover --from {{ $labels.owner }}`. If it has no gate, stop its VPN first. If the others are drained, run `raftstore undrain --node NODE`.'
       - alert: RaftstoreStickyNodeLost
         # A sticky node has no peers. A drained one had no sessions when it stopped.
         expr: >-
@@ -347,6 +350,21 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} is running but not serving'
           description: '`raftstore status` says why.'
+      - alert: RaftstoreNoStandby
+        # Maintenance drains a node for minutes. A sticky node has no peers, and never has a standby.
+        expr: >-
+          raftstore:possible_owner and on (job, instance) raftstore_draining == 1
+          and on (job, instance) raftstore_peer_connected
+          unless on (job, cluster) count by (job, cluster) (
+            (raftstore:possible_owner or raftstore:unscraped) and on (job, instance) last_over_time(raftstore_ready[1d]) == 1
+            unless on (job, instance) raftstore_draining == 1
+            or raftstore:earlier_release
+          ) > 1
+        for: 15m
+        labels: { severity: ticket, cause: no_standby }
+        annotations:
+          summary: '{{ $labels.cluster }} has no standby, because {{ $labels.instance }} is drained'
+          description: 'A drained node takes nothing over. When its maintenance is done, run `raftstore undrain --node NODE`.'
       - alert: RaftstoreNoLease
         expr: 'raftstore_lease_remaining_seconds == 0 unless on (job, instance) raftstore_witness == 1'
         for: 30s

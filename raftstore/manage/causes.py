@@ -19,8 +19,8 @@ class Condition(IntEnum):
     NO_QUORUM = 3
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
-    """There is a majority, but a node, gateway or link has a problem, clients get no answers, sessions wait, or a
-    certificate is due."""
+    """There is a majority, but a node, gateway or link has a problem, clients get no answers, sessions wait, a drain
+    leaves no standby, or a certificate is due."""
 
 
 class Cause(StrEnum):
@@ -74,6 +74,8 @@ class Cause(StrEnum):
     """A node cannot admit the group that `worker_group` names, so its workers cannot connect."""
     CERTIFICATE_DUE = auto()
     """The certificate of a node, or its CA, is due for renewal."""
+    NO_STANDBY = auto()
+    """A node is drained, and no other one is left that could take over."""
 
 
 _ERRORS = {Cause.TWO_CLUSTERS, Cause.TWO_HOLDERS, Cause.NO_NODE_ANSWERS, Cause.HISTORIES_DIFFER}

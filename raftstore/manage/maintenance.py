@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 
 from raftstore.client import Client
-from raftstore.errors import InvalidArgument, Rejected, Unavailable
+from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import current_map, was_removed
+from raftstore.manage.drained_nodes import drained_survivors
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
 from raftstore.members import why_level_too_low
 from raftstore.protocol import ops
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer, UndrainAnswer
-from raftstore.system.wording import counted, sessions_wait
+from raftstore.system.wording import counted, sessions_wait, undrain_first
 from raftstore.types import Reason
 
 POLL_S = 0.2
@@ -110,13 +112,22 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
             await _wait_for_lease_expiry(client, owner)
         try:
             async with reporting(progress, remaining):
-                return await client.failover_all(owner)
+                return await _explained(client, await client.failover_all(owner))
         except InvalidArgument:
             # The cluster forgets a removed node once nothing of it is left, and then no longer knows its id.
             if not await was_removed(cluster, client, await current_map(client, progress), owner):
                 raise
         progress(f"{owner} is not a member, and any sessions that it had were already taken over.")
         return {"outcome": "taken over", "taken": {}, "refused": 0, "last_problem": None}
+
+
+async def _explained(client: Client, done: FailoverAnswer) -> FailoverAnswer:
+    """Add the reason that nodes up to 0.6.0 omit. In a rolling upgrade, the drained node is the one that is older."""
+    if done["refused"] and done["last_problem"] is None:
+        with suppress(RaftstoreError):  # The result stands without its reason.
+            if drained := drained_survivors(await client.status()):
+                done["last_problem"] = undrain_first(drained)
+    return done
 
 
 async def _wait_for_lease_expiry(client: Client, owner: str) -> None:

@@ -19,6 +19,7 @@ from raftstore.manage.verdict import (
     due_certificates,
     duplicate_nodes,
     may_drop_packets,
+    missing_standby,
     not_rejoined,
     verdict,
 )
@@ -70,6 +71,7 @@ def remarks(views: Views) -> list[str]:
         notes.append(_first(statuses.values(), lambda status: _about_missing_majority(status, statuses)))
     lesser = (*duplicate_nodes(views), *at_removed_nodes(views), *due_certificates(views))
     notes += [str(problem) for problem in lesser if problem.sentence != worst.sentence]
+    notes += [str(problem) for problem in missing_standby(views) if problem.command != worst.command]
     notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]
     notes += [f"{difference}." for difference in about_differences(statuses)]
     notes += [note for note in remarks_on_machines(statuses) if not _repeats_verdict(note, worst.sentence)]

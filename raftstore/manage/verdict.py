@@ -13,6 +13,7 @@ from typing import NamedTuple
 from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.cluster import OPERATOR
+from raftstore.manage.drained_nodes import drained_standbys, drained_survivors
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.links import about_missing_links
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
@@ -41,7 +42,7 @@ from raftstore.manage.views import (
 )
 from raftstore.status import LeaseStatus, ProbeStep, Status
 from raftstore.system.shell import shell_command
-from raftstore.system.wording import counted, sessions_wait, stop_vpn_first
+from raftstore.system.wording import are_drained, counted, sessions_wait, stop_vpn_first
 
 # Clients can be connected to a gateway that fails these steps of the probe, and still reach nothing.
 STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
@@ -124,6 +125,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
         has_gateway = "clients" in status  # It rebinds its clients automatically, or has disconnected them on purpose.
         if not has_gateway and (unserved := about_unserved(name, status)):
             yield Problem(Cause.SESSIONS_UNSERVED, unserved)
+    yield from missing_standby(views)
     yield from due_certificates(views)
 
 
@@ -363,7 +365,7 @@ def at_removed_nodes(views: Views) -> list[Problem]:
     if best is None or not best["quorum"] or not best.get("members") or is_sticky(best):
         return []
     removed = [lease for lease in best["nodes"] if lease["node"] not in best["members"]]
-    return [_needs_failover(lease, "was removed") for lease in removed if lease["sessions"]]
+    return [_needs_failover(lease, "was removed", best) for lease in removed if lease["sessions"]]
 
 
 def _node_problems(views: Views) -> Iterator[Problem]:
@@ -379,6 +381,16 @@ def _node_problems(views: Views) -> Iterator[Problem]:
             yield Problem(Cause.NODE_NOT_READY, too_old)
         else:
             yield _about_node(row, views)
+
+
+def missing_standby(views: Views) -> Iterator[Problem]:
+    """Yield a problem if a drain leaves no node that could take over."""
+    if drained := drained_standbys(views):
+        yield Problem(Cause.NO_STANDBY, f"No standby is left, because {are_drained(drained)}", _undrain(drained[0]))
+
+
+def _undrain(node_id: str) -> str:
+    return f"raftstore undrain --node {node_id}"
 
 
 def _about_old_release(name: str, views: Views) -> str:
@@ -405,7 +417,9 @@ def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
 def _about_node(row: Row, views: Views) -> Problem:
     """Explain why this node does not serve, in a cluster that has a majority."""
     view = views[row.node]
-    lease = lease_of(best_of(views), row.node)
+    best = best_of(views)
+    assert best is not None
+    lease = lease_of(best, row.node)
     start = f"raftstore run --node {row.node}"
     if row.state == NOT_STARTED:
         return Problem(Cause.NODE_AWAY, f"{row.node} was added and never started. Run this on its machine", start)
@@ -419,7 +433,7 @@ def _about_node(row: Row, views: Views) -> Problem:
     if lease is None or not lease["sessions"]:
         sentences = (about_working_vpn(views), f"{row.node} is gone", "Start it again")
         return Problem(Cause.NODE_AWAY, ". ".join(filter(None, sentences)))
-    return _needs_failover(lease, "is gone")
+    return _needs_failover(lease, "is gone", best)
 
 
 def about_working_vpn(views: Views) -> str:
@@ -443,9 +457,12 @@ def about_working_vpn(views: Views) -> str:
     return ""
 
 
-def _needs_failover(lease: LeaseStatus, fate: str) -> Problem:
+def _needs_failover(lease: LeaseStatus, fate: str, best: Status) -> Problem:
     node_id = lease["node"]
     sentence = f"{node_id} {fate}; {sessions_wait(lease['sessions'])}"
+    if drained := drained_survivors(best):
+        sentence += f". No node can take over, because {are_drained(drained)}"
+        return Problem(Cause.SESSIONS_WAIT, sentence, _undrain(drained[0]))
     if "is_ungated" not in lease:
         sentence += f". {stop_vpn_first(node_id)} Then run"
     elif lease["is_ungated"]:

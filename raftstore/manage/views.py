@@ -178,7 +178,8 @@ def _state_by_others(best: Status | None, lease: LeaseStatus | None, peer: PeerS
     if best is None or not best["quorum"] or is_sticky(best):
         return NO_ANSWER
     if peer is not None and peer.get("connected") and (lease is None or lease["live"]):
-        return SERVES  # Perhaps only its API is unreachable from here, as with a Unix socket on another machine.
+        # Perhaps only its API is unreachable from here, as with a Unix socket on another machine.
+        return DRAINING if lease is not None and lease.get("draining") else SERVES
     if lease is None and peer is not None and not peer.get("voter", True):
         return NOT_STARTED  # It has neither a lease nor a vote. A witness has a vote, and nothing else.
     return GONE

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 
 def counted(count: int, singular: str, plural: str | None = None) -> str:
     """Return a phrase such as "1 session" or "2 sessions". Pass `plural` if adding an s is not enough."""
@@ -16,6 +18,17 @@ def sessions_wait(count: int) -> str:
 def stop_vpn_first(node_id: str) -> str:
     """The warning to add when suggesting a failover for a node that may not have a gate."""
     return f"If {node_id} is a gateway without a gate, stop its VPN first."
+
+
+def are_drained(node_ids: Sequence[str]) -> str:
+    """Return "A and B are drained", with the verb in agreement."""
+    return f"{' and '.join(node_ids)} {'is' if len(node_ids) == 1 else 'are'} drained"
+
+
+def undrain_first(node_ids: Sequence[str]) -> str:
+    """Explain a failover that was refused because only these drained nodes are up."""
+    advice = f"Run `raftstore undrain --node {node_ids[0]}`, and try again"
+    return f"no node can take sessions, because {are_drained(node_ids)}. {advice}"
 
 
 def byte_size(count: int | None) -> str:

@@ -263,6 +263,14 @@ def test_failover_reports_how_many_sessions_each_node_took(cluster: FakeCluster)
     assert (result.exit_code, expected in result.stderr) == (1, True)
 
 
+def test_failover_names_undrain_even_if_an_earlier_release_gives_no_reason(cluster: FakeCluster) -> None:
+    for node in cluster.nodes.values():
+        node.taken_over |= {"taken": {}, "refused": 2, "last_problem": None}
+        node.extra_status = {"nodes": [{"node": "vpn-1", "live": True, "draining": True}]}
+    result = cluster.run("failover", "--from", "vpn-3")
+    assert (result.exit_code, "`raftstore undrain --node vpn-1`" in result.stderr) == (1, True), result.output
+
+
 def test_failover_waits_for_the_lease_to_expire(cluster: FakeCluster) -> None:
     """The lost node may act until then. If it renews its lease, it is not lost, and its sessions stay."""
     node = cluster.nodes["vpn-1"]

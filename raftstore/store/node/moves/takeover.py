@@ -43,6 +43,7 @@ from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.store.ownership.ungated import may_serve
+from raftstore.system.wording import undrain_first
 from raftstore.types import Reason
 
 STALLED_TAKEOVER_S = 1.0  # When no session has been taken for this long, any node takes what is left.
@@ -138,7 +139,16 @@ class Takeovers:
         owners = Counter(record.owner for one in sessions if (record := self._node.machine.sessions.get(one)))
         refused = sum(living(self._node, one, gone) is not None for one in sessions)
         del owners[gone]
+        if refused and (drained := self._drained_survivors()):
+            self._last_problem = undrain_first(drained)
         return {"taken": dict(sorted(owners.items())), "refused": refused, "last_problem": self._last_problem}
+
+    def _drained_survivors(self) -> list[str]:
+        """Return the drained nodes that are up, unless another node can take sessions."""
+        if successors(self._node).weights:
+            return []
+        nodes = self._node.machine.nodes
+        return sorted(node_id for node_id, record in nodes.items() if record.draining and not self.is_gone(node_id))
 
     def _left(self, gone: str) -> int:
         """Return how many sessions are waiting for a new owner."""
