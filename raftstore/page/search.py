@@ -24,11 +24,15 @@ class Search:
     """One search. `10.8.0.1` is also part of `10.8.0.12`, whereas `10.8.0.1/32` is only that address."""
 
     def __init__(self, typed: str) -> None:
-        self._text = folded(typed)
+        text = folded(typed)
+        self._words = text.split()
         self._address: str | None = None  # in the spelling in which addresses are stored
         with suppress(ValueError):
-            self._address = str(ip_interface(self._text.strip("[]")).ip)
+            self._address = str(ip_interface(text.strip("[]")).ip)
 
     def finds(self, texts: tuple[str, ...], addresses: tuple[str, ...]) -> bool:
-        """Whether it is one of these addresses in any spelling, or part of one of them or of one of these texts."""
-        return self._address in addresses or any(self._text in folded(text) for text in (*texts, *addresses))
+        """Whether it is one of these addresses in any spelling, or one address or text contains all of its words."""
+        return self._address in addresses or any(self._is_in(folded(text)) for text in (*texts, *addresses))
+
+    def _is_in(self, text: str) -> bool:
+        return all(word in text for word in self._words)

@@ -77,7 +77,9 @@ def test_a_client_without_a_session_is_starting_at_first_and_then_waits(cluster,
 
 
 def test_the_search_finds_labels_and_addresses_as_people_type_them(cluster, serve):
-    with_clients(cluster, {"bob": "Bob\u2019s\u00a0iPhone", "m": "Mu\u0308ller", "z": "Zo\u00eb's"})
+    with_clients(
+        cluster, {"bob": "Bob\u2019s\u00a0iPhone", "m": "Mu\u0308ller", "z": "Zo\u00eb's", "marketing-laptop-1": None}
+    )
     node = cluster.nodes["vpn-1"]
     entry = ClientEntry(KEY, ("10.8.0.20", "fd00::8:a"), KEY).pack()
     node.shared_table = Table(2, {**node.shared_table.entries, CLIENTS + "six": entry})
@@ -86,6 +88,7 @@ def test_the_search_finds_labels_and_addresses_as_people_type_them(cluster, serv
     for name, searches in {
         "bob": ("bob's iphone", "10.8.0.2/32"),
         "m": ("M\u00fcller", "muller"),
+        "marketing-laptop-1": ("marketing laptop", "Laptop marketing"),
         "z": ("zoe\u0308\u2019s",),
         "six": ("fd00::8:a/128", "FD00:0:0:0:0:0:0008:000A", "[fd00::8:a]"),
     }.items():
