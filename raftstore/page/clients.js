@@ -55,7 +55,7 @@ async function select(changes) {
   Object.assign(selection, changes);
   const asked = query();
   try {
-    const { clients } = await (await fetch("clients?" + asked)).json();
+    const { clients } = await (await read("clients?" + asked)).json();
     if (asked !== query()) return;
     shownFind = $("find").value.trim();
     showClients(clients);

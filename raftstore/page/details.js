@@ -5,7 +5,7 @@ async function explain(id, isNew = true) {
   opened = id;
   let answer, found;
   try {
-    answer = await (await fetch("session?id=" + encodeURIComponent(id))).text();
+    answer = await (await read("session?id=" + encodeURIComponent(id))).text();
     found = JSON.parse(answer);
   } catch {
     return; // The next state poll reports the problem.

@@ -1,6 +1,8 @@
 // Sends the changes of `raftstore page --manage`, and switches their controls off while they cannot work. The server
 // checks all input.
-const ANSWER_MS = 15000; // how long to wait for the answer to a change that may cut off its own connection
+const ANSWER_MS = 15000; // After this long, a change is overdue, or its outcome is unknown if it cuts off its own connection.
+const NO_ANSWER = { outcome: "unknown", message: "outcome unknown: raftstore page did not answer. The operation may have happened." };
+const OVERDUE = "The change has no answer yet, and may have happened. Keep this tab open, because the answer may still arrive.";
 const AWAY = ["gone", "no answer", "no member", "no quorum", "not started", "stopped"]; // states of gateways
 const OLD_TAB = "This tab belongs to an earlier run of raftstore page. Open the URL that the running one has printed.";
 const QUESTIONS = {
@@ -34,20 +36,29 @@ function showControls(why = whyNoChanges) {
   showNewKey();
 }
 
-// A tunnel that has stopped breaks no connection, so without `waitMs` the request may wait forever.
-async function send(order, waitMs) {
+// The request is never aborted, because its answer may hold the only copy of a key.
+async function send(order) {
   try {
     // With the page's own referrer policy, some browsers would hide the origin, which the server needs.
     const request = { method: "POST", headers: { "Content-Type": "application/json" }, referrerPolicy: "same-origin" };
-    const signal = waitMs ? AbortSignal.timeout(waitMs) : null;
-    const answer = await fetch("change", { ...request, signal, body: JSON.stringify(order) });
+    const answer = await fetch("change", { ...request, body: JSON.stringify(order) });
     if (answer.status === 404) return { outcome: "failed", message: `${OLD_TAB} Nothing was changed.` };
     const result = await answer.json();
     if (result.expires_ms) result.message += ` It expires on ${zonedDate(result.expires_ms)}.`;
     return result;
   } catch {
-    return { outcome: "unknown", message: "outcome unknown: raftstore page did not answer. The operation may have happened." };
+    return NO_ANSWER;
   }
+}
+
+// For a change that may stop the operator's own tunnel, and whose answer holds no key.
+const sendOrGiveUp = (order) => Promise.race([send(order), new Promise((end) => setTimeout(() => end(NO_ANSWER), ANSWER_MS))]);
+
+async function sendAndWait(order) {
+  const notice = setTimeout(() => (frontDialog() ? showProblem(frontDialog(), OVERDUE) : report(OVERDUE, true)), ANSWER_MS);
+  const result = await send(order);
+  clearTimeout(notice);
+  return result;
 }
 
 function setChanging(is) {
@@ -72,7 +83,7 @@ async function change(orders, cutsOff = false) {
   let order, result;
   for (order of orders) {
     const isCutOff = cutsOff && ["disable", "remove"].includes(order.action);
-    result = await send(order, isCutOff ? ANSWER_MS : null);
+    result = await (isCutOff ? sendOrGiveUp(order) : sendAndWait(order));
     messages.push(result.outcome === "unknown" ? aboutUnknown(order, result.message, isCutOff) : result.message);
     if (result.outcome !== "done") break;
     if (order.action === "update") noteSaved();

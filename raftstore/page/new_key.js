@@ -38,7 +38,7 @@ async function commitKey() {
   problem.textContent = "";
   showNewKey();
   $("download").focus({ preventScroll: true });
-  const result = await send({ action: "commit-key", name: key.name, ticket: key.ticket }, ANSWER_MS);
+  const result = await sendOrGiveUp({ action: "commit-key", name: key.name, ticket: key.ticket });
   ask();
   if (newKey !== key) return;
   key.stage = result.outcome === "failed" ? before : result.outcome; // A failure does not undo an earlier attempt.

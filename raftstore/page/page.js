@@ -1,6 +1,8 @@
 // Polls `raftstore page` and shows the result. Text from the cluster is only ever set as text, because clients choose
 // their session ids.
 const ASK_EVERY_MS = 2000;
+const STALE_MS = 12000; // Without an answer for this long, the page withdraws its verdict.
+const READ_MAX_MS = 45000; // Only then is a read given up, because the server may be waiting for a name server.
 
 let shown = null, shownFind = "";
 
@@ -84,18 +86,38 @@ function lose(sentence, advice) {
   showControls(`${sentence} ${advice}`);
 }
 
+function loseConnection() {
+  const risk = `This page is out of date, and the ${shown?.clients ? "VPN" : "cluster"} may be down.`;
+  lose("The connection is lost.", `${risk} If raftstore page has ended, start it again, and open the URL that it prints.`);
+}
+
+// An outage may take the operator's own tunnel with it. That breaks no connection, so only silence shows it.
+let staleTimer = 0;
+function expectAnswer() {
+  clearTimeout(staleTimer);
+  staleTimer = setTimeout(() => {
+    staleTimer = 0;
+    if (document.hidden) lose("This page is paused.", "It asks the nodes only while it is visible.");
+    else loseConnection();
+  }, STALE_MS);
+}
+
+const read = (path) => fetch(path, { signal: AbortSignal.timeout(READ_MAX_MS) });
+
 let timer = 0;
 async function ask() {
   clearTimeout(timer);
+  if (!staleTimer) expectAnswer();
   const asked = query();
   try {
-    const answer = await fetch("state?" + asked);
+    const answer = await read("state?" + asked);
     const state = answer.status === 404 ? null : await answer.json();
+    expectAnswer();
     if (!state) lose("This URL is no longer valid.", OLD_TAB);
     else if (state.problem) lose("The nodes cannot be queried.", state.problem);
     else if (asked === query()) { shownFind = $("find").value.trim(); show(state); showClients(state.clients); }
   } catch {
-    lose("The connection is lost.", "Start raftstore page again, and open the URL that it prints.");
+    loseConnection();
   }
   clearTimeout(timer);
   if (!document.hidden) timer = setTimeout(ask, ASK_EVERY_MS);

@@ -14,6 +14,27 @@ from tests.page.rig import change
 pytestmark = pytest.mark.real_clock
 
 ASKS_BEFORE_LEAVING = "!dispatchEvent(new Event('beforeunload', { cancelable: true }))"
+# After one more poll, requests hang until `reconnect()`. `skip(ms)` runs the timers that are due by then.
+OUTAGE = """{
+  const realFetch = fetch, timers = new Map(), back = Promise.withResolvers();
+  let now = 0, last = 1e6;
+  for (let id = setTimeout(() => {}); id > 0; id--) clearTimeout(id);
+  globalThis.setTimeout = (run, ms) => { timers.set(++last, { run, at: now + ms }); return last; };
+  globalThis.clearTimeout = (id) => timers.delete(id);
+  AbortSignal.timeout = (ms) => {
+    const controller = new AbortController();
+    setTimeout(() => controller.abort(), ms);
+    return controller.signal;
+  };
+  globalThis.skip = (ms) => {
+    for (const end = now + ms; now <= end; now += 100) {
+      for (const [id, { run, at }] of timers) if (at <= now && timers.delete(id)) run();
+    }
+  };
+  globalThis.reconnect = back.resolve;
+  const hang = (...request) => back.promise.then(() => realFetch(...request));
+  ask().then(() => { globalThis.fetch = hang; });
+}"""
 
 
 def reported(page, words):
@@ -108,6 +129,35 @@ def test_an_outage_is_red_and_offers_no_change(gateways, managed, page):
     page.ask("ask()")
     page.until(f"$('sentence').textContent === 'The VPN is down.' && {offered} === 0")
     assert page.ask(colour) != before
+
+
+def test_silence_makes_the_page_stale_and_aborts_no_change(managed, page):
+    page.open(managed)
+    page.click("#add")
+    page.fill("#edit-name", "alice")
+    page.ask(OUTAGE)
+    page.click("#save")
+    page.ask("skip(15000)")
+    assert page.text("#sentence") == "The connection is lost."
+    assert "the VPN may be down" in page.text("#advice") and page.ask("$('add').disabled && !$('stale').hidden")
+    assert "Keep this tab open" in page.text("#edit .problem")
+    page.ask("skip(600000), reconnect()")
+    page.until("$('file').open && !$('add').disabled && $('stale').hidden")
+    assert value(page.text("#configuration"), "PrivateKey")
+
+
+def test_a_hidden_tab_gives_no_old_verdict(address, page):
+    def hide(is_hidden):
+        page.ask(f"void Object.defineProperty(document, 'hidden', {{ value: {is_hidden:d}, configurable: true }})")
+        page.ask("document.dispatchEvent(new Event('visibilitychange')), skip(15000)")
+
+    page.open(address)
+    page.until("document.title === 'The cluster serves.'")
+    page.ask(OUTAGE)
+    hide(True)
+    assert page.ask("document.title") == "This page is paused."
+    hide(False)
+    assert page.ask("document.title") == "The connection is lost."
 
 
 def test_an_old_tab_knows_that_it_has_changed_nothing(managed, page):

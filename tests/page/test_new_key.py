@@ -18,15 +18,14 @@ OWN = "You are logged in through"
 
 # The request arrives, but its answer does not. The test ends the wait with `giveUp()`.
 DROP_ANSWERS = """{
-  const realFetch = fetch, wait = new AbortController();
-  AbortSignal.timeout = () => wait.signal;
+  const realFetch = fetch, realTimeout = setTimeout;
+  let endWait;
+  globalThis.setTimeout = (run, ms) => (ms === ANSWER_MS ? void (endWait = run) : realTimeout(run, ms));
   globalThis.fetch = async (url, request) => {
-    const answer = await realFetch(url, { ...request, signal: null });
+    const answer = await realFetch(url, request);
     if (url !== "change") return answer;
-    return new Promise((_, reject) => {
-      request.signal.addEventListener("abort", reject);
-      globalThis.giveUp = () => { globalThis.fetch = realFetch; AbortSignal.timeout = () => null; wait.abort(); };
-    });
+    globalThis.giveUp = () => { globalThis.fetch = realFetch; endWait(); };
+    return new Promise(() => {});
   };
 }"""
 
