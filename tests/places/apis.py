@@ -27,6 +27,7 @@ class MockApi:
     def __init__(self, stack, host, address):
         self.calls = []
         self.is_hanging = False
+        self.lost = {}  # by the end of a path: its next request takes effect, and gets "silence" or a "close"
         self._closing = threading.Event()
         self._timers = []
         api = self
@@ -38,7 +39,10 @@ class MockApi:
                     api._closing.wait()
                     return
                 status, kind, text = api.answer(self.command, self.path, self.headers["Authorization"], body)
-                if api._closing.is_set():
+                loss = api.lost.pop(self.path.rpartition("/")[2], None)
+                if loss == "silence":
+                    api._closing.wait()
+                if loss or api._closing.is_set():
                     return
                 self.send_response(status)
                 self.send_header("Content-Type", kind)
@@ -93,6 +97,7 @@ class Ec2(MockApi):
         self._apply = apply
         self.expired = set()  # keys
         self.forbidden = set()  # actions
+        self.default_route = {"gatewayId": "igw-1"}
         self.silent = set()  # actions that get no answer
         self.elastic_ip = PUBLIC
         self.associated = None  # the interface with the Elastic IP
@@ -132,7 +137,8 @@ class Ec2(MockApi):
             case {"Action": "DescribeSubnets", "SubnetId.1": subnet}:
                 result = xml(subnetSet=xml(item=xml(cidrBlock=subnet)))
             case {"Action": "DescribeRouteTables"}:
-                routes = "".join(xml(item=xml(destinationCidrBlock=to)) for to in ("0.0.0.0/0", "10.8.0.0/24"))
+                routes = xml(item=xml(destinationCidrBlock="0.0.0.0/0", **self.default_route))
+                routes += xml(item=xml(destinationCidrBlock="10.8.0.0/24"))
                 result = xml(routeTableSet=xml(item=xml(vpcId="vpc-1", routeSet=routes)))
             case _:
                 return self._error(400, "InvalidParameterValue")

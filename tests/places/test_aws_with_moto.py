@@ -54,11 +54,10 @@ class Account:
         made = self.call("create_network_interface", SubnetId=self.subnet, PrivateIpAddress=address)["NetworkInterface"]
         return made["NetworkInterfaceId"], Interface(made["MacAddress"], address)
 
-    def make_subnet_public(self):
+    def add_default_route(self):
         gateway = self.call("create_internet_gateway")["InternetGateway"]["InternetGatewayId"]
         self.call("attach_internet_gateway", InternetGatewayId=gateway, VpcId=self.vpc)
         self.call("create_route", RouteTableId=self.tables[0], DestinationCidrBlock="0.0.0.0/0", GatewayId=gateway)
-        self.call("associate_route_table", RouteTableId=self.tables[0], SubnetId=self.subnet)
 
     def interface_of(self, elastic_ip):
         [found] = self.call("describe_addresses", AllocationIds=[elastic_ip["AllocationId"]])["Addresses"]
@@ -97,7 +96,9 @@ def run(account, bare_host, tmp_path):
 def test_the_elastic_ip_and_the_routes_move_only_with_the_right_settings(account, run):
     right = {"address": account.ours["PublicIp"], "ALLOCATION_ID": account.ours["AllocationId"]}
     assert "no route to an internet gateway" in run(".check", **right)
-    account.make_subnet_public()
+    account.call("associate_route_table", RouteTableId=account.tables[0], SubnetId=account.subnet)
+    assert "no route to an internet gateway" in run(".check", **right)  # The routes for RANGES are no way out.
+    account.add_default_route()
     assert run(".check", **right) == ""
     assert "set ALLOCATION_ID" in run(".check", address=right["address"])
     for suffix in (".check", ""):

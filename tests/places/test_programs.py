@@ -11,6 +11,17 @@ pytestmark = pytest.mark.real_clock
 OURS, THEIRS = Interface("02:00:00:00:00:01", "10.0.1.11"), Interface("02:00:00:00:00:02", "10.0.1.12")
 SECRET = "aB3d" * 16
 SECONDARY = {"address": "10.0.1.10", "ALLOCATION_ID": ""}
+SLOW_NAME_SERVER = """
+import socket, time
+
+def answer(host, *rest, real=socket.getaddrinfo):
+    time.sleep(5.5)
+    with open(__file__ + ".log", "a") as log:
+        print(host, file=log)
+    return real("127.0.0.1", *rest)
+
+socket.getaddrinfo = answer
+"""
 
 
 @pytest.fixture
@@ -27,6 +38,13 @@ def named_address(bare_host, tmp_path):
     (tmp_path / "hosts").write_text("11.0.0.1 ours.test\n11.0.0.2 other.test\n127.0.1.1 inside.test\n")
     bare_host.run("mount", "--bind", str(tmp_path / "hosts"), "/etc/hosts")
     return "11.0.0.1"
+
+
+@pytest.fixture
+def slow_names(tmp_path):
+    """The environment of a program whose lookups take longer than its timeouts."""
+    (tmp_path / "sitecustomize.py").write_text(SLOW_NAME_SERVER)
+    return {"PYTHONPATH": str(tmp_path)}
 
 
 @pytest.fixture
@@ -51,6 +69,30 @@ def test_the_check_of_aws_changes_nothing_and_finds_a_missing_permission(aws):
     assert all(call.startswith("Describe") for call in api.calls)
     api.forbidden.add("ReplaceRoute")
     assert "UnauthorizedOperation" in run(".check")
+
+
+@pytest.mark.parametrize(
+    ("route", "is_public"),
+    [
+        ({"gatewayId": "vpce-1"}, True),  # a firewall
+        ({"gatewayId": "igw-1", "state": "blackhole"}, False),
+        ({"gatewayId": "vgw-1"}, False),
+        ({"natGatewayId": "nat-1"}, False),
+        ({"transitGatewayId": "tgw-1"}, False),
+        ({"vpcPeeringConnectionId": "pcx-1"}, False),
+    ],
+)
+def test_the_check_of_aws_judges_a_subnet_by_its_default_route(aws, route, is_public):
+    api, run = aws
+    api.default_route = route
+    said = run(".check")
+    assert said == "" if is_public else "no route to an internet gateway" in said
+
+
+def test_aws_takes_over_despite_a_slow_name_server(aws, slow_names):
+    api, run = aws
+    assert run(**slow_names, AWS_ENDPOINT_URL="http://api.test:8000", ROUTE_TABLES="") == ""
+    assert api.associated == "eni-1"
 
 
 def test_aws_reports_a_silent_api(aws):
@@ -197,6 +239,20 @@ def test_hetzner_takes_over_despite_failing_reads_and_transient_errors(hetzner):
         (429, "rate_limit_exceeded"),
     ]
     assert (run(), api.server) == ("", 1)
+
+
+@pytest.mark.parametrize("lost", [{"0": "silence"}, {"assign": "silence"}, {"assign": "close"}], ids=str)
+def test_hetzner_takes_over_despite_lost_answers(hetzner, lost):
+    api, run = hetzner
+    api.lost = dict(lost)
+    assert (run(), api.server, api.lost) == ("", 1, {})
+
+
+def test_hetzner_waits_for_a_slow_name_server_only_once(hetzner, slow_names, tmp_path):
+    """A lookup for each request would use up the time that the gateway allows."""
+    _, run = hetzner
+    assert run(".check", **slow_names, HCLOUD_ENDPOINT="http://api.test:8000/v1") == ""
+    assert (tmp_path / "sitecustomize.py.log").read_text() == "api.test\n"
 
 
 def test_hetzner_gives_up_after_five_retries_and_at_once_on_other_errors(hetzner):
