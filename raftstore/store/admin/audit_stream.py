@@ -71,7 +71,9 @@ class AuditStream(Handlers):
             await response.prepare(request)
             if last is None or after < last:
                 await self._copy(reader, response, after, last)
-        except (ConnectionError, TimeoutError, Unavailable):  # The caller is gone or stalled, or the node stopped.
+        except TimeoutError:  # A regular end would wait for the stalled caller, and make the trail look complete.
+            reader.hang_up()
+        except (ConnectionError, Unavailable):  # The caller is gone, or the node stopped.
             response.force_close()  # The caller remembers the last number it received.
         finally:
             self._readers.remove(reader)

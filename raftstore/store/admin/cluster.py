@@ -17,7 +17,7 @@ from raftstore.protocol import ops
 from raftstore.status import FailoverAnswer, TransferAnswer
 from raftstore.store.admin import bodies, values
 from raftstore.store.admin.answers import answer
-from raftstore.store.admin.roles import asked
+from raftstore.store.admin.roles import asked, caller_of
 from raftstore.store.admin.routes import BYTES, REJECTED, UNKNOWN, ApiAnswer, Handlers, route
 from raftstore.store.admin.values import CONSISTENCY_OF_READ, Argument, checked
 from raftstore.store.node.intake.listing import Turns
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
 TABLE_PAGE = 256  # entries per response; about 360 KB with maximum-size values
-# How long a caller may take to download a snapshot. After that the response is cut short, and the file is incomplete.
-SNAPSHOT_MAX_S = 600.0
+# How long a caller may take to download one chunk of a snapshot. After that it is disconnected.
+SNAPSHOT_STALL_MAX_S = 600.0
 
 _MAP_IN_FORCE = ApiAnswer(200, "The cluster map now in effect.", bodies.MapAnswer)
 _MAP_EXAMPLE: bodies.ClusterMapJson = {
@@ -137,29 +137,31 @@ class ClusterHandlers(Handlers):
         "/v1/snapshot",
         OPERATOR,
         ApiAnswer(200, "A file for `raftstore snapshot restore`, as a stream.", media_type=BYTES),
-        description="Only one download runs at a time, and a slow caller is disconnected. Only the end of the file "
-        "proves that it is complete, so check it with `raftstore snapshot inspect`.",
+        description="Only one download runs at a time, and a stalled caller is disconnected. Only the end of the "
+        "file proves that it is complete, so check it with `raftstore snapshot inspect`.",
         takes={"consistency": CONSISTENCY_OF_READ},
         is_stream=True,
     )
     async def snapshot(self, request: web.Request, **options: str) -> web.StreamResponse:
         """Download a snapshot of the whole cluster state.
 
-        The snapshot uses memory until it has been read, so only one download runs at a time, for up to SNAPSHOT_MAX_S.
+        The snapshot uses memory until it has been read, so only one download runs at a time.
         """
         if self._snapshot_reader.locked():
             raise Unavailable(Reason.OVERLOADED, "another snapshot download is in progress; try again later")
         response = web.StreamResponse(headers={"Content-Type": BYTES})
+        caller = caller_of(request)
         pieces = self._node.snapshot(**options)
         try:
-            async with self._snapshot_reader, asyncio.timeout(SNAPSHOT_MAX_S), aclosing(pieces):
+            async with self._snapshot_reader, asyncio.timeout(SNAPSHOT_STALL_MAX_S) as stall, aclosing(pieces):
                 async for piece in pieces:
                     if not response.prepared:  # Not earlier, because the node may refuse the read.
                         await response.prepare(request)
                     await response.write(piece)
+                    stall.reschedule(asyncio.get_running_loop().time() + SNAPSHOT_STALL_MAX_S)
                     await self._turns.next()
         except (ConnectionError, TimeoutError):
-            response.force_close()  # the caller is gone or too slow; its file is incomplete
+            caller.hang_up()  # A regular end would wait for a stalled caller.
         return response
 
 
