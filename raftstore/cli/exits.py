@@ -17,6 +17,7 @@ import click
 
 from raftstore.cli.help import TaskGroup
 from raftstore.client import CertificateEnded, Forbidden, NoAnswer, Unreachable
+from raftstore.client.reading import NameUnresolved
 from raftstore.errors import (
     ChangeUnknown,
     ConfigError,
@@ -26,7 +27,14 @@ from raftstore.errors import (
     Rejected,
     Unavailable,
 )
-from raftstore.manage.errors import RENEW, DamagedBackupError, NoNodeAnswersError, ProcedureError, RefusedError
+from raftstore.manage.errors import (
+    CHECK_DNS,
+    RENEW,
+    DamagedBackupError,
+    NoNodeAnswersError,
+    ProcedureError,
+    RefusedError,
+)
 from raftstore.system.shell import shell_command
 from raftstore.types import Reason
 
@@ -138,7 +146,7 @@ def failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
         case Unreachable():
             body = {"outcome": "unreachable", "endpoint": problem.endpoint, "detail": problem.detail}
             start = "If the node is not running, start it with `raftstore run --node ID`"
-            advice = RENEW if isinstance(problem, CertificateEnded) else start
+            advice = {CertificateEnded: RENEW, NameUnresolved: CHECK_DNS}.get(type(problem), start)
             return Failure(_sentences(str(problem), "Nothing was sent", advice), ERROR, body)
         case _:
             outcome = "forbidden" if isinstance(problem, Forbidden) else "error"

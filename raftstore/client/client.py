@@ -15,13 +15,12 @@ import re
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from types import MappingProxyType
 from typing import Any, Self, cast
 from urllib.parse import quote
 
 import aiohttp
-from aiohttp.connector import Connection
 from yarl import URL
 
 from raftstore.client.reading import (
@@ -34,10 +33,12 @@ from raftstore.client.reading import (
     placed_from,
     raise_outcome,
 )
+from raftstore.client.streams import BACKUP_SILENCE_S, STREAM_SILENCE_S, Stream
+from raftstore.client.tcp_connector import NodeConnector, NodeResolver
 from raftstore.client.unix_connector import unix_connector
 from raftstore.compat import client as compat
 from raftstore.compat.loopback import accepts_plain
-from raftstore.errors import InvalidArgument
+from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.protocol.ops import (
     CREATES,
@@ -64,7 +65,6 @@ from raftstore.status import (
     TransferAnswer,
     UndrainAnswer,
 )
-from raftstore.system.shell import shell_command
 from raftstore.types import Binding, OpId, Session, SessionState, Table
 
 TIMEOUT_S = 10.0
@@ -75,7 +75,10 @@ AFTER_MOST_NAMES = "~"  # A page of the table that starts here is short.
 # The most pages that one `read_table` fetches before it raises RequestFailed. 64 are enough unless the table changes in
 # the meantime.
 TABLE_PAGES_MAX = 1_000
-LINE_BYTES_MAX = 1 << 20  # the longest audit event
+# A node may still count a follower's previous stream against its limits. So a refused follower tries this many times to
+# reconnect, and then raises NoAnswer.
+REOPEN_TRIES = 3
+REOPEN_PAUSE_S = 1.0
 ANSWER_MARGIN_S = 1.0  # at its deadline the node returns "unknown" with an op id, so wait a little longer
 
 QUERY_CHARS_MAX = 1_024  # per parameter. No valid one is this long, and the node would reject the request.
@@ -97,7 +100,10 @@ class Client(SessionOps):
     `endpoint` is "unix:PATH" or "https://HOST:PORT". The latter needs `tls`, a client context with a certificate from
     the cluster's CA (`raftstore cert client` writes one).
 
-    Each call times out after `timeout_s` seconds, or later if its own `timeout_ms` is longer. `events` has no timeout.
+    Each call times out after `timeout_s` seconds, or later if its own `timeout_ms` is longer. The first lookup of a
+    host name may add 30 seconds. If a later one is slow or fails, the last known address is used. `events`,
+    `audit_piece` and `snapshot` time out only on silence: after `timeout_s`, but at least 10 seconds (`snapshot`: 60).
+
     Pass `node_id` if you know it: error messages then name the node, and with `tls`, requests are never sent to a
     different node. Nor are they sent to a node whose certificate is in `revoked`, the list that `read_revoked` returns.
 
@@ -126,6 +132,7 @@ class Client(SessionOps):
             raise InvalidArgument("endpoint", "must be unix:PATH, or https://HOST:PORT with a TLS context")
         self._base = "http://raftstore" if endpoint.startswith("unix:") else endpoint.rstrip("/")
         self._http: aiohttp.ClientSession | None = None
+        self._resolver = NodeResolver(endpoint, timeout_s)
         self._turns = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 
     async def __aenter__(self) -> Self:
@@ -359,10 +366,29 @@ class Client(SessionOps):
         return cast(IsolateAnswer, await self._json("POST", "/v1/debug/isolate", {"peers": list(peers)}))
 
     async def events(self, after: int = 0, *, follow: bool = True) -> AsyncIterator[dict[str, Any]]:
-        """The audit events after number `after`. With `follow`, keep waiting for new ones."""
-        async with self._stream("/v1/audit", {"after": str(after), "follow": "1" if follow else "0"}) as lines:
-            async for line in lines:
-                yield _object(line)
+        """The audit events after number `after`. With `follow`, keep waiting for new ones.
+
+        A quiet trail looks like a dead connection, so a follower reconnects after each silence, and continues after its
+        last event. It raises NoAnswer if that fails.
+        """
+        tries_left: int | None = None  # until the first stream is open
+        while True:
+            try:
+                async with self._stream("/v1/audit", {"after": str(after), "follow": "1" if follow else "0"}) as stream:
+                    tries_left = REOPEN_TRIES
+                    with suppress(TimeoutError) if follow else nullcontext():
+                        while line := await stream.line():
+                            event = _object(line)
+                            after = event.get("number", after)
+                            yield event
+                        return
+            except (Unreachable, Unavailable) as problem:
+                if tries_left is None:
+                    raise
+                tries_left -= 1
+                if not tries_left:
+                    raise NoAnswer(self.endpoint, f"cannot resume: {problem}", may_have_happened=False) from None
+                await asyncio.sleep(REOPEN_PAUSE_S)
 
     async def audit_files(self) -> dict[str, int]:
         """The names of the node's audit files and their sizes. Archived files end in ".gz"."""
@@ -373,10 +399,8 @@ class Client(SessionOps):
 
     async def audit_piece(self, name: str, offset: int) -> bytes:
         """A raw chunk of an audit file on the node's disk. It is empty past the end of the file."""
-        status, raw = await self._exchange("GET", f"/v1/audit/files/{quote(name, safe='')}", query={"offset": offset})
-        if status != 200:
-            raise_outcome(self.endpoint, status, self._checked(status, raw))
-        return raw
+        async with self._stream(f"/v1/audit/files/{quote(name, safe='')}", {"offset": offset}) as stream:
+            return await stream.whole(ANSWER_BYTES_MAX)
 
     async def audit_head(self) -> str:
         """The newest chain head in the node's audit files, as a line signed by the node. It is not verified."""
@@ -387,8 +411,8 @@ class Client(SessionOps):
 
         With `consistency="local"` the node reads its local copy, which may be stale.
         """
-        async with self._stream("/v1/snapshot", {"consistency": consistency}) as content:
-            async for piece in content.iter_any():
+        async with self._stream("/v1/snapshot", {"consistency": consistency}, BACKUP_SILENCE_S) as stream:
+            while piece := await stream.piece():
                 yield piece
 
     # ---- deprecated
@@ -399,17 +423,21 @@ class Client(SessionOps):
     # ---- transport
 
     @asynccontextmanager
-    async def _stream(self, path: str, query: _Query) -> AsyncIterator[aiohttp.StreamReader]:
-        """The body of a streaming response, which has no overall timeout."""
+    async def _stream(self, path: str, query: _Query, silence_s: float = STREAM_SILENCE_S) -> AsyncIterator[Stream]:
+        """The body of a streaming response, which has a limit on silence instead of an overall timeout."""
+        silence_s = max(silence_s, self._timeout_s)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
+        await self._resolver.prepare()
         try:
-            async with self._session_for_http().get(
-                self._url(path, query), timeout=timeout, read_bufsize=LINE_BYTES_MAX
-            ) as response:
+            url = self._url(path, query)
+            async with asyncio.timeout(silence_s):
+                response = await self._session_for_http().get(url, timeout=timeout, allow_redirects=False)
+            async with response:
+                stream = Stream(response.content, silence_s)
                 if response.status != 200:
-                    body = _object(await response.content.read(ANSWER_BYTES_MAX))
+                    body = self._checked(response.status, await stream.whole(ANSWER_BYTES_MAX))
                     raise_outcome(self.endpoint, response.status, body)
-                yield response.content
+                yield stream
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as problem:
             raise self._problem(problem) from None
 
@@ -434,6 +462,7 @@ class Client(SessionOps):
             total_s = max(total_s, timeout_ms / 1000 + ANSWER_MARGIN_S)
         url = self._url(path, query)
         payload = None if body is None else _payload(body)
+        await self._resolver.prepare()
         async with self._turn(total_s) as left_s:
             timeout = aiohttp.ClientTimeout(total=left_s, sock_connect=min(CONNECT_TIMEOUT_S, left_s))
             try:
@@ -492,7 +521,7 @@ class Client(SessionOps):
             elif self._tls is None:
                 connector = unix_connector(self.endpoint[5:])
             else:
-                connector = _NodeConnector(self.endpoint, self._node_id, self._tls, self._revoked)
+                connector = NodeConnector(self.endpoint, self._node_id, self._tls, self._revoked, self._resolver)
             self._http = aiohttp.ClientSession(connector=connector, auto_decompress=False)
         return self._http
 
@@ -527,41 +556,6 @@ class Client(SessionOps):
                 if self._tls is not None:  # With TLS 1.3 the node checks a certificate after the client has connected.
                     detail += " (if the node rejected your certificate, its log has the reason)"
                 return NoAnswer(self.endpoint, detail, may_have_happened=changes)
-
-
-class _NodeConnector(aiohttp.TCPConnector):
-    """Connects only to the expected node, even if another listens at its address. Without `node_id`, any node.
-
-    Every node has a certificate from the cluster's CA, so without this check, one stolen certificate could impersonate
-    all nodes. Once revoked, it cannot even impersonate its own node.
-    """
-
-    def __init__(self, endpoint: str, node_id: str, tls: ssl.SSLContext, revoked: Mapping[str, float]) -> None:
-        super().__init__(ssl=tls, limit=0)
-        self._endpoint = endpoint
-        self._node_id = node_id
-        self._revoked = revoked
-
-    async def connect(self, *args: Any, **more: Any) -> Connection:
-        """Return a connection, before anything is sent on it."""
-        from raftstore.store.transport import tls  # Already imported by whoever created the TLS context.
-
-        connection = await super().connect(*args, **more)
-        transport = connection.transport
-        shown = None if transport is None else transport.get_extra_info("ssl_object")
-        found = tls.peer_node_id(shown)
-        who = "no node" if found is None else found.name
-        if self._node_id not in ("", who):
-            problem = f"{who} answers there instead of {self._node_id} (check its address)"
-        elif tls.is_revoked(shown, who, self._revoked):
-            renewal = shell_command("raftstore cert renew", who)
-            problem = f"the certificate of {who} is revoked ('{renewal}' issues a new one)"
-        else:
-            return connection
-        if transport is not None:
-            transport.abort()  # `close` alone would wait for the other side.
-        connection.close()
-        raise Unreachable(self._endpoint, problem)
 
 
 def _check(field: Field, value: object) -> None:

@@ -41,6 +41,10 @@ class CertificateEnded(Unreachable):
     """The node's certificate has expired, so nothing was sent."""
 
 
+class NameUnresolved(Unreachable):
+    """The node's host name does not resolve, so nothing was sent. The node itself may be running."""
+
+
 class NoAnswer(RaftstoreError):  # noqa: N818 - an outcome, not a failure
     """The request was sent, but then the connection broke or the call timed out.
 

@@ -37,7 +37,6 @@ from raftstore.wireguard.server_files.reading import read_server_file
 
 TIMEOUT_S = 10.0
 SCAN_TIMEOUT_S = 120.0
-NAMES_SHARE = 0.3  # DNS gets at most this share of the time, because all other checks wait for it.
 
 
 def examine(
@@ -55,9 +54,9 @@ def examine(
     """Examine this machine for the node `node_id`, or for the nodes of `config` that it seems to be.
 
     `gated_devices` are the devices of `--gate`, and `has_gate` is false for `--no-gate`. This blocks for about
-    `timeout_s` seconds at most. Any check that has not finished by then is reported as unchecked. Raises ConfigError if
-    `config` has no such node. Without `needs_others`, another node that does not resolve or answer yet is not a
-    problem.
+    `timeout_s` seconds at most, after up to 30 for the name server. Any check that has not finished by then is reported
+    as unchecked. Raises ConfigError if `config` has no such node. Without `needs_others`, another node that does not
+    resolve or answer yet is not a problem.
 
     `replacing` is the file of a plain WireGuard server that still runs here. The machine is then checked as it will be
     once that server has stopped and the virtual IP has been removed from its interface.
@@ -70,9 +69,9 @@ def examine(
     server = None if replacing is None else read_server_file(replacing)
     if server is not None and config.wireguard is None:
         raise ConfigError(f"{config.source} has no [wireguard] table, so its nodes cannot replace a WireGuard server.")
-    end_s = time.monotonic() + timeout_s
     own: tuple[NodeConfig, ...] = () if node_id is None else (config.node(node_id),)
-    names = ResolvedNames(config, timeout_s * NAMES_SHARE)
+    names = ResolvedNames(config)
+    end_s = time.monotonic() + timeout_s
     checks = [
         Check("address", Verdict.WARNING, f"{clash.key}: {clash.problem}", clash.remedy)
         for clash in clashes_in(config.wireguard, config.nodes)

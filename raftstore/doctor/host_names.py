@@ -10,6 +10,7 @@ from raftstore.doctor.jobs import run_within
 from raftstore.doctor.report import Check, Verdict
 from raftstore.store.transport import own_address
 from raftstore.store.transport.sockets import Resolved, in_words, look_up
+from raftstore.system.lookups import NAME_SERVER_WAIT_S, NO_ANSWER
 
 NAME = "address"
 
@@ -17,7 +18,7 @@ NAME = "address"
 class ResolvedNames:
     """The IP addresses of all nodes, as this machine resolves them within `timeout_s` seconds."""
 
-    def __init__(self, config: ClusterConfig, timeout_s: float) -> None:
+    def __init__(self, config: ClusterConfig, timeout_s: float = NAME_SERVER_WAIT_S) -> None:
         named = [address for node in config.nodes for address in (node.peer, node.bind, node.api.address)]
         addresses = list(dict.fromkeys(address for address in named if address is not None))
         self._found: dict[Address, list[Resolved]] = {}
@@ -26,7 +27,9 @@ class ResolvedNames:
         for address, answer in zip(addresses, answers, strict=True):
             try:
                 self._found[address] = answer.result(timeout=0)
-            except OSError as problem:  # including TimeoutError
+            except TimeoutError:
+                self._problems[address] = NO_ANSWER
+            except OSError as problem:
                 self._problems[address] = in_words(problem)
 
     def resolved(self, address: Address) -> list[Resolved]:

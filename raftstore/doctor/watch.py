@@ -15,12 +15,13 @@ from dataclasses import replace
 from functools import partial
 
 from raftstore.config import ClusterConfig, WireguardTable
-from raftstore.doctor.examination import NAMES_SHARE, jobs_for, run_jobs
+from raftstore.doctor.examination import jobs_for, run_jobs
 from raftstore.doctor.host_names import ResolvedNames
 from raftstore.doctor.jobs import Job, count_unfinished
 from raftstore.doctor.report import Check, Verdict
 from raftstore.errors import ConfigError
 from raftstore.status import Objection
+from raftstore.system.threads import in_thread
 from raftstore.wireguard.kernel.changes import ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.inspection import is_port_in_use
 from raftstore.wireguard.kernel.notifications import Subject
@@ -84,7 +85,7 @@ def find_objections(
         own = (config.node(node_id),)
     except ConfigError as problem:
         return [Check("node", Verdict.PROBLEM, str(problem), "The node cannot restart until that is fixed.")]
-    names = ResolvedNames(config, TIMEOUT_S * NAMES_SHARE)
+    names = ResolvedNames(config)
     jobs = jobs_for(config, own, names, gated_devices, has_gate=has_gate, needs_others=False, timeout_s=TIMEOUT_S)
     jobs = [job for job in jobs if not job.shown_by]
     checks = run_jobs(jobs if kept is None else kept.reusing(jobs, config, names), TIMEOUT_S, TIMEOUT_S)
@@ -101,7 +102,7 @@ async def watch(find: Callable[[], list[Check]], report: Callable[[list[Objectio
         if count_unfinished() >= UNFINISHED_MAX:
             continue
         try:
-            found = await asyncio.to_thread(find)
+            found = await in_thread("raftstore-watch", find)  # A stop must not wait for the name server.
         except Exception as problem:  # No error may stop the gateway or the rounds.
             found = [Check("node", Verdict.WARNING, f"the machine cannot be examined: {problem!r}")]
         confirmed = [check for check in found if (check.name, check.verdict) in suspected]

@@ -22,17 +22,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from raftstore.client import CertificateEnded, Forbidden, Unreachable
+from raftstore.client.reading import NameUnresolved
 from raftstore.compat.config import PLAIN_TCP
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
-from raftstore.manage.errors import RENEW, NoNodeAnswersError, ProcedureError
+from raftstore.manage.errors import CHECK_DNS, RENEW, NoNodeAnswersError, ProcedureError
 from raftstore.manage.views import (
     EMBEDDED,
     NOT_IN_FILE,
     NobodyAtSocket,
     TimedOut,
     Unanswered,
+    Unresolved,
     View,
     is_lost_to_majority,
     lease_of,
@@ -199,6 +201,8 @@ class Cluster:
                 return await client.status()
         except Forbidden:
             raise  # The node is running, but our certificate is revoked.
+        except NameUnresolved as problem:
+            return Unresolved(problem.detail)
         except RaftstoreError as problem:
             reason = getattr(problem, "detail", "") or str(problem)
             if isinstance(problem.__cause__ or problem.__context__, TimeoutError):
@@ -268,6 +272,8 @@ class Cluster:
         reasons = [f"{name} ({unanswered.reason})" for name, unanswered in silent.items()]
         if any(unanswered.certificate_expired for unanswered in silent.values()):
             raise NoNodeAnswersError(reasons, RENEW)
+        if all(isinstance(unanswered, Unresolved) for unanswered in silent.values()):
+            raise NoNodeAnswersError(reasons, CHECK_DNS)
         advice = f"Start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
         lacks_socket = any(isinstance(unanswered, NobodyAtSocket) for unanswered in silent.values())
         raise NoNodeAnswersError(reasons, f"{advice}. {EMBEDDED}" if lacks_socket else advice)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftstore.errors import RaftstoreError
 
 RENEW = "Run `raftstore cert renew NODE...` on the machine with ca.key, and copy the new files to their nodes"
+CHECK_DNS = "Check this machine's name servers, and the host names in cluster.conf"
 
 
 class ProcedureError(RaftstoreError):

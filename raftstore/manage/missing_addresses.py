@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.manage.views import Views, answers
+from raftstore.system.lookups import host_name
 
 ACCEPT_WAIT_S = 1.0  # how long `raftstore status` waits for a connection to a member's peer address
 
@@ -18,10 +20,11 @@ ACCEPT_WAIT_S = 1.0  # how long `raftstore status` waits for a connection to a m
 async def about_missing_addresses(views: Views, config: ClusterConfig) -> list[str]:
     """Return a remark for each such member. A firewall may hide all peer addresses from here, which proves nothing."""
     suspects = [node for node in config.nodes if _may_lack_address(node, views)]
-    silent = await _not_accepting(suspects)
-    if len(silent) == len(suspects):  # Otherwise one of them has shown that peer addresses can be reached.
+    results = await _try_all(suspects)
+    silent = [node for node, accepts in zip(suspects, results, strict=True) if accepts is False]
+    if not any(results):  # Otherwise one of them has shown that peer addresses can be reached.
         others = [node for node in config.nodes if silent and node not in suspects]
-        if len(await _not_accepting(others)) == len(others):
+        if not any(await _try_all(others)):
             return []
     return [
         f"{node.id} is connected to its peers, but does not accept connections at {node.peer}. If its log says that it "
@@ -45,25 +48,20 @@ def _far_ends(node_id: str, views: Views) -> Iterator[str]:
                 yield address
 
 
-async def _not_accepting(nodes: list[NodeConfig]) -> list[NodeConfig]:
-    results = await asyncio.gather(*map(_accepts, nodes))
-    return [node for node, accepts in zip(nodes, results, strict=True) if not accepts]
+async def _try_all(nodes: list[NodeConfig]) -> list[bool | None]:
+    return await asyncio.gather(*map(_accepts, nodes))
 
 
-async def _accepts(node: NodeConfig) -> bool:
-    from raftstore.store.transport.sockets import Resolver, connect  # Most commands need none of the transport.
-
-    resolver = Resolver(ACCEPT_WAIT_S)
+async def _accepts(node: NodeConfig) -> bool | None:
+    """Return None if the node's name does not resolve here, which says nothing about the node."""
     try:
-        addresses = await resolver.resolve(node.peer)
+        addresses = [node.peer.host] if node.peer.ip else await host_name(node.peer.host).resolve()
     except OSError:
-        return False
-    finally:
-        resolver.close()
+        return None
     for address in addresses:
-        try:
-            (await connect(address, ACCEPT_WAIT_S)).close()
-        except OSError:
-            continue
-        return True
+        with suppress(OSError):  # including TimeoutError
+            async with asyncio.timeout(ACCEPT_WAIT_S):
+                _, writer = await asyncio.open_connection(address, node.peer.port)
+            writer.close()
+            return True
     return False

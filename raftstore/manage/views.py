@@ -41,6 +41,12 @@ class TimedOut(Unanswered):
     __slots__ = ()
 
 
+class Unresolved(Unanswered):
+    """The node's host name does not resolve here, which says nothing about the node."""
+
+    __slots__ = ()
+
+
 View = Status | Unanswered
 Views = Mapping[str, View]  # by node id, in the order of cluster.conf
 
@@ -126,6 +132,8 @@ def is_lost_to_majority(node_id: str, statuses: Collection[Status]) -> bool:
 
 def why_not_serving(name: str, view: View) -> str:
     """Why a node does not serve, or an empty string. A witness only votes, so it needs just a majority."""
+    if isinstance(view, Unresolved):
+        return f"{name} cannot be asked: {view.reason}"
     if isinstance(view, Unanswered):
         return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if isinstance(view, NobodyAtSocket) else "")
     if view.get("stopped"):

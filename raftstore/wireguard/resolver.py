@@ -16,12 +16,13 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from raftstore.config import Address
+from raftstore.system.lookups import NAME_SERVER_WAIT_S
 from raftstore.wireguard.kernel import state as kernel
 
 LOOKUPS_AT_ONCE = 64  # Other names wait their turn, and their last addresses stay in use.
 LOOKUP_EVERY_S = 10.0  # The minimum time from the end of one lookup of a name to the next.
 LOOKUPS_PER_S = 50  # started by `refresh`. With more names than fit in `LOOKUP_EVERY_S`, each waits longer.
-LOOKUP_WAIT_S = 2.0  # how long callers wait in total for the first lookup of a name, if they wait at all
+LOOKUP_WAIT_S = 2.0  # how long a gateway waits in total for the first lookup of a name, if it waits at all
 _WAIT_STEP_S = 0.01
 
 
@@ -76,17 +77,21 @@ class BackgroundResolver:
             name.is_running = True
             threading.Thread(target=self._look_up, args=(host, name), name="lookup", daemon=True).start()
 
-    async def wait_for(self, places: Collection[Address]) -> None:
-        """Wait until each of these names has been looked up once, or was first requested `LOOKUP_WAIT_S` ago."""
+    async def wait_for(self, places: Collection[Address], *, is_command: bool = False) -> None:
+        """Wait until each of these names has been looked up once, or was first requested `LOOKUP_WAIT_S` ago.
+
+        A command waits for `NAME_SERVER_WAIT_S`, because it has no later round in which to use a slow answer.
+        """
+        wait_s = NAME_SERVER_WAIT_S if is_command else LOOKUP_WAIT_S
         for place in places:
             self.addresses(place)  # Start all lookups now.
-        while any(map(self._is_worth_waiting_for, places)):  # noqa: ASYNC110 - the lookups end in other threads
+        while any(self._is_worth_waiting_for(place, wait_s) for place in places):  # noqa: ASYNC110 - threads end them
             await asyncio.sleep(_WAIT_STEP_S)
 
-    def _is_worth_waiting_for(self, place: Address) -> bool:
+    def _is_worth_waiting_for(self, place: Address, wait_s: float) -> bool:
         if self.addresses(place) or self.problem(place):
             return False
-        return time.monotonic() < self._names[place.host].asked_s + LOOKUP_WAIT_S
+        return time.monotonic() < self._names[place.host].asked_s + wait_s
 
     def problem(self, place: Address) -> str | None:
         """Return why the last lookup of this name failed, or None."""
@@ -114,7 +119,7 @@ class BackgroundResolver:
 
 
 async def addresses_of(place: Address) -> tuple[kernel.Address, ...]:
-    """Resolve one host. The result is empty if that fails, or takes longer than `LOOKUP_WAIT_S`."""
+    """Resolve one host for a command. The result is empty if that fails, or takes longer than `NAME_SERVER_WAIT_S`."""
     names = BackgroundResolver()
-    await names.wait_for([place])
+    await names.wait_for([place], is_command=True)
     return names.addresses(place)

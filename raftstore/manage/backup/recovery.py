@@ -102,7 +102,7 @@ def restore_cluster(
                 f"{directory} is not empty. Move its contents elsewhere if this node's data is not needed."
             )
     saved = load_backup(file)
-    if not config.is_sticky and (unclear := _probe_others(config, node, saved.cluster_map.members)):
+    if not config.is_sticky and (unclear := _probe_others(config, node, saved.cluster_map.members, progress)):
         progress(_about_open_ports(unclear))
         _require_confirmation(confirm)
     changed_settings = _keeping_privacy(config, saved).differences(saved.cluster_map)
@@ -142,7 +142,7 @@ def recover_cluster(
         disk=DATA_DISK,
     )
     with stopped_node(node.data_dir, trail=trail) as found:
-        if unclear := _probe_others(config, node, found.cluster_map.members):
+        if unclear := _probe_others(config, node, found.cluster_map.members, progress):
             progress(_about_open_ports(unclear))
         index, term = found.end
         progress(f"the log of {node.id} ends with entry {index} of term {term}")
@@ -296,13 +296,21 @@ def _require_confirmation(confirm: str | Callable[[], str]) -> None:
         raise ProcedureError(f'nothing was changed, because the confirmation was not "{CONFIRMATION}".')
 
 
-def _probe_others(config: ClusterConfig, node: NodeConfig, members: tuple[Member, ...]) -> list[str]:
+def _probe_others(
+    config: ClusterConfig, node: NodeConfig, members: tuple[Member, ...], progress: Progress
+) -> list[str]:
     """Return the other nodes whose ports are open although no node answers. Raises ProcedureError if one does.
 
     Without a valid certificate, a node cannot be told from a proxy, so every open port counts as a node.
     """
     places = {(m.node_id, m.address) for m in members} | {(n.id, str(n.peer)) for n in config.nodes}
-    open_ports = [(other, address) for other, address in places if other != node.id and _accepts_connections(address)]
+    open_ports = []
+    for other, address in sorted(places):
+        try:
+            if other != node.id and _accepts_connections(address):
+                open_ports.append((other, address))
+        except socket.gaierror as problem:
+            progress(f"The name server has no address for {address}: {problem.strerror}. Make sure {other} is stopped.")
     tls = probing_context(config, [node]) if open_ports else None
     answering = sorted({other for other, address in open_ports if tls is None or _is_node(address, tls)})
     if answering:
@@ -334,9 +342,11 @@ def _is_node(address: str, tls: ssl.SSLContext) -> bool:
 
 
 def _accepts_connections(address: str) -> bool:
-    """Whether anything accepts connections at a node's address."""
+    """Whether anything accepts connections at a node's address. Raises gaierror if its name does not resolve."""
     try:
         socket.create_connection(Address.parse(address), PROBE_TIMEOUT_S).close()
+    except socket.gaierror:
+        raise
     except OSError:
         return False
     return True

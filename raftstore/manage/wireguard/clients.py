@@ -357,8 +357,8 @@ async def living_session(client: Client, name: str) -> Session | None:
 async def _withdraw(cluster: Cluster, name: str, edit: Edit, *, reason: str, outcome: str) -> None:
     """Withdraw a client, and then end its session. In the opposite order, a gateway would recreate the session."""
     async with cluster.connect() as client:
-        deadline = asyncio.get_running_loop().time() + cluster.timeout_s
         await change_table(client, edit)
+        deadline = asyncio.get_running_loop().time() + cluster.timeout_s
         problem = await _end_session(client, name, reason, deadline)
         if problem is not None:
             raise RefusedError(

@@ -42,7 +42,7 @@ async def hosts_in_use(
     for status in statuses.values():
         for router, destinations in status.get("routers", {}).items():
             routers[ip_address(router)] += map(ip_network, destinations)
-    return HostsInUse(await NamedHosts(gateways).find(cluster.config, cluster_map), dict(routers))
+    return HostsInUse(await NamedHosts(gateways).find(cluster.config, cluster_map, is_command=True), dict(routers))
 
 
 async def check_no_client_covers(cluster: Cluster, client: Client, node_id: str, peer: Address) -> None:

@@ -47,7 +47,9 @@ class NamedHosts:
         self._settings = settings
         self._names = BackgroundResolver()
 
-    async def find(self, config: ClusterConfig, cluster_map: ClusterMap | None) -> dict[Host, str]:
+    async def find(
+        self, config: ClusterConfig, cluster_map: ClusterMap | None, *, is_command: bool = False
+    ) -> dict[Host, str]:
         """Return the owner of each address.
 
         While DNS is failing, a name keeps its last known addresses. A name that has never resolved is omitted.
@@ -56,7 +58,7 @@ class NamedHosts:
         if cluster_map is not None:
             nodes |= {Address.parse(member.address): member.node_id for member in cluster_map.members}
         self._names.keep_only(nodes)
-        await self._names.wait_for(nodes)
+        await self._names.wait_for(nodes, is_command=is_command)
         of_nodes = {ip: f"node {node_id}" for place, node_id in nodes.items() for ip in self._names.addresses(place)}
         return of_nodes | named_in(self._settings)
 
