@@ -14,6 +14,7 @@ from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.drained_nodes import drained_standbys, drained_survivors
+from raftstore.manage.errors import CHECK_DNS
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.links import about_missing_links
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
@@ -29,6 +30,7 @@ from raftstore.manage.views import (
     Row,
     TimedOut,
     Unanswered,
+    Unresolved,
     View,
     Views,
     answers,
@@ -132,7 +134,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
 def duplicate_nodes(views: Views) -> list[Problem]:
     """A problem for each claim of a member's id that a node has recently refused."""
     claims = dict.fromkeys(claim for status in answers(views).values() for claim in status.get("duplicates", []))
-    remedy = "If that machine is a copy, disable its service and delete its data directory"
+    remedy = "Find out which machine is the copy, and disable its service. The refused one may be the real node"
     return [Problem(Cause.DUPLICATE_NODE, f"{claim[0].upper()}{claim[1:]}. {remedy}") for claim in claims]
 
 
@@ -201,6 +203,8 @@ def _divergence(views: Views) -> Iterator[Problem]:
 
 
 def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
+    if all(isinstance(view, Unresolved) for view in views.values()):
+        return Problem(Cause.NO_NODE_ANSWERS, f"No node's name resolves. {CHECK_DNS}")
     answered = answers(views)
     if not answered:
         sentence = "No node answers. Start them. Embedded nodes answer only if they were created with api=True"

@@ -87,7 +87,7 @@ async def a_command_blames_the_name_server(command, tmp_path, monkeypatch):
         done = await run(named_cluster(tmp_path).config_path, command)
     said = " ".join(done.output.split())
     assert done.exit_code != 0 and "vpn-2.test does not resolve: the name server" in said
-    assert "raftstore run" not in said and "--timeout" not in said
+    assert "raftstore run" not in said and "--timeout" not in said and "Start them" not in said
 
 
 async def a_command_gives_up_on_silent_nodes(command, tmp_path, monkeypatch):

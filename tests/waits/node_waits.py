@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import threading
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 
@@ -18,6 +17,7 @@ from raftstore.testing.files import free_ports, node_tables, write_cluster
 from raftstore.testing.waiting import until
 from raftstore.wireguard.resolver import BackgroundResolver
 from tests.support.links import Pki, Stranger, hung_process, linked, make, running
+from tests.waits.outages import NameServer
 
 LIMITS = LinkLimits(dial_delay_ms=3_600_000)  # Only the node "a" dials.
 ONE_SILENT_S = 5  # a lookup, if the first name server is silent
@@ -27,32 +27,6 @@ BINDING = Binding("t", "udp", "198.51.100.7:1")
 
 soon = partial(until, within_s=10, poll_s=0.1)
 eventually = partial(until, within_s=60, poll_s=0.1)
-
-
-class NameServer:
-    """Gives every name under .test the same address, after a delay."""
-
-    def __init__(self, monkeypatch, delay_s):
-        self.delay_s = delay_s
-        self.address = "127.0.0.1"
-        self.error = None
-        self._over = threading.Event()
-        self._real = socket.getaddrinfo
-        monkeypatch.setattr(socket, "getaddrinfo", self._answer)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self._over.set()
-
-    def _answer(self, host, port, *_, **__):
-        if host.endswith(".test"):
-            self._over.wait(self.delay_s)
-            if self.error is not None:
-                raise socket.gaierror(self.error, "no luck")
-            host = self.address
-        return self._real(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
 
 
 def peers(directory, names):

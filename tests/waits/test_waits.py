@@ -8,13 +8,16 @@ import asyncio
 import pytest
 
 from tests.plugins.tiers import ROOT
-from tests.waits import command_waits, stream_waits
+from tests.waits import command_waits, node_waits, stream_waits
 
-WAITS = command_waits.WAITS | stream_waits.WAITS
+WAITS = node_waits.WAITS | command_waits.WAITS | stream_waits.WAITS
 FOREVER_S = 290  # on the virtual clock, where an endless wait would otherwise take minutes to fail
 
-# These need a browser, a network namespace or a gateway, so their tests are where those fixtures are.
+# These need a browser, a namespace, a gateway or another rig, so their tests are where those fixtures are.
 ELSEWHERE = {
+    "node: a snapshot's next chunk": "store/raft/test_snapshots.py::test_a_lost_chunk_is_noticed_and_sent_again",
+    "node: a request to its API": "store/admin/test_server.py::test_a_partial_request_holds_no_slot_and_times_out",
+    "node: a request to its health port": "wireguard/test_health_port.py::test_a_caller_that_stays_silent_is_dropped",
     "browser: a poll": "page/test_controls.py::test_silence_makes_the_page_stale_and_aborts_no_change",
     "browser: a hidden tab": "page/test_controls.py::test_a_hidden_tab_gives_no_old_verdict",
     "doctor and install": "doctor/test_slow_names.py::test_a_slow_name_server_is_no_problem_but_a_silent_port_is",
