@@ -131,7 +131,7 @@ def uninstall(dry_run: bool) -> None:
     """Stop this machine's node, and remove its kernel state and its systemd unit.
 
     Its data, configuration, keys and cluster membership are kept, and `raftstore install` brings it back. To remove it
-    from the cluster, run `raftstore member remove` first.
+    from the cluster, run `raftstore member remove` first. Without systemd, stop the node yourself beforehand.
 
     The gate of a node with --hook stays closed until its VPN is stopped, because other gateways may be serving its
     clients.

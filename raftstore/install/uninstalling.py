@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
@@ -45,9 +46,14 @@ def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress
 
     It stays a member of its cluster, and `install` brings it back. Raises InstallError if its gate has to stay, because
     a VPN still runs behind it. Everything else has been removed by then.
+
+    Without systemd, as in a container, the caller must stop the node first, and may be any user who can change its
+    files.
     """
     machine = machine or Machine()
-    with machine.changing("uninstall", dry_run=dry_run):
+    if not machine.has_systemd and os.access(machine.directory, os.W_OK):
+        machine = replace(machine, owner=os.geteuid())
+    with machine.changing("uninstall", dry_run=dry_run, needs_systemd=False):
         record = read_record(machine)
         if record is None:
             return Uninstalled(None)
@@ -76,6 +82,8 @@ def _config_with_node(machine: Machine, record: InstallRecord) -> ClusterConfig:
 
 def _service_steps(machine: Machine, service: Service) -> Iterator[PlannedStep]:
     """The service is disabled first, so that it stays down if the machine reboots halfway through."""
+    if not machine.has_systemd:
+        return
     state = service.state()
     text = content_of(machine.unit_path)
     is_ours = text is not None and is_replaceable(text)
@@ -140,3 +148,5 @@ def _notes(machine: Machine, config: ClusterConfig, node: NodeConfig) -> Iterato
         yield f"Your own settings stay in {directory}."
     removal = shell_command("raftstore member remove", node.id, options="--lost")
     yield f"If {node.id} is gone for good and still a member, run: {removal}"
+    if not machine.has_systemd:
+        yield f"This machine has no systemd, so make sure that nothing starts {node.id} again."

@@ -119,6 +119,18 @@ def test_without_systemd_a_bundle_is_only_unpacked(desk, host):
     assert host.install(desk.bundle()).steps == ()
 
 
+def test_without_systemd_a_node_is_uninstalled_once_it_has_stopped(desk, host):
+    (host.root / "run/systemd/system").rmdir()
+    host.change(run=None, owner=os.geteuid() + 1)
+    host.install(desk.bundle())
+    leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
+    with (host.etc / "data/vpn-2/lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(InstallError, match="Stop that process first"):
+            host.uninstall()
+    assert "nothing starts vpn-2 again" in host.uninstall().notes[-1]
+
+
 def test_a_problem_stops_it_before_any_change_but_absent_nodes_do_not(desk, host):
     config = ClusterConfig.load(desk.path)
     desk.path.write_text(desk.path.read_text().replace("disk_free_min_bytes = 0", f"disk_free_min_bytes = {1 << 40}"))

@@ -7,6 +7,7 @@ finishes an interrupted one. Sysctls cannot be marked, so `install` records thei
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -64,6 +65,8 @@ def current_sysctls(settings: WireguardTable) -> dict[str, int]:
 
 def _restoring_steps(previous: Mapping[str, int]) -> Iterator[PlannedStep]:
     """Yield the steps that restore the previous sysctl values. Any that others have changed since are left alone."""
+    if os.statvfs(kernel.SETTINGS).f_flag & os.ST_RDONLY:  # In such a container, the operator has set them all.
+        return
     for name, value in previous.items():
         now = kernel.setting(name)
         if now is not None and now == _SET_TO.get(name.rpartition("/")[2]) != value:
