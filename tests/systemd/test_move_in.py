@@ -12,7 +12,7 @@ from raftstore.system.programs import run
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import public_key
 from tests.systemd.machines import until
-from tests.systemd.office import GUIDE, NODES, OLD_ADDRESS, WEB, Guide
+from tests.systemd.office import GUIDE, NODES, OLD_ADDRESS, PUBLIC, WEB, Guide
 from tests.systemd.old_vpn import (
     KEYS,
     PRESHARED,
@@ -23,6 +23,7 @@ from tests.systemd.old_vpn import (
     statuses,
     wait_for_gateways,
 )
+from tests.wireguard.example_network import Download
 
 USE_IT = "## 3. Use it"
 TROUBLESHOOTING = GUIDE.with_name("trouble.md")
@@ -44,6 +45,17 @@ def conversation(client, host, address):
             assert near.recv(1) == b"!"
 
         yield talk
+
+
+def phone_downloads(office):
+    with (
+        office.hosts["web"].inside(lambda: socket.create_server((WEB, 0))) as listener,
+        office["phone"].host.inside(lambda: socket.create_connection(listener.getsockname(), ARRIVES_S)) as reader,
+        listener.accept()[0] as writer,
+    ):
+        download = Download(reader, writer)
+        download.go_on()
+    assert download.source == PUBLIC, "it went past the tunnel"
 
 
 def phone_logs_in_at(office, *names):
@@ -145,6 +157,7 @@ def test_a_server_moves_in_survives_a_power_off_and_moves_out(office):
     guide.repeat("raftstore wireguard export")
     guide.follow("enable --now wg-quick@wg0")
     questions_get_answers(office, "vpn-1", everybody)
+    phone_downloads(office)
     assert public_key(KEYS["lost"]) not in server.type("wg show wg0 peers")
     assert guide.blocks == []
 
@@ -167,6 +180,7 @@ def check_the_plain_server_serves(office):
     assert neighbour.split()[4] in office["vpn-1"].type("ip link show eth0")
     clients_dial_again(office)
     questions_get_answers(office, "vpn-1")
+    phone_downloads(office)
     assert public_key(KEYS["lost"]) not in office["vpn-1"].type("wg show wg0 peers")
 
 
