@@ -47,7 +47,7 @@ OWN_DIRECTORIES = """
     mkdir /run/upper /run/work
     mount -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work overlay /etc
     rm -rf /etc/raftstore; sed -i /^raftstore:/d /etc/passwd /etc/shadow /etc/group /etc/gshadow
-    for directory in /root /var/lib /var/log /var/tmp /usr/local/bin /etc/systemd/system; do
+    for directory in /root /var/lib /var/log /var/tmp /usr/local/bin /etc/systemd/system /etc/wireguard; do
         mount -t tmpfs -o mode=755 tmpfs $directory
     done
     chmod 700 /root
@@ -56,17 +56,35 @@ OWN_DIRECTORIES = """
 SYSTEMCTL = """#!/bin/sh -e
 [ "$1" != daemon-reload ] || exit 0
 for service; do :; done
-unit=/etc/systemd/system/$service.service
-[ -e "$unit" ]
-start() { [ -e /run/active ] || { $(sed -n s/^ExecStart=//p "$unit") >/dev/null; touch /run/active; }; }
-stop() { [ ! -e /run/active ] || { $(sed -n s/^ExecStop=//p "$unit") >/dev/null; rm /run/active; }; }
-case $1 in
-start) start ;;
-stop | disable) stop ;;
-restart) stop; start ;;
-enable) ;;
+if [ "$service" = wg-quick@wg0 ]; then
+    up='wg-quick up wg0' down='wg-quick down wg0'
+else
+    unit=/etc/systemd/system/$service.service
+    up=$(sed -n s/^ExecStart=//p "$unit")
+    down=$(sed -n s/^ExecStop=//p "$unit")
+fi
+mkdir -p /run/active /etc/systemd/system/enabled
+active=/run/active/$service enabled=/etc/systemd/system/enabled/$service
+start() { [ -e "$active" ] || { $up >/dev/null; touch "$active"; }; }
+stop() { [ ! -e "$active" ] || { $down >/dev/null; rm "$active"; }; }
+case $* in
+start*) start ;;
+stop*) stop ;;
+restart*) stop; start ;;
+enable*--now*) touch "$enabled"; start ;;
+enable*) touch "$enabled" ;;
+disable*--now*) rm -f "$enabled"; stop ;;
 *) exit 1 ;;
 esac
+"""
+SCP = """#!/bin/sh -e
+target=${2#root@}
+ssh "${target%:*}" "cat > ${target#*:}$1" < "$1"
+"""
+# The first line is the command of podman-restart.service, which Debian enables.
+BOOT = """
+    podman start --all --filter restart-policy=always
+    for service in $(ls /etc/systemd/system/enabled); do systemctl start $service; done
 """
 
 
@@ -160,13 +178,15 @@ class Site(ExampleNetwork):
         cases = "".join(
             f'10.0.0.{NUMBERS[to]}) exec {shlex.join(way)} sh -c "$*";; ' for to, way in self._prefixes.items()
         )
-        programs = {"ssh": f"#!/bin/sh\nto=$1; shift; case $to in {cases} esac; exit 255\n", "systemctl": SYSTEMCTL}
+        ssh = f"#!/bin/sh\nto=$1; shift; case $to in {cases} esac; exit 255\n"
+        programs = {"ssh": ssh, "scp": SCP, "systemctl": SYSTEMCTL}
         for name, host in self.hosts.items():
             # The checkout may be below /root, which is about to be hidden.
             sh(host, f"cp -r {shlex.quote(str(ROOT / 'deploy'))} /run\n{OWN_DIRECTORIES}\ncd /run; {INSTALL_COMMAND}")
             for program, text in programs.items():
                 host.run("install", "/dev/stdin", f"/usr/local/bin/{program}", text=text)
             stack.callback(self.attempt, name, "podman rm --all --force --time 0")
+            stack.callback(self.attempt, name, "systemctl stop wg-quick@wg0")  # Its wireguard-go is a daemon.
         forward = "type nat hook prerouting priority dstnat; ip daddr 203.0.113.1 udp dport 51820 dnat to 10.0.0.10;"
         self.router.run("nft", f"table ip nat {{ chain forward {{ {forward} }}; }}")
 
@@ -175,6 +195,22 @@ class Site(ExampleNetwork):
 
     def type(self, name, commands):
         return succeeded(self.attempt(name, commands))
+
+    def follow(self, *recipe):
+        """Type each block on the machine that its first line names, and in the operator's directory if that has one."""
+        for block in recipe:
+            self.type(re.match("# on (.*)", block)[1], f"[ ! -d gw ] || cd gw\n{block}")
+
+    def power_off(self, name):
+        """Unlike a real machine, it keeps its kernel state."""
+        sh(self.router, f"ip link set {name} nomaster")
+        self.type(name, "podman stop --all --time 0; rm -rf /run/active")
+
+    def boot(self, name):
+        """Start what a boot would, and return the names of the running containers."""
+        sh(self.router, f"ip link set {name} master eth0")
+        self.type(name, BOOT)
+        return self.type(name, "podman ps --format '{{.Names}}'").split()
 
     def repeat(self, name, commands):
         """Type this until it succeeds."""

@@ -1,14 +1,17 @@
 """Builds the image, and follows docs/run/containers.md and the procedures of other pages with Podman."""
 
+import json
 import os
 import re
 import shutil
+from datetime import datetime
 
 import pytest
 
 from raftstore.system.programs import which
 from raftstore.testing.devices import make_device
 from raftstore.testing.waiting import wait_until
+from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.places.podman_site import GATEWAY, PATIENCE_S, WITNESS, Builder, Site, blocks, removing_cgroups
 from tests.wireguard.documented import ROOT
 from tests.wireguard.rig import sh
@@ -17,8 +20,31 @@ pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(1_200)]
 
 INIT, START, _, ADD_LAPTOP, _, MOVE = blocks("first-vpn.md", "Set up")
 SECRET = re.search(r"^    (--secret .*)", (ROOT / "docs/run/containers.md").read_text(), re.MULTILINE)[1]
+START_OVER = re.search(r"    raftstore uninstall\n(    .*\n)+", (ROOT / "docs/run/deploy.md").read_text())[0]
 ROUTER = "10.0.0.254"
 STATE = "podman inspect --format '{{.State.Status}} {{.RestartCount}} {{.State.ExitCode}}' raftstore"
+GATE = "{ tc filter show dev eth0 ingress; ls /sys/fs/bpf; } | grep raftstore"
+SERVER_KEY, PHONE_KEY = new_key(), new_key()
+OLD_SERVER = f"""
+[Interface]
+PrivateKey = {SERVER_KEY}
+Address = 10.8.0.1/24
+ListenPort = 51820
+PostUp = sysctl -q net.ipv4.ip_forward=1; iptables -t nat -A POSTROUTING -s 10.8.0.0/24 -o eth0 -j MASQUERADE
+PostDown = sysctl -q net.ipv4.ip_forward=0; iptables -t nat -D POSTROUTING -s 10.8.0.0/24 -o eth0 -j MASQUERADE
+[Peer]
+PublicKey = {public_key(PHONE_KEY)}
+AllowedIPs = 10.8.0.2/32
+"""
+OLD_CLIENT = f"""
+[Interface]
+PrivateKey = {PHONE_KEY}
+Address = 10.8.0.2/32
+[Peer]
+PublicKey = {public_key(SERVER_KEY)}
+Endpoint = 203.0.113.1:51820
+AllowedIPs = 10.0.0.0/24
+"""
 
 
 @pytest.fixture(scope="module")
@@ -64,23 +90,37 @@ def connect(site, device, file):
     return re.search("Address = ([0-9.]*)", configuration)[1]
 
 
+def client_downloads(site, file):
+    """The client is new, so it starts a handshake at once."""
+    device = make_device(site.client)
+    site.download(connect(site, device, file), ROUTER)
+    device.remove()
+
+
 def test_a_vpn_in_containers_is_set_up_and_maintained_as_the_manual_says(site):
     """The steps share one cluster, because setting it up takes longer than most of them."""
     set_up(site)
     kill_the_serving_container(site)
     try_files_that_would_be_lost(site)
+    type_local_times(site)
+    try_a_lockout_under_sudo(site)
     serve_the_page(site)
     renew_the_certificates(site)
+    fall_back_to_a_plain_server(site)
     recover_from_one_survivor(site)
     replace_a_key_and_restore_a_backup(site)
     site.type("witness", "raftstore uninstall; ! test -e /etc/systemd/system/raftstore@witness.service")
     assert site.type("witness", STATE).split()[::2] == ["exited", "0"]
 
 
-def set_up(site):
+def create_containers(site):
     site.type("witness", WITNESS)
     for name in ("vpn-1", "vpn-2"):
         site.type(name, GATEWAY)
+
+
+def set_up(site):
+    create_containers(site)
     in_gw(site, START + ADD_LAPTOP)
     site.repeat("vpn-1", f"cd gw\n{MOVE}")
     wait_until_healthy(site)
@@ -115,8 +155,8 @@ def try_files_that_would_be_lost(site):
     show = "raftstore wireguard show laptop --config /root/gw/cluster.conf"
     before = site.type("vpn-1", show)
     for directory, file in [("/root", "/tmp/a"), ("/tmp", "a"), ("/root", "/run/a"), ("/root", "../dev/a")]:
-        new_key = f"raftstore wireguard set laptop --new-key --file {file} --config /root/gw/cluster.conf"
-        refused = site.attempt("vpn-1", f"cd {directory}; {new_key}")
+        rekey = f"raftstore wireguard set laptop --new-key --file {file} --config /root/gw/cluster.conf"
+        refused = site.attempt("vpn-1", f"cd {directory}; {rekey}")
         assert refused.returncode and re.search("[Rr]ead-only|cannot reach", refused.stderr), refused.stderr
     assert site.type("vpn-1", show) == before
 
@@ -124,6 +164,23 @@ def try_files_that_would_be_lost(site):
     site.type("vpn-1", f"mkdir /var/log/backups; cd /var/log/backups; {save} a.snap; test -s a.snap")
     site.type("vpn-1", f"set -o pipefail; {save} - | ssh 10.0.0.2 raftstore snapshot inspect -")
     assert site.type("vpn-1", "echo unread | { raftstore --version >/dev/null; cat; }") == "unread\n"
+
+
+def type_local_times(site):
+    site.type("vpn-1", "ln -sf /usr/share/zoneinfo/America/Los_Angeles /etc/localtime")
+    for variable, offset in [("", "-08:00"), ("TZ=UTC", "+00:00"), ("TZ=:/etc/localtime", "-08:00")]:
+        in_gw(site, f"{variable} raftstore wireguard set laptop --expires '2099-01-31 18:00'")
+        [laptop] = json.loads(in_gw(site, "raftstore wireguard list -o json"))["clients"]
+        assert laptop["expires_at"] == datetime.fromisoformat(f"2099-01-31T18:00{offset}").timestamp(), variable
+
+
+def try_a_lockout_under_sudo(site):
+    """Only an ancestor has the variable. `script` provides the terminal."""
+    address = re.search("Address = ([0-9.]*)", in_gw(site, "cat laptop.conf"))[1]
+    disable = "env -u SSH_CONNECTION sh -c 'raftstore wireguard disable laptop; true'"
+    shown = in_gw(site, f'echo n | SSH_CONNECTION="{address} 5 10.0.0.1 22" script --command "{disable}" /dev/null')
+    assert "You are logged in through laptop" in shown
+    client_downloads(site, "gw/laptop.conf")
 
 
 def serve_the_page(site):
@@ -145,6 +202,20 @@ def renew_the_certificates(site):
     assert site.type("witness", started) == before
 
 
+def fall_back_to_a_plain_server(site):
+    fall_back, come_back = blocks("trouble.md", "Fall back to a plain server")
+    for name in ("vpn-2", "witness"):
+        site.power_off(name)
+    site.follow(fall_back)
+    client_downloads(site, "gw/laptop.conf")
+
+    site.follow(come_back)
+    for name in ("vpn-2", "witness"):
+        assert site.boot(name) == ["raftstore"]
+    wait_until_healthy(site)
+    client_downloads(site, "gw/laptop.conf")
+
+
 def recover_from_one_survivor(site):
     on_survivor, *on_others = blocks("trouble.md", "Recover from one survivor")
     for name in ("vpn-2", "witness"):
@@ -156,9 +227,9 @@ def recover_from_one_survivor(site):
 
 
 def replace_a_key_and_restore_a_backup(site):
-    [new_key], [back_up], [restore] = (blocks("maintain.md", each) for each in ("Manage clients", "Back up", "Restore"))
+    [rekey], [back_up], [restore] = (blocks("maintain.md", each) for each in ("Manage clients", "Back up", "Restore"))
     in_gw(site, "raftstore wireguard add phone --qr")
-    site.type("vpn-1", new_key + back_up)
+    site.type("vpn-1", rekey + back_up)
     for name in site.hosts:
         site.type(name, f"systemctl stop raftstore@{name}; rm -r /etc/raftstore/* /var/lib/raftstore/*")
     site.type("vpn-1", "rm -r gw")
@@ -166,7 +237,66 @@ def replace_a_key_and_restore_a_backup(site):
     assert refused.returncode and "no node is installed" in refused.stderr
     site.type("vpn-1", restore)
     wait_until_healthy(site)
-    connect(site, make_device(site.client), "phone.conf")
+    client_downloads(site, "phone.conf")
+
+
+def test_a_server_moves_into_containers_after_a_wrong_start_and_out_again(site):
+    create_containers(site)
+    start_over(site)
+    move_in(site)
+    client_downloads(site, "phone.conf")
+
+    roll_back = blocks("move-in.md", "Roll back")
+    site.follow(*roll_back[:2])
+    client_downloads(site, "phone.conf")
+    site.follow(*roll_back[2:])
+    wait_until_healthy(site)
+
+    site.follow(*blocks("move-in.md", "4. Move out again"))
+    assert [name for name in site.hosts if site.boot(name)] == []
+    client_downloads(site, "phone.conf")
+
+
+def start_over(site):
+    in_gw(site, START.replace("raftstore bootstrap", ""))
+    for name in site.hosts:
+        site.type(name, START_OVER)
+    site.type("vpn-1", "rm -r gw")
+
+
+def move_in(site):
+    site.type("vpn-1", f"umask 077; echo '{OLD_SERVER}' >/etc/wireguard/wg0.conf; echo '{OLD_CLIENT}' >phone.conf")
+    site.type("vpn-1", "ip address add 10.0.0.10/24 dev eth0; systemctl enable --now wg-quick@wg0")
+    *prepare, _add_the_nodes_address, examine = blocks("move-in.md", "1. Prepare, while the server serves")
+    site.follow(*prepare, examine)
+    assert site.boot("vpn-1") == [], "it was installed with --no-start"
+    switch, bootstrap, _ = blocks("move-in.md", "2. Switch")
+    site.follow(switch, bootstrap)
+    wait_until_healthy(site)
+
+
+def test_a_gateway_with_other_options_is_uninstalled_for_good(site):
+    """It has the restart policy that 0.6.0 advised, read-only sysctls, and settings from a file that is gone."""
+    create = GATEWAY.replace("--security-opt unmask=/proc/sys", "--restart always --env-file settings")
+    site.type("vpn-1", f"echo A=b >settings\n{create}rm settings; raftstore install --no-start gw/vpn-1.bundle")
+    advice = site.attempt("vpn-1", "raftstore doctor").stdout
+    site.type("vpn-1", re.search("a router: `(sysctl .*?)`", advice)[1])
+    site.type("vpn-1", "raftstore install gw/vpn-1.bundle")
+    site.repeat("vpn-1", "tc filter show dev eth0 ingress | grep raftstore")
+    assert "--env-file settings" in site.type("vpn-1", "raftstore uninstall")
+    assert site.boot("vpn-1") == []
+    assert site.attempt("vpn-1", GATE).stdout == ""
+
+
+def test_a_gateway_from_a_secret_is_uninstalled_only_after_it_has_stopped(site):
+    create = re.sub("--volume /etc/raftstore.*/var/lib/raftstore", SECRET, GATEWAY)
+    site.type("vpn-1", f"podman secret create bundle gw/vpn-1.bundle\n{create}podman start raftstore")
+    site.repeat("vpn-1", "podman healthcheck run raftstore; tc filter show dev eth0 ingress | grep raftstore")
+    same_options = re.sub(r"--restart \S+", "", create).replace("create --name raftstore", "run --rm")
+    uninstall = f"{same_options.rstrip()} uninstall"
+    assert "vpn-1 is running" in site.attempt("vpn-1", uninstall).stderr
+    site.type("vpn-1", f"podman rm --force raftstore\n{uninstall}")
+    assert site.attempt("vpn-1", GATE).stdout == ""
 
 
 def test_a_node_from_a_secret_restarts_after_a_kill_and_stays_down_after_a_final_exit(site):
@@ -175,7 +305,8 @@ def test_a_node_from_a_secret_restarts_after_a_kill_and_stays_down_after_a_final
         "witness", "podman run --rm --network host --secret bundle localhost/raftstore config check --node witness"
     )
     create = re.sub(r"--user .*\n.*/var/lib/raftstore", SECRET, WITNESS[WITNESS.index("podman create") :])
-    site.type("witness", f"{create}podman start raftstore")
+    site.type("witness", create)
+    assert site.boot("witness") == ["raftstore"]
     site.repeat("witness", "podman healthcheck run raftstore")
     refused = site.attempt("vpn-1", "ssh 10.0.0.9 raftstore install - < gw/witness.bundle")
     assert refused.returncode and "mounts /etc/raftstore" in refused.stderr
