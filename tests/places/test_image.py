@@ -299,6 +299,19 @@ def test_a_gateway_from_a_secret_is_uninstalled_only_after_it_has_stopped(site):
     assert site.attempt("vpn-1", GATE).stdout == ""
 
 
+def kill_the_witness_and_see_it_restart(site):
+    # The kill comes from the host, because `podman exec` can hang if its container restarts meanwhile.
+    site.type("witness", "kill -KILL $(podman top raftstore hpid args | awk '/raftstore run/ {print $1}')")
+    site.repeat("witness", f"{STATE} | grep 'running 1'; podman healthcheck run raftstore")
+
+
+def test_an_installed_node_restarts_after_a_kill(site):
+    site.type("witness", WITNESS)
+    in_gw(site, "ssh 10.0.0.9 raftstore install - < witness.bundle")
+    site.repeat("witness", "podman healthcheck run raftstore")
+    kill_the_witness_and_see_it_restart(site)
+
+
 def test_a_node_from_a_secret_restarts_after_a_kill_and_stays_down_after_a_final_exit(site):
     site.type("vpn-1", "cat gw/witness.bundle | ssh 10.0.0.9 podman secret create bundle -")
     site.type(
@@ -311,9 +324,7 @@ def test_a_node_from_a_secret_restarts_after_a_kill_and_stays_down_after_a_final
     refused = site.attempt("vpn-1", "ssh 10.0.0.9 raftstore install - < gw/witness.bundle")
     assert refused.returncode and "mounts /etc/raftstore" in refused.stderr
 
-    # The kill comes from the host, because `podman exec` can hang if its container restarts meanwhile.
-    site.type("witness", "kill -KILL $(podman top raftstore hpid args | awk '/raftstore run/ {print $1}')")
-    site.repeat("witness", f"{STATE} | grep 'running 1'; podman healthcheck run raftstore")
+    kill_the_witness_and_see_it_restart(site)
 
     site.type("witness", "podman exec raftstore mv /var/lib/raftstore/witness /var/lib/raftstore/moved")
     site.repeat("witness", "podman logs raftstore 2>&1 | grep 'status 1, and stays down'")
