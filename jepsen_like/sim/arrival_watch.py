@@ -61,7 +61,8 @@ class NodeArrivals:
             return True
         # Allowed by docs/reference/reasons.md, "Reason codes": "The node refused before proposing anything, so the
         # operation has no effect and never will."
-        return session_id in self._review._notes and self._process.core.why_refused() is not None
+        is_to_be_retried = session_id in self._tried_until and session_id in self._review._notes
+        return is_to_be_retried and self._process.core.why_refused() is not None
 
 
 class ArrivalWatch:

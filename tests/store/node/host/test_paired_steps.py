@@ -9,7 +9,7 @@ from raftstore.protocol import ops
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
-from tests.store.node.host.rig import both_hosts, is_in_state, rejections, servers
+from tests.store.node.host.rig import both_hosts, cut_off, is_in_state, rejections, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 first_steps = pytest.mark.parametrize("op", [ops.freeze, ops.resume, ops.terminate], ids=lambda op: op.name)
@@ -17,7 +17,10 @@ second_steps = pytest.mark.parametrize("op", [ops.transfer, ops.reconnect, ops.l
 
 
 def watch_entries(server):
-    """Return a list that gets alice's operations in each log entry that has any."""
+    """Return a function that lists alice's operations in each log entry that has had any since.
+
+    A leader announces a commit before it applies the entry, so both ends run on its loop.
+    """
     entries, bindings = [], server.node._runtime.bindings
     note_events = bindings.note_events
 
@@ -26,8 +29,15 @@ def watch_entries(server):
             entries.append(names)
         note_events(events)
 
-    bindings.note_events = note
-    return entries
+    server.node._call(lambda _: setattr(bindings, "note_events", note))
+    return lambda: server.node._call(lambda _: list(entries))
+
+
+async def first_login(server):
+    """The machine refuses a second life in the same millisecond, and commits take no time on the virtual clock."""
+    handle = await server.login(value=b"first")
+    await asyncio.sleep(0.01)
+    return handle
 
 
 def begin_call_with(op, server):
@@ -39,25 +49,57 @@ def begin_call_with(op, server):
 @pytest.mark.parametrize("last_value", [None, b"last"])
 async def test_a_roam_takes_two_log_entries_and_a_last_value_its_own(last_value, is_worker):
     async with servers(on_release=lambda _: last_value, is_worker=is_worker) as (old, new, leader):
-        await old.login()
+        await first_login(old)
         entries = watch_entries(leader)
-        assert (await new.reconnect(counter=1)).value == last_value
+        assert (await new.reconnect(counter=1)).value == (last_value or b"first")
         assert await old.login()
         leave = [["set_value"]] * bool(last_value) + [["freeze", "transfer"]]
-        assert entries == [*leave, ["resume", "reconnect"], *leave, ["terminate", "login"]]
+        assert entries() == [*leave, ["resume", "reconnect"], *leave, ["terminate", "login"]]
 
 
 async def test_a_migration_takes_single_steps():
     async with servers() as (old, new, leader):
-        await old.login()
+        await first_login(old)
         entries = watch_entries(leader)
         await old.node.migrate("alice", expected_version=1, to=new.id)
-        assert entries == [["freeze"], ["transfer"]]
+        assert entries() == [["freeze"], ["transfer"]]
+
+
+@pytest.mark.parametrize("op", [ops.resume, ops.terminate], ids=lambda op: op.name)
+async def test_a_session_that_returns_to_its_unreleased_handle_takes_single_steps(op, monkeypatch):
+    may_finish = asyncio.Event()
+
+    async def on_release(handle):
+        if handle is first:
+            await may_finish.wait()
+
+    monkeypatch.setattr("raftstore.store.node.serving.dispatch.RELEASE_MAX_S", 60)
+    async with servers(on_release=on_release) as (home, away, leader):
+        first = await home.login()
+        async with cut_off(home, away):
+            await away.reconnect(token=b"single-use token")
+        entries = watch_entries(leader)
+        call = begin_call_with(op, home)
+        await until(entries)
+        await asyncio.sleep(1)
+        assert not call.done()
+        may_finish.set()
+        assert await call
+        assert entries()[1] == [op.name]
+
+
+async def test_a_session_that_is_already_being_given_up_takes_single_steps():
+    async with servers() as (old, new, leader):
+        await first_login(old)
+        old.node._call(lambda runtime: runtime.owned.begin_giving_up("alice"))  # as an undecided freeze leaves it
+        entries = watch_entries(leader)
+        assert await new.reconnect(counter=1)
+        assert entries() == [["freeze"], ["transfer"], ["resume", "reconnect"]]
 
 
 async def test_a_freeze_that_is_known_to_fail_goes_alone():
     async with servers(on_release=lambda _: asyncio.sleep(2.9)) as (old, new, leader):
-        await old.login()
+        await first_login(old)
         with pytest.raises(OutcomeUnknown):
             await new.reconnect(counter=1, timeout_ms=500)
         await asyncio.sleep(0.1)
@@ -69,7 +111,7 @@ async def test_a_freeze_that_is_known_to_fail_goes_alone():
 @first_steps
 async def test_a_second_step_that_overtakes_the_first_is_repeated(op):
     async with servers() as (old, new, _):
-        previous = await old.login(value=b"first")
+        previous = await first_login(old)
         proposer = old if op is ops.freeze else new
         with held(proposer, op) as commits:
             call = begin_call_with(op, new)
@@ -84,7 +126,7 @@ async def test_a_second_step_that_overtakes_the_first_is_repeated(op):
 @second_steps
 async def test_a_second_step_that_the_node_refuses_is_repeated(op):
     async with servers() as (old, new, _):
-        await old.login()
+        await first_login(old)
         with held(old if op is ops.transfer else new, op) as commits:
             call = begin_call_with(op, new)
             await commits.refuse()
@@ -94,7 +136,7 @@ async def test_a_second_step_that_the_node_refuses_is_repeated(op):
 @pytest.mark.parametrize("op", [ops.resume, ops.reconnect, ops.terminate, ops.login], ids=lambda op: op.name)
 async def test_one_undecided_step_makes_the_outcome_unknown(op):
     async with servers() as (old, new, _):
-        await old.login()
+        await first_login(old)
         await old.node.migrate("alice", expected_version=1, to=new.id)
         with held(new, op) as commits:
             call = begin_call_with(op, new)
@@ -107,7 +149,7 @@ async def test_one_undecided_step_makes_the_outcome_unknown(op):
 @pytest.mark.parametrize("op", [ops.resume, ops.terminate], ids=lambda op: op.name)
 async def test_a_pair_without_any_effect_is_refused(op):
     async with servers() as (old, new, _):
-        await old.login()
+        await first_login(old)
         moved = await old.node.migrate("alice", expected_version=1, to=new.id)
         with held(new, op) as commits:
             call = begin_call_with(op, new)
@@ -120,7 +162,7 @@ async def test_a_pair_without_any_effect_is_refused(op):
 @pytest.mark.parametrize("op", [ops.reconnect, ops.login], ids=lambda op: op.name)
 async def test_the_binding_of_a_cancelled_pair_is_not_served(op):
     async with servers() as (old, new, _):
-        await old.login()
+        await first_login(old)
         runtime = new.node._runtime
         submit = runtime.submit
 
