@@ -287,6 +287,12 @@ def test_unserved_sessions_are_a_ticket(tmp_path, real):
     recording.assert_raised(["ticket sessions_unserved"], by="severity,cause")
 
 
+@pytest.mark.parametrize(("left", "alerts"), [(1, []), (0, ["RaftstoreNoWorkers"])])
+def test_the_loss_of_all_workers_raises_an_alert(tmp_path, real, left, alerts):
+    before, after = (changed(real, ({}, {}, {"workers_connected": count})) for count in (2, left))
+    recorded(tmp_path, before, after, LONGEST_WAIT_S).assert_raised(alerts)
+
+
 def test_a_refused_worker_group_is_a_ticket(tmp_path, real):
     views = changed(real, ({}, {"worker_group_problem": None}, {"worker_group_problem": "no such group"}))
     assert causes_in(views) == {Cause.WORKER_GROUP_REFUSED}

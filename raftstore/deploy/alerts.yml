@@ -424,6 +424,16 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot admit the group of its workers'
           description: 'Workers under their own user cannot connect. `raftstore status` says why.'
+      - alert: RaftstoreNoWorkers
+        # Only its past shows that a node should have workers, so this ends after a day.
+        expr: >-
+          raftstore_workers_connected == 0 and max_over_time(raftstore_workers_connected[1d]) > 0
+          unless on (job, instance) raftstore_draining == 1
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} has lost all its workers'
+          description: 'It serves no clients. The logs of the node and of its workers say why.'
       - alert: RaftstorePeerLags
         expr: 'deriv(raftstore_peer_lag_entries[1m]) > 0 and raftstore_peer_lag_entries > 1000'
         for: 1m
