@@ -43,6 +43,7 @@ ON_THE_REAL_CLOCK = {
         "plugins/",
         "testing/",
         "test_",
+        "waits/",
     ],
     "example-tests": ["examples/"],
     "jepsen-tests": ["jepsen_like/"],

@@ -112,14 +112,14 @@ def test_an_arrival_in_progress_excuses_no_other_session():
         owner, taker = logged_in(run)
         slow, forgotten = run.load.clients
         bindings = taker.runtime.bindings
-        commit, offer = bindings.writes.commit, bindings.offer
+        commit, offer = bindings.writes.commit, bindings.arrivals.offer
 
         async def commit_late(request):
             await asyncio.sleep(2 * WAIT_MS / 1_000)
             return await commit(request)
 
         bindings.writes.commit = commit_late
-        bindings.offer = lambda session_id: session_id == slow.key and offer(session_id)
+        bindings.arrivals.offer = lambda session_id: session_id == slow.key and offer(session_id)
         for client in (slow, forgotten):
             move(run, owner, taker, client)
         run.wait(WAIT_MS)

@@ -81,7 +81,7 @@ async def test_a_dialer_that_is_woken_and_closed_at_the_same_time_exits(turns: i
         rng=random.Random(1),
         current={},
         tls=None,
-        resolver=SimpleNamespace(resolve=resolve),
+        resolver=SimpleNamespace(resolve=resolve, last_known=lambda _: []),
         count=lambda _: None,
     )
     dialer = Dialer(links, "n2", (Endpoint("localhost", 1),))
