@@ -20,7 +20,6 @@ LISTED = {*CONSTANTS, *RAFT_BOUNDS, *HOST_BOUNDS, *plan_gateways.BOUNDS}
 
 EXEMPT = {  # patterns for the end of a name, by reason
     "It is a duration.": ("*_MS", "*_S", "*_NS", "*_ns"),
-    "It is the rate of a clock.": (),
     "It is a unit, a code, a version or a part of a format.": (
         *("_MILLION", "*_LEVEL", "*_FORMAT", "FORMAT_VERSION", "*_BITS", "*_MASK", "*_AT", "*_OVERHEAD_BYTES"),
         *("codec.*", "wal_format.*", "snapshot_format.*", "hard_state.*", "wal.SEGMENT_ID_BYTES", "converted.*"),
