@@ -63,8 +63,8 @@ PersistentKeepalive = 25
 
 
 def questions_get_answers(office, server, clients=("phone",)):
-    """Wait until all paths work. `server` is the machine that must answer at the tunnel address."""
-    paths = [(client, server, "10.8.0.1", 53) for client in clients]
+    """Wait until all paths work. `server` is the machine that must answer at the tunnel address, if it is known."""
+    paths = [(client, server, "10.8.0.1", 53) for client in clients if server is not None]
     paths += [(client, "web", WEB, 443) for client in clients]
     paths += [("phone", "printer", PRINTER, 631), ("printer", "router", ROUTER, 123)]
     senders = {}

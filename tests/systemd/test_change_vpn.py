@@ -147,21 +147,29 @@ def rotate_the_key(office, admin):
     assert PRESHARED["lost"] in admin.type("wireguard show lost", at="vpn-2")
 
 
+def serve_clients_again(office, admin):
+    """Return the holder. Until it has served a client, the virtual IP may still return to the previous one."""
+    clients_dial_again(office)
+    questions_get_answers(office, None)
+    holder = admin.wait_healthy()
+    questions_get_answers(office, holder)
+    return holder
+
+
 def change_port_and_virtual_ip(office, admin):
     config = office["vpn-1"].path("/root/gw/cluster.conf")
     config.write_text(config.read_text().replace(f'"{OLD_ADDRESS}"', f'"{NEW_ADDRESS}"\nport = {NEW_PORT}'))
     admin.guide.follow("systemctl restart")
     rules = OFFICE_NAT.replace(OLD_ADDRESS, NEW_ADDRESS).replace("51820", str(NEW_PORT))
     office.hosts["router"].run("nft", "-f", "-", text=f"flush ruleset\n{rules}")
-    holder = admin.wait_healthy()
+    admin.wait_healthy()
     admin.guide.follow("--endpoint")
     shown = admin.type("wireguard show phone")
     assert f"Endpoint = {PUBLIC}:{NEW_PORT}" in shown
     for name in ("phone", "site"):
         admin.edit_client(name, shown, "Endpoint")
     assert not any(OLD_ADDRESS in office[name].type("ip address") for name in GATEWAYS)
-    clients_dial_again(office)
-    questions_get_answers(office, holder)
+    holder = serve_clients_again(office, admin)
     [other] = set(GATEWAYS) - {holder}
     admin.type(f"wireguard move --address --to {other}")
     questions_get_answers(office, other)
@@ -173,9 +181,8 @@ def lose_all_disks(office, admin):
     for name in NODES:
         office[name].type("cd /; raftstore uninstall; rm -rf /etc/raftstore /var/lib/raftstore /root/gw")
     admin.guide.follow("snapshot restore")
-    holder = admin.wait_healthy()
-    clients_dial_again(office)
-    questions_get_answers(office, holder)
+    admin.wait_healthy()
+    serve_clients_again(office, admin)
     assert admin.type("wireguard show phone") == before
 
 
