@@ -253,7 +253,9 @@ class Simulation:
     def _check_bounds(self, process: Process) -> None:
         core, limits = process.core, self.world.config.limits
         reserve = proposals.UPKEEP_OPS_MAX if "limits.pending_ops_max" in self.world.plan.bounds else 0
-        reserve += self.world.plan.keys  # A node never refuses its own detaches, and has one for each session at most.
+        # A node never refuses its own detaches, and has one for each session at most, also for those that fill the log.
+        requests = (ticket.request for ticket in core.proposals._pending.values())
+        reserve += max(self.world.plan.keys, len({one.session_id for one in requests if one.op.name == "detach"}))
         queues = (
             ("pending ops", len(core.proposals), limits.pending_ops_max + reserve + 8),
             ("forwarded groups", len(core.leader.forwarded), 64),

@@ -88,7 +88,8 @@ def questions_get_answers(office, server, clients=("phone",)):
     assert set(paths) - senders.keys() == set()
     seen_as = {path[:2]: sender for path, sender in senders.items()}
     assert [seen_as[client, "web"] for client in clients] == [PUBLIC] * len(clients), "it went past the tunnel"
-    assert seen_as["phone", server] == seen_as["phone", "printer"] == "10.8.0.2"
+    assert seen_as["phone", "printer"] == "10.8.0.2"
+    assert server is None or seen_as["phone", server] == "10.8.0.2"
 
 
 def start_old_vpn(office):
