@@ -190,7 +190,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         "dual_owner",
         several(
             attribute(lease.Owned, "fence", _remembers_the_lost),
-            attribute(Comeback, "_name_all", lambda _: _all_come_back),
+            attribute(Comeback, "_decide_all", lambda _: _all_come_back),
         ),
     ),
     "lease-from-the-answer": Defect(

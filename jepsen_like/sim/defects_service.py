@@ -8,6 +8,7 @@ from typing import Any
 
 from jepsen_like.sim.defects import Defect, attribute, edit, patched, several
 from raftstore.gateway.deadline import GateDeadline
+from raftstore.gateway.hook_clients import VpnClients
 from raftstore.hook import Hook
 from raftstore.store.core import membership
 from raftstore.store.node import node
@@ -188,6 +189,6 @@ SERVICE_MUTANTS: dict[str, Defect] = {
     "hook-keeps-lost-clients": Defect(
         "A hook does not release the sessions that its node has lost.",
         "without_order or two_gateways",
-        attribute(Hook, "_lose", lambda _: lambda self, session_id: None),
+        attribute(VpnClients, "lose", lambda _: lambda self, session_id: None),
     ),
 }

@@ -49,6 +49,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateDeadline, Observation
 from raftstore.gateway.health import GatewayHealth, Trouble
+from raftstore.gateway.hook_clients import VpnClients
 from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
 from raftstore.gateway.hook_watch import VPN_ADVICE, VpnWatch
 from raftstore.gateway.lifecycle import Lifecycle
@@ -115,12 +116,8 @@ class Hook:
         self._is_reset = asyncio.Event()  # clear until the first `reset` finishes, and during one for lost sessions
         self._resetting = asyncio.Lock()
         self._resets_begun = self._resets_done = 0  # by `_reset_for_stop`
-        self._served: dict[str, Session] = {}  # each unreleased session, as this node last bound it
-        self._kept: dict[str, int] = {}  # sessions whose clients stay in the VPN during an outage, with their epochs
+        self._clients = VpnClients()
         self._checks_without_lease = 0
-        self._lost: dict[str, int] = {}  # sessions to remove from the VPN, with their failure counts
-        self._leaving: set[str] = set()  # lost sessions that `_release_lost` is working on
-        self._unacquired: set[str] = set()  # sessions that need an `acquire` if they stay here
         self._acquire_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
         self._release_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
         self._lost_turns = asyncio.Semaphore(LOST_AT_ONCE)
@@ -132,7 +129,7 @@ class Hook:
         node.on_release(self._release_session)
         node.on_assigned(lambda session: self._spawn(session.session_id, self._acquire(session)))
         node.on_fenced(self._note_fenced)
-        node.on_late_commit(lambda op_id, session: self._kept.get(session.session_id) == session.epoch)
+        node.on_late_commit(lambda op_id, session: self._clients.kept.get(session.session_id) == session.epoch)
 
     def _make_program(self, path: str) -> HookProgram:
         return HookProgram(path)
@@ -172,7 +169,7 @@ class Hook:
 
         If the program fails, a gateway that may resign does so and keeps retrying. Otherwise this raises HookError.
         """
-        self._store.on_bound(self._note_bound)
+        self._store.on_bound(self._clients.note_bound)
         await self._deadline.take_gate()
         if self.gate is not None:
             self.gate.shut()
@@ -228,22 +225,15 @@ class Hook:
         """Return the sessions for which the VPN may rightly differ from the node."""
         given_up = self._store.being_given_up()
         await self._store.wait_for_notifications()
-        return {*given_up, *self._kept, *self._lost, *self._tasks.values()}
+        return {*given_up, *self._clients.kept, *self._clients.lost, *self._tasks.values()}
 
     # --- arriving and departing sessions ------------------------------------------------------------------------------
-    def _note_bound(self, session: Session) -> None:
-        self._served[session.session_id] = session
-
     async def _release(self, session_id: str, current: Session | None) -> None:
         """Call `release`. The current session may name another gateway's connection, which means nothing here."""
-        served = self._served.get(session_id)
+        served = self._clients.bound.get(session_id)
         session = _as_served_by(self.node.node_id, served, current)
         await self._program.call("release", {"session_id": session_id} if session is None else session.as_dict())
-        self._forget_served(session_id, served)
-
-    def _forget_served(self, session_id: str, released: Session | None) -> None:
-        if self._served.get(session_id) is released:  # Otherwise it was bound again during the release.
-            self._served.pop(session_id, None)
+        self._clients.note_released(session_id, served)
 
     async def _release_session(self, session: Session) -> None:
         session_id = session.session_id
@@ -252,13 +242,13 @@ class Hook:
         await self._is_reset.wait()
         try:
             async with self._sessions.lock(session_id):
-                self._unacquired.add(session_id)
+                self._clients.unacquired.add(session_id)
                 if self._lifecycle.is_stopping:
                     await self._reset_for_stop()
                 else:
                     async with self._release_turns:
                         await self._release(session_id, session)
-                self._kept.pop(session_id, None)
+                self._clients.stop_keeping(session_id)
         except HookError:
             await asyncio.sleep(COMPARE_S)  # The session stays. If `acquire` then fails too, the cycle repeats.
             raise
@@ -281,17 +271,17 @@ class Hook:
         try:
             if session.state is SessionState.FROZEN:
                 session = await take_up(self._store.upkeep, session, session.last_binding)
-            self._unacquired.add(session_id)
+            self._clients.unacquired.add(session_id)
             await self._wait_until_reported(session)
             try:
                 async with self._acquire_turns, self._sessions.lock(session_id):
                     await self._is_reset.wait()
                     if node.owns(session_id, session.epoch):
-                        self._unacquired.discard(session_id)
+                        self._clients.unacquired.discard(session_id)
                         await self._program.call("acquire", session.as_dict())
             except HookError as problem:
                 log.warning("%s cannot serve session %s, because %s", node.node_id, session_id, problem)
-                await self._refuse(session, str(problem))
+                await self._pass_on(session, str(problem))
         except RaftstoreError as outcome:
             log.info("session %s arrived at %s, but is not served: %s", session_id, node.node_id, outcome)
 
@@ -302,7 +292,7 @@ class Hook:
                 return
             await asyncio.sleep(GUARD_S)
 
-    async def _refuse(self, session: Session, why: str) -> None:
+    async def _pass_on(self, session: Session, why: str) -> None:
         """Give a session that cannot be served here to another gateway, or let it wait for its client."""
         session_id = session.session_id
         renewed = await self._attached_here(session_id, session.epoch)
@@ -322,17 +312,13 @@ class Hook:
     # --- the gate -----------------------------------------------------------------------------------------------------
     def _note_fenced(self, session_id: str, epoch: int, reason: str) -> None:
         if self._may_keep(reason):
-            self._kept[session_id] = epoch
+            self._clients.keep(session_id, epoch)
         else:
-            self._lose(session_id)
+            self._clients.lose(session_id)
 
     def _may_keep(self, reason: str) -> bool:
         """Return whether a client may stay in the VPN although the node has stopped acting for it for this reason."""
         return self._deadline.has_gate and reason in OUTAGES
-
-    def _lose(self, session_id: str) -> None:
-        self._kept.pop(session_id, None)
-        self._lost.setdefault(session_id, 0)
 
     async def _guard(self) -> None:
         """Release what the node has lost, and advance the gate's deadline as far as is safe."""
@@ -340,14 +326,13 @@ class Hook:
         logged = self._store.logged_lease()
         until_ns = self.node.lease_until_ns  # Both must be read before anything below.
         await self._store.wait_for_notifications()
-        self._deadline.watch_closures(has_clients=self._store.holds_any() or bool(self._kept))
+        self._deadline.watch_closures(has_clients=self._store.holds_any() or bool(self._clients.kept))
         await self._review_kept(has_lease=until_ns > 0)
         await self._reset_if_all_are_lost()
-        for session_id in sorted(self._lost.keys() - self._leaving):
-            self._leaving.add(session_id)
+        for session_id in self._clients.begin_attempts():
             self._spawn(session_id, self._release_lost(session_id))
-        cleared = self._deadline.cleared(Observation(until_ns, logged=logged), self._leaving)
-        if not self._leaving:
+        cleared = self._deadline.cleared(Observation(until_ns, logged=logged), self._clients.lost)
+        if not self._clients.lost:
             self._lifecycle.resume()
         if cleared is not None and not self._lifecycle.is_stopping and self._lifecycle.resignation is None:
             self._deadline.advance(cleared)
@@ -357,46 +342,46 @@ class Hook:
         self._checks_without_lease = 0 if has_lease else self._checks_without_lease + 1
         if not has_lease and self._deadline.has_gate and self._checks_without_lease * GUARD_S < KEEP_S:
             return
-        for session_id, epoch in list(self._kept.items()):
+        for session_id, epoch in list(self._clients.kept.items()):
             if self.node.owns(session_id):
-                del self._kept[session_id]
+                self._clients.stop_keeping(session_id)
             elif not has_lease or await self._attached_here(session_id, epoch) is None:
-                self._lose(session_id)
+                self._clients.lose(session_id)
 
     async def _reset_if_all_are_lost(self) -> None:
         """Release many lost sessions with one `reset`, if that disconnects no other client."""
         # An `acquire` in progress could let its client in after the reset. Its session is locked.
-        waiting = [s for s in self._lost if s not in self._leaving and not self._sessions.is_lock_in_use(s)]
-        if len(waiting) <= PROGRAMS_AT_ONCE or self._kept or self._store.holds_any():
+        waiting = [s for s in self._clients.due() if not self._sessions.is_lock_in_use(s)]
+        if len(waiting) <= PROGRAMS_AT_ONCE or self._clients.kept or self._store.holds_any():
             return
-        for session_id in waiting:
-            del self._lost[session_id]  # before the call, because the session may be lost again meanwhile
-        served = {session_id: self._served.get(session_id) for session_id in waiting}
+        self._clients.begin_reset(waiting)
+        served = {session_id: self._clients.bound.get(session_id) for session_id in waiting}
         self._is_reset.clear()
         try:
             await self._reset()
         except Exception as problem:  # Whatever the error, the clients may still be in the VPN.
             log.warning("%s is releasing its lost sessions one by one, because %s", self.node.node_id, problem)
             for session_id in waiting:
-                self._lose(session_id)
+                self._clients.lose(session_id)
         else:
             for session_id, session in served.items():
-                self._forget_served(session_id, session)
+                self._clients.note_released(session_id, session)
         finally:
             self._is_reset.set()
 
     async def _release_lost(self, session_id: str) -> None:
-        """Try once to release a lost session. If that fails, it goes back into `_lost`."""
+        """Try once to release a lost session. If that fails, it is due again."""
         try:
-            turns = self._retry_turns if self._lost[session_id] else self._lost_turns
+            failures = self._clients.failures(session_id)
+            turns = self._retry_turns if failures else self._lost_turns
             async with turns, self._sessions.lock(session_id):
                 session = await self._sessions.get(session_id)
-                failures = self._lost.pop(session_id)  # before the call, because it may be lost again meanwhile
+                self._clients.begin_call(session_id)
                 if self.node.owns(session_id) or await self._try_release(session_id, session, failures):
                     return
             await asyncio.sleep(COMPARE_S)
         finally:
-            self._leaving.discard(session_id)
+            self._clients.end_attempt(session_id)
 
     async def _try_release(self, session_id: str, session: Session | None, failures: int) -> bool:
         try:
@@ -404,7 +389,7 @@ class Hook:
         except Exception as problem:  # Whatever the error, the client may still be in the VPN.
             if failures < RELEASE_TRIES:  # A resigned gateway keeps retrying, and its status reports that.
                 log.warning("%s has lost session %s and cannot release it: %s", self.node.node_id, session_id, problem)
-            self._lost[session_id] = failures + 1
+            self._clients.fail(session_id, failures + 1)
             if failures + 1 >= RELEASE_TRIES:
                 self._lifecycle.give_up(f"session {session_id} cannot be released: {problem}")
             return False
@@ -424,7 +409,7 @@ class Hook:
             session = await self._sessions.get(session_id)
             if session is None or (session.owner, session.reason) != (self.node.node_id, NOT_ACQUIRED):
                 del self._refused[session_id]  # Its client has connected, or it has ended.
-        self._unacquired = {s for s in self._unacquired if await self._attached_here(s)}
+        self._clients.unacquired = {s for s in self._clients.unacquired if await self._attached_here(s)}
         if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
             await asyncio.to_thread(self._attach_gate, self.gate)
 
@@ -434,17 +419,17 @@ class Hook:
     async def _bind_kept(self) -> None:
         """Resume acting for sessions that this node still owns after an outage, without disturbing their clients."""
         if self.node.lease_until_ns:
-            await _for_all(list(self._kept), self._bind_again, PAGE)
+            await _for_all(list(self._clients.kept), self._bind_again, PAGE)
 
     async def _bind_again(self, session_id: str) -> None:
         async with self._sessions.lock(session_id):  # Let any release in progress finish first.
-            epoch = self._kept.get(session_id)
+            epoch = self._clients.kept.get(session_id)
             session = None if epoch is None else await self._attached_here(session_id, epoch)
             if session is None or session.binding is None or self.node.owns(session_id):
                 return
             version = session.state_version
             session = await self._store.upkeep.reattach(session_id, expected_version=version, binding=session.binding)
-        if session_id in self._unacquired:
+        if session_id in self._clients.unacquired:
             self._spawn(session_id, self._acquire(session))
 
     async def _renew(self) -> None:

@@ -146,7 +146,7 @@ async def test_a_release_after_a_partition_gets_the_binding_that_was_served_here
         await until(lambda: second.node.attach("alice", binding=LAPTOP), forgiven=(RaftstoreError,))
         first.node.isolate(set())
         assert await until(lambda: first.inputs("release")) == [served.as_dict()]
-        await until(lambda: not first.hook._served)
+        await until(lambda: not first.hook._clients.bound)
 
 
 async def test_a_release_at_a_gateway_that_never_served_the_session_gets_no_binding(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from weakref import WeakKeyDictionary
 
@@ -32,25 +33,66 @@ WORKER_STOPPING = "WORKER_STOPPING"
 Deliver = Callable[[BaseHandle | None], object]  # receives the handle, or None if it ended before the program saw it
 
 
+class State(Enum):
+    """Where a handle is in its life at the worker."""
+
+    WAITING = auto()  # for a deadline, or for the release of the previous handle
+    UNSEEN = auto()  # It ended while it waited, so there was nothing to release.
+    SERVED = auto()  # The program has it.
+    RELEASING = auto()  # `on_release` is running or pending.
+    ANSWERED = auto()  # `on_release` has returned or failed. After a failure, the node may ask again.
+
+
+NEXT_STATES: dict[State, tuple[State, ...]] = {
+    State.WAITING: (State.SERVED, State.UNSEEN),
+    State.UNSEEN: (),
+    State.SERVED: (State.RELEASING,),
+    State.RELEASING: (State.ANSWERED,),
+    State.ANSWERED: (State.RELEASING,),
+}
+
+
 @dataclass(eq=False, slots=True)
 class Remote:
     """What a handle needs for its writes, also after its release. Any thread may read it."""
 
     link: NodeLink
     number: int
-    is_releasing: bool = False
-    was_asked: bool = False  # whether its release has ever begun
+    state: State = State.WAITING
     is_logged_out: bool = False
+
+    @property
+    def is_releasing(self) -> bool:
+        """Whether its release is running or pending."""
+        return self.state is State.RELEASING
+
+    @property
+    def was_asked(self) -> bool:
+        """Whether its release has ever begun."""
+        return self.state in (State.RELEASING, State.ANSWERED)
 
 
 @dataclass(eq=False, slots=True)
 class Held:
     """A handle, until the node has been notified of its release."""
 
-    link: NodeLink
-    number: int
     handle: BaseHandle
-    deliver: Deliver | None  # None once the program has the handle
+    remote: Remote
+
+    @property
+    def link(self) -> NodeLink:
+        """The connection on which the node has opened it."""
+        return self.remote.link
+
+    @property
+    def number(self) -> int:
+        """Its name on that connection."""
+        return self.remote.number
+
+    def move_to(self, state: State) -> None:
+        """Make a transition."""
+        assert state in NEXT_STATES[self.remote.state], (self.remote.state, state)
+        self.remote.state = state
 
 
 class HeldHandles:
@@ -63,10 +105,11 @@ class HeldHandles:
         self._application = application
         self.remotes: WeakKeyDictionary[BaseHandle, Remote] = WeakKeyDictionary()  # Any thread may look one up.
         self._by_number: dict[tuple[NodeLink, int], Held] = {}
-        self._undelivered: dict[Held, None] = {}
-        self._served: dict[Held, None] = {}  # those that the program has, until they end here
-        self._releasing: dict[str, list[Held]] = {}  # by session, the new handles that wait for its release
-        self._failed: dict[str, Held] = {}  # by session, the handle whose `on_release` may be retried
+        # One index for each state that an event must find quickly.
+        self._waiting: dict[Held, Deliver] = {}
+        self._served: dict[Held, None] = {}
+        self._releasing: dict[str, list[Held]] = {}  # by session, with the new handles that wait for the release
+        self._failed: dict[str, Held] = {}  # by session, the ANSWERED handle whose `on_release` may be retried
         self._is_stopping = False
         # By session, the context of a call in flight. It tells `CallbackThreads` which callback waits for a release.
         self.contexts: dict[str | None, Context] = {}
@@ -87,27 +130,27 @@ class HeldHandles:
     def open(self, link: NodeLink, message: Message, deliver: Deliver) -> None:
         """Create the handle that a message describes, and deliver it as soon as the program may serve it."""
         handle = self._make_handle(session_from(message["session"]), link.holds, self._writes)
-        held = Held(link, message["handle"], handle, deliver)
-        self.remotes[handle] = Remote(link, held.number)
+        held = Held(handle, Remote(link, message["handle"]))
+        self.remotes[handle] = held.remote
         self._by_number[link, held.number] = held
+        self._waiting[held] = deliver
         if self._is_stopping:
             self.end(held, WORKER_STOPPING)
         else:
-            self._undelivered[held] = None
             self._deliver(held)
 
     def _deliver(self, held: Held) -> None:
-        if held.deliver is None or not held.link.holds():
+        if held.remote.state is not State.WAITING or not held.link.holds():
             return
-        if (waiting := self._releasing.get(held.handle.session_id)) is not None:
-            waiting.append(held)
+        if (successors := self._releasing.get(held.handle.session_id)) is not None:
+            successors.append(held)
             return
+        deliver = self._waiting.pop(held)
         if failed := self._failed.get(held.handle.session_id):  # Another attempt could tear down the new binding.
             self._forget(failed)
-            if held.deliver == self._announce:
-                held.deliver = partial(self._announce, vetoed=failed.handle)
-        deliver, held.deliver = held.deliver, None
-        del self._undelivered[held]
+            if deliver == self._announce:
+                deliver = partial(self._announce, vetoed=failed.handle)
+        held.move_to(State.SERVED)
         self._served[held] = None
         deliver(held.handle)
 
@@ -144,7 +187,7 @@ class HeldHandles:
             self.end(held, LEASE_LAPSED)
 
     def renewed(self, link: NodeLink) -> None:
-        for held in list(self._undelivered):
+        for held in list(self._waiting):
             self._deliver(held)
 
     def disconnected(self, link: NodeLink) -> None:
@@ -163,14 +206,17 @@ class HeldHandles:
     def end(self, held: Held, reason: str) -> None:
         """Make the handle false, have the application release it unless it is doing so, and then notify the node."""
         held.handle._end(reason)
-        self._served.pop(held, None)
-        if held.deliver is not None:
-            deliver, held.deliver = held.deliver, None
-            self._undelivered.pop(held, None)
-            self._confirm(held, None)
-            deliver(None)
-        elif not self.remotes[held.handle].is_releasing:
-            self._begin_release(held)
+        match held.remote.state:
+            case State.WAITING:
+                held.move_to(State.UNSEEN)
+                deliver = self._waiting.pop(held)
+                self._confirm(held, None)
+                deliver(None)
+            case State.SERVED:
+                del self._served[held]
+                self._begin_release(held)
+            case State.ANSWERED:
+                self._begin_release(held)
 
     def _begin_release(self, held: Held) -> None:
         def confirm(value: bytes | None, problem: str | None) -> None:
@@ -178,14 +224,13 @@ class HeldHandles:
                 self._bridge.inbox.post(partial(self._end_release, held, value, problem))
 
         session_id = held.handle.session_id
-        remote = self.remotes[held.handle]
-        remote.is_releasing = remote.was_asked = True
+        held.move_to(State.RELEASING)
         self._releasing.setdefault(session_id, [])
         self._bridge.send_answers()  # The caller must get its handle before `on_release` does.
         self._application.release(held.handle, confirm, self.contexts.get(session_id))
 
     def _end_release(self, held: Held, value: bytes | None, problem: str | None) -> None:
-        self.remotes[held.handle].is_releasing = False
+        held.move_to(State.ANSWERED)
         if problem is None:
             self._confirm(held, value)
         else:

@@ -55,7 +55,7 @@ class Comeback:
             self._server.offer_all()  # Only now is this node's copy of the sessions up to date.
         elif self._server.follows_gaps():
             self.cancel()
-            self._task = asyncio.get_running_loop().create_task(self._name_all())
+            self._task = asyncio.get_running_loop().create_task(self._decide_all())
 
     def note_lost(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Restore sessions that the node lost even though it kept its lease. Call this after `on_fenced`."""
@@ -74,11 +74,13 @@ class Comeback:
         core = self._node.core
         if not core.lease.may_act or core.is_stopping:
             return  # The next lease starts over with all sessions.
-        if core.raft.has_quorum and self._name(record):
-            return
+        if not (core.raft.has_quorum and self._decide(record)):
+            self._postpone(record.session_id)
+
+    def _postpone(self, session_id: str) -> None:
         if not self._postponed:
             asyncio.get_running_loop().call_later(UNDECIDED_AGAIN_S, self._reconsider_postponed)
-        self._postponed[record.session_id] = None
+        self._postponed[session_id] = None
 
     def _reconsider_postponed(self) -> None:
         postponed, self._postponed = self._postponed, {}
@@ -110,15 +112,12 @@ class Comeback:
         core = self._node.core
         return core.lease.may_act and core.raft.has_quorum and not core.is_stopping
 
-    async def _name_all(self) -> None:
-        node = self._node
-        undecided = [one.session_id async for one in living_sessions(node, node.node_id) if not self._name(one)]
-        while undecided and node.core.lease.may_act:  # Otherwise this starts over with the next lease.
-            await asyncio.sleep(UNDECIDED_AGAIN_S)
-            records = filter(None, (living(node, session_id, node.node_id) for session_id in undecided))
-            undecided = [record.session_id for record in records if not self._name(record)]
+    async def _decide_all(self) -> None:
+        async for record in living_sessions(self._node, self._node.node_id):
+            if not self._decide(record):
+                self._postpone(record.session_id)
 
-    def _name(self, record: SessionRecord) -> bool:
+    def _decide(self, record: SessionRecord) -> bool:
         """Notify the program of one of this node's sessions if necessary.
 
         Returns False if it is too early to decide.
