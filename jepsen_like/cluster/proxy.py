@@ -50,7 +50,7 @@ class Proxies:
         self._open = asyncio.Event()  # set at every change of the cuts, and then replaced
         self._shape = Shape()
         self._servers: list[asyncio.Server] = []
-        self._pipes: set[asyncio.Task[None]] = set()
+        self._pipes = TaskSet()
         self.refused = 0
 
     async def start(self) -> None:
@@ -67,9 +67,7 @@ class Proxies:
                 self.refused += 1
                 writer.close()
                 return
-            task = asyncio.get_running_loop().create_task(self._serve(target, reader, writer))
-            self._pipes.add(task)
-            task.add_done_callback(self._pipes.discard)
+            self._pipes.start(self._serve(target, reader, writer))
 
         return accepted
 
@@ -85,9 +83,7 @@ class Proxies:
     async def close(self) -> None:
         for server in self._servers:
             server.close()
-        for task in list(self._pipes):
-            task.cancel()
-        await asyncio.gather(*self._pipes, return_exceptions=True)
+        await self._pipes.cancel()
         for server in self._servers:
             await server.wait_closed()
 

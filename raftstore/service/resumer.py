@@ -6,11 +6,11 @@ them without a binding.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 from raftstore.errors import RaftstoreError
 from raftstore.store.node.gateway_api import Node, take_up
+from raftstore.system.tasks import TaskSet
 from raftstore.types import Session, SessionState
 
 log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.
@@ -26,14 +26,12 @@ class Resumer:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     def __call__(self, session: Session) -> None:
         if session.state is not SessionState.FROZEN or len(self._tasks) >= RESUMES_MAX:
             return  # A gateway in this process handles the sessions that stay here.
-        task = asyncio.get_running_loop().create_task(self._take_up(session))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._take_up(session))
 
     async def _take_up(self, session: Session) -> None:
         try:

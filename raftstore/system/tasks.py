@@ -1,11 +1,42 @@
-"""Waits for work that must continue when its caller is cancelled."""
+"""Work that continues without its caller: background tasks, and waits that may be cancelled."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
+from collections.abc import Coroutine, Iterator
+from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+
+class TaskSet:
+    """Keeps tasks until they end, because the event loop holds only weak references to them."""
+
+    __slots__ = ("_tasks",)
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def __iter__(self) -> Iterator[asyncio.Task[Any]]:
+        return iter(self._tasks)
+
+    def start(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run `work` as a task on the running loop."""
+        self.add(asyncio.get_running_loop().create_task(work))
+
+    def add(self, task: asyncio.Task[Any]) -> None:
+        """Keep a task that the caller has created."""
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def cancel(self) -> None:
+        """Cancel all tasks, and wait until they have ended. Their errors are ignored."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
 async def shielded(work: asyncio.Future[T]) -> T:

@@ -11,6 +11,7 @@ from raftstore.config import Address
 from raftstore.gateway.loops import Loops
 from raftstore.gateway.standby import WarmClient
 from raftstore.system.programs import CommandError
+from raftstore.system.tasks import TaskSet
 from raftstore.wireguard.dialler import Dialler
 from raftstore.wireguard.entry_guard import EntryGuard
 from raftstore.wireguard.kernel.device import AT_ONCE, Peer, usable_endpoint
@@ -57,7 +58,7 @@ class WarmClients:
         self._session_ids: dict[str, str] = {}  # by key
         self._hosts = guard.surroundings.hosts  # that no warm client covers
         self._to_initiate: dict[str, Peer] = {}  # by session, from the switchover until the gate opens
-        self._tasks: set[asyncio.Task[bool]] = set()
+        self._tasks = TaskSet()
 
     async def warm(self, clients: Mapping[str, WarmClient]) -> Collection[str]:
         """Configure the clients that can be served here. A takeover rejects the others again, and reports why."""
@@ -132,6 +133,4 @@ class WarmClients:
 
     def _follow(self, work: Awaitable[object]) -> None:
         """Run the work and log any error. The next comparison then repairs the routes and the handshakes."""
-        task = asyncio.get_running_loop().create_task(self._loops.attempt(SWITCH, lambda: work))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._loops.attempt(SWITCH, lambda: work))

@@ -16,7 +16,6 @@ loop, and the callbacks on their own threads.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -31,6 +30,7 @@ from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.intake.bridge import Inbox
 from raftstore.store.node.serving.dispatch import Dispatcher
 from raftstore.system.clock import Clock
+from raftstore.system.tasks import TaskSet
 
 log = logging.getLogger("raftstore.worker")
 
@@ -66,7 +66,7 @@ class Application:
         self._callbacks = HostCallbacks(dispatcher, options, drop)
         self._releases = Backlog(self._release_in_turn)
         self._pacer = Pacer(dispatcher)
-        self._awaited: set[asyncio.Task[None]] = set()
+        self._awaited = TaskSet()
         self._pinged_ns: int | None = None  # when the loop was asked to run, unless it has run since
 
     def _post(self, task: Callable[[], object]) -> None:
@@ -110,9 +110,7 @@ class Application:
         self._post(self._releases.cancel)
 
     def _release_now(self, release: _Release, context: Context) -> None:
-        task = self.loop.create_task(self._release(release), context=context)
-        self._awaited.add(task)
-        task.add_done_callback(self._awaited.discard)
+        self._awaited.add(self.loop.create_task(self._release(release), context=context))
 
     async def _release_in_turn(self, release: _Release) -> None:
         await self._pacer.wait()

@@ -45,7 +45,7 @@ from raftstore.store.storage.worker import CLOSE_MAX_S
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import is_authority_of_format_1
 from raftstore.system.clock import Clock
-from raftstore.system.tasks import shielded
+from raftstore.system.tasks import TaskSet, shielded
 from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
@@ -70,7 +70,7 @@ class Runtime(ServingNode):
         self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
         self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They persist, so a stop starts none.
         self.is_stop_wanted = False
-        self._handing_over: set[asyncio.Task[None]] = set()
+        self._handing_over = TaskSet()
         self._insecure = insecure
         self.bindings = Bindings(self)
         self.server.handles = HandleServer(self.bindings)
@@ -332,9 +332,7 @@ class Runtime(ServingNode):
         if len(self._handing_over) >= HAND_OVERS_MAX:
             answer(HandOverAnswer(Reason.OVERLOADED, f"{self.node_id} is handing over too many sessions"))
             return
-        task = self._loop.create_task(work())
-        self._handing_over.add(task)
-        task.add_done_callback(self._handing_over.discard)
+        self._handing_over.add(self._loop.create_task(work()))
 
     # --- events from the core (Observer) -------------------------------------------------------------------------
     def _stalled(self, stalled_ms: int) -> None:

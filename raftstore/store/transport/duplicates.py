@@ -39,6 +39,7 @@ from raftstore.store.transport.dialer import may_dial, open_connection
 from raftstore.store.transport.hello import PROBE_GENERATION, why_duplicate
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.store.transport.sockets import Resolved, connect
+from raftstore.system.tasks import TaskSet
 
 if TYPE_CHECKING:
     from raftstore.store.transport.links import PeerLinks
@@ -92,7 +93,7 @@ class Duplicates:
         self._admitted: dict[str, int] = {}  # by member, the incarnation that was admitted last
         self._refused: dict[str, _Refused] = {}  # by member
         self._checks: dict[tuple[str, int], _Check] = {}  # by member and incarnation
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     def is_admitted(self, hello: Hello) -> bool:
         """Return whether this process needs no check, because no other has been admitted since it was."""
@@ -123,15 +124,11 @@ class Duplicates:
             connection.close(LinkEvent.ACCEPT_LIMIT)
         else:
             check = self._checks[process] = _Check(claim)
-            task = asyncio.get_running_loop().create_task(self._run(check, addresses))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._run(check, addresses))
 
     async def close(self) -> None:
         """End all checks."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel()
 
     async def _run(self, check: _Check, addresses: Sequence[Endpoint]) -> None:
         hello = check.claim.hello

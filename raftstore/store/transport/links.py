@@ -54,6 +54,7 @@ from raftstore.store.transport.stalls import CHECK_MTU, Stalls
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, start_of
 from raftstore.system.clock import Clock
 from raftstore.system.shell import shell_command
+from raftstore.system.tasks import TaskSet
 
 log = logging.getLogger("raftstore.transport")
 
@@ -119,7 +120,7 @@ class PeerLinks:
         self._is_duplicate = False  # whether a peer has refused this process as a second one with its id
         self._is_dialing = False  # whether there should be a dialer for each peer
         self._dialers: dict[str, Dialer] = {}
-        self._dialer_tasks: set[asyncio.Task[None]] = set()  # includes stopped dialers that have not finished yet
+        self._dialer_tasks = TaskSet()  # includes stopped dialers that have not finished yet
         self.dial_turns = DialTurns(nodes=len(self._peers) + 1)
         self._dials = 0  # how many connections this node has opened, which also numbers them
         self._connections: set[Connection] = set()  # all that have an open socket
@@ -505,7 +506,6 @@ class PeerLinks:
             else:
                 dialer = self._dialers[peer_id] = Dialer(self, peer_id, addresses)
                 self._dialer_tasks.add(dialer.task)
-                dialer.task.add_done_callback(self._dialer_tasks.discard)
 
     def _overslept_ns(self, now_ns: int) -> int:
         """Return the time since the last beat if that is more than a ping interval, and otherwise 0."""

@@ -44,6 +44,7 @@ from raftstore.store.transport.sockets import (
     prepare_socket,
 )
 from raftstore.system.descriptors import SHORTAGE
+from raftstore.system.tasks import TaskSet
 
 _SUBJECT = "listening"
 
@@ -94,7 +95,7 @@ class Listener:
         self._spare: int | None = None  # a spare file descriptor, released when the process runs out
         self._timer: asyncio.TimerHandle | None = None
         self._following: asyncio.Task[None] | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     async def start(self) -> None:
         """Start listening. Raises TransportError if the address cannot be used.
@@ -322,9 +323,7 @@ class Listener:
             self._evict_one()
         self.strangers[sock] = source
         self._sources[source] += 1
-        task = asyncio.get_running_loop().create_task(self._greet(sock, source))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._greet(sock, source))
 
     def _evict_one(self) -> None:
         """Close the oldest connection from the address that has the most, so that its flood affects no other host."""

@@ -18,6 +18,7 @@ from contextlib import asynccontextmanager
 from raftstore.errors import Rejected, Unavailable
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.intake.bridge import settle
+from raftstore.system.tasks import TaskSet
 from raftstore.types import Reason
 
 
@@ -109,7 +110,7 @@ class WriteQueue:
         self.version = 0  # the version that the last of them expects
         self._waiting: dict[Save, None] = {}  # oldest first
         self._has_next_turn = False  # whether they have joined the line
-        self._writers: set[asyncio.Task[None]] = set()
+        self._writers = TaskSet()
 
     async def save(self, save: Save, write: Write) -> None:
         """Return when `write` has committed this save or a later one."""
@@ -137,9 +138,7 @@ class WriteQueue:
         self._waiting[save] = None
         if not self._has_next_turn:  # It gets a task of its own, so that one caller's cancellation fails no other.
             self._has_next_turn = True
-            writer = loop.create_task(self._take_next_turn(self.turns.join(), write))
-            self._writers.add(writer)
-            writer.add_done_callback(self._writers.discard)
+            self._writers.start(self._take_next_turn(self.turns.join(), write))
         timer = loop.call_later(save.time.left_ms / 1_000, save.time_out)
         try:
             await save.answer

@@ -27,6 +27,7 @@ import asyncio
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Requests
 from raftstore.store.node.intake.admission import Admission
+from raftstore.system.tasks import TaskSet
 
 # Each session takes two transitions, and every node's event loop applies a whole entry without yielding.
 BULK_SESSIONS_MAX = ops.SWEEP_MAX // 2
@@ -42,7 +43,7 @@ class BulkMoves:
         self._node = node
         self._requests = requests
         self._gathering: dict[str, list[_Waiting]] = {}  # for each target, the sessions of its next operation
-        self._tasks: set[asyncio.Task[None]] = set()  # The loop itself keeps only weak references to them.
+        self._tasks = TaskSet()
 
     @property
     def is_possible(self) -> bool:
@@ -66,9 +67,7 @@ class BulkMoves:
         waiting = self._gathering.get(target)
         if waiting is None or len(waiting) >= self.sessions_max:
             waiting = self._gathering[target] = []
-            task = loop.create_task(self._execute_gathered(target, waiting))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._execute_gathered(target, waiting))
         answered: asyncio.Future[Answer] = loop.create_future()
         waiting.append((freeze, answered))
         return await answered

@@ -5,7 +5,6 @@ A request for a deadline is answered as soon as it is read. All other work is qu
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -26,6 +25,7 @@ from raftstore.store.node.workers.wire import (
     too_many_calls,
 )
 from raftstore.store.node.workers.worker import RemoteWorker, shown
+from raftstore.system.tasks import TaskSet
 from raftstore.types import Binding, Reason
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class WorkerLink(Lines):
         self._pid = pid
         self._queues = RequestQueues(node._runtime.clock, self._is_crowded)
         self._unanswered = CallCount()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._at_once: dict[str, Callable[[Message], Message]] = {
             "hello": self._hello,
             "deadline": self._deadline,
@@ -162,9 +162,7 @@ class WorkerLink(Lines):
         if (timeout_ms := request.get("timeout_ms")) is not None:
             queued_ms = (self._node._runtime.clock.now_ns() - received_ns) // 1_000_000
             request["timeout_ms"] = max(1, timeout_ms - queued_ms)
-        task = self._loop.create_task(self._answer(request, number))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.add(self._loop.create_task(self._answer(request, number)))
 
     async def _answer(self, request: Message, number: int | None) -> None:
         if number is not None:
