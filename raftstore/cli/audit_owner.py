@@ -89,7 +89,7 @@ def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int]
         notes.append(about_address(last))
         if last["to_state"] == "FROZEN":
             notes.append("It was being moved at that moment, so no node could act for it")
-        elif later and "FAILOVER" in str(later["reason"]):
+        elif later and later["reason"] in ("FAILOVER", "AUTOMATIC_FAILOVER"):
             taken = f"{later['owner']} took it over at {when(later['wall_ms'])}"
             notes.append(f"{taken}, because {whom} had stopped some time earlier")
     for gap in found.gaps:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import re
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -37,6 +36,8 @@ from raftstore.system.time_options import Duration
 from raftstore.types import POLICIES, Binding, Reason, SessionState
 
 T = TypeVar("T")
+
+TTL_MAX = "sessions.ttl_max_ms"
 
 
 @click.group()
@@ -141,14 +142,18 @@ def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[
         def run(target: Target, **arguments: Any) -> None:
             async def change(client: Client) -> tuple[Placed, int]:
                 now_ms = (await client.status())["cluster_time_ms"]  # A later failure could hide the outcome.
-                found = await client.op(described.__name__, timeout_ms=target.timeout_ms, **arguments)
+                try:
+                    found = await client.op(described.__name__, timeout_ms=target.timeout_ms, **arguments)
+                except InvalidArgument as refusal:
+                    if refusal.field == "ttl_ms" and arguments["ttl_ms"] is not None:
+                        await _explain_ttl(client, arguments["ttl_ms"], refusal)
+                    raise
                 return found, max(now_ms, found.session.created_at_ms)
 
-            with _ttl_bounds_in_units(arguments.get("ttl_ms")):
-                if at_owner and (target.config.is_sticky or not arguments.get("operator")):
-                    _show(target, *_ask_owner(target, arguments["session_id"], change, avoid=arguments.get("to")))
-                else:
-                    _show(target, *target.ask(change))
+            if at_owner and (target.config.is_sticky or not arguments.get("operator")):
+                _show(target, *_ask_owner(target, arguments["session_id"], change, avoid=arguments.get("to")))
+            else:
+                _show(target, *target.ask(change))
 
         function = api_command(run)
         for option in reversed(options):
@@ -158,21 +163,23 @@ def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[
     return command
 
 
-@contextmanager
-def _ttl_bounds_in_units(ttl_ms: int | None) -> Iterator[None]:
-    """Reword a node's refusal of `--ttl`, because the node gives its limits in milliseconds."""
+async def _explain_ttl(client: Client, ttl_ms: int, refusal: InvalidArgument) -> None:
+    """Raise a failure that names the bound of `--ttl` in units, because the node's refusal has only milliseconds.
+
+    Returns if that bound cannot be read.
+    """
+    body = {"outcome": "invalid", "field": refusal.field, "problem": refusal.problem}
+    if ttl_ms < 1:
+        raise Failure("--ttl must be at least 1 ms.", USAGE, body) from None
     try:
-        yield
-    except InvalidArgument as refusal:
-        bounds = re.fullmatch(r"must be an integer from (\d+) to (\d+)", refusal.problem)
-        if refusal.field != "ttl_ms" or ttl_ms is None or bounds is None:
-            raise
-        low_ms, high_ms = map(int, bounds.groups())
-        if ttl_ms < low_ms:
-            text = f"--ttl must be at least {format_exact_duration(low_ms)}."
-        else:
-            text = f"--ttl can be at most {format_exact_duration(high_ms)}, which is the setting sessions.ttl_max_ms."
-        body = {"outcome": "invalid", "field": refusal.field, "problem": refusal.problem}
+        cluster_map = await client.cluster_map()
+    except RaftstoreError:
+        return
+    if cluster_map is None:
+        return
+    most_ms = int(dict(cluster_map.settings)[TTL_MAX])
+    if ttl_ms > most_ms:
+        text = f"--ttl can be at most {format_exact_duration(most_ms)}, which is the setting {TTL_MAX}."
         raise Failure(text, USAGE, body) from None
 
 

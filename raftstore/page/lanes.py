@@ -1,6 +1,6 @@
 """Tracks what is known about sessions, chooses which ones the page draws, and builds their lanes.
 
-Times are wall-clock milliseconds. `lanes.js` names the indexes in a lane's rows.
+Times are wall-clock milliseconds. Bars, gaps and marks reach `lanes.js` as arrays, so the order of their fields matters.
 """
 
 from __future__ import annotations
@@ -12,15 +12,46 @@ from typing import NamedTuple
 from raftstore.page.history import Event, address_in, is_takeover
 from raftstore.page.leases import LeaseHistory, LeaseState
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
-from raftstore.types import Session
+from raftstore.store.ownership.events import Kind
+from raftstore.types import Session, SessionState
 
 EVENTS_MAX = 10_000  # how many recent audit events are kept
 # How many sessions' last owners are kept. For older ones, the owner before a takeover is drawn as unknown.
 OWNERS_KEPT_MAX = 30_000
-STATES = ("RECOVERING", "ATTACHED", "FROZEN", "TERMINATED")
-ENDED = "TERMINATED"
-CREATION_EVENTS = ("SessionCreated", "Revived")
-MARKED_EVENTS = ("Reattached", "Detached", "Thawed", "Refused")  # The bars show the others, or they matter little.
+STATES = tuple(state.name for state in SessionState)
+ENDED = SessionState.TERMINATED.name
+UNKNOWN_NODE = -1
+OWNER_CHANGED: Kind = "OwnerChanged"
+REFUSED: Kind = "Refused"
+CREATION_EVENTS: tuple[Kind, ...] = ("SessionCreated", "Revived")
+# The bars show the other events, or they matter little.
+MARKED_EVENTS: tuple[Kind, ...] = ("Reattached", "Detached", "Thawed", REFUSED)
+
+
+class Bar(NamedTuple):
+    """A period with one owner and one state."""
+
+    begin_ms: int
+    known_ms: int  # From here to its end, it is unknown whether the owner could act.
+    end_ms: int
+    node: int  # an index into the page's nodes, or UNKNOWN_NODE
+    epoch: int
+    state: int  # an index into STATES
+
+
+class Gap(NamedTuple):
+    """A period in which the owner could not act."""
+
+    begin_ms: int
+    end_ms: int
+    node: int
+
+
+class Mark(NamedTuple):
+    """An event that the bars do not show."""
+
+    at_ms: int
+    is_refusal: bool
 
 
 class Phase(NamedTuple):
@@ -39,6 +70,10 @@ class Phase(NamedTuple):
         address = None if binding.remote == NOWHERE.remote else binding.remote
         return cls(session.owner, session.epoch, session.state.name, address=address)
 
+    def continues(self, previous: Phase) -> bool:
+        """Return whether it has the same owner, epoch and state."""
+        return (self.owner, self.epoch, self.state) == (previous.owner, previous.epoch, previous.state)
+
 
 class SessionHistory(NamedTuple):
     """What is known about one session."""
@@ -53,8 +88,8 @@ class SessionHistory(NamedTuple):
         return self.phases[-1].state != ENDED and self.phases[-1].owner in missing
 
     def rank(self, missing: Collection[str]) -> tuple[bool, bool, int, str]:
-        """Waiting sessions come first, and ended ones last. Among equals, the most recently moved comes first."""
-        moved_ms = max((event["wall_ms"] for event in self.events if event["event"] == "OwnerChanged"), default=0)
+        """Return a sort key: waiting sessions first, ended ones last, and otherwise the most recently moved first."""
+        moved_ms = max((event["wall_ms"] for event in self.events if event["event"] == OWNER_CHANGED), default=0)
         return not self.waits(missing), self.phases[-1].state == ENDED, -moved_ms, self.session_id
 
 
@@ -70,7 +105,7 @@ class TrailCache:
         """Store the next event, and return its session's previous owner."""
         previous_owner = None
         if _is_transition(event):
-            previous_epoch = event["epoch"] - (event["event"] == "OwnerChanged")
+            previous_epoch = event["epoch"] - (event["event"] == OWNER_CHANGED)
             owner, epoch = self._owners.get(event["session_id"], (None, None))
             if event["reason"] == "TRANSFER":
                 previous_owner = event["detail"]
@@ -120,18 +155,18 @@ class TrailCache:
 
 
 def _is_transition(event: Event) -> bool:
-    return bool(event["session_id"]) and event["event"] != "Refused" and event["to_state"] in STATES
+    return bool(event["session_id"]) and event["event"] != REFUSED and event["to_state"] in STATES
 
 
 def _phases(events: Iterable[Event]) -> list[Phase]:
     found: list[Phase] = []
     for event in filter(_is_transition, events):
         if not found and event["event"] not in CREATION_EVENTS:  # The session is older than the trail.
-            is_move = event["event"] == "OwnerChanged"
+            is_move = event["event"] == OWNER_CHANGED
             owner = event["previous_owner"] if is_move else event["owner"]
             found.append(Phase(owner, event["epoch"] - is_move, event["from_state"]))
         phase = Phase(event["owner"], event["epoch"], event["to_state"], event["wall_ms"])
-        if not found or found[-1][:3] != phase[:3]:
+        if not found or not phase.continues(found[-1]):
             found.append(phase)
     return found
 
@@ -146,24 +181,24 @@ def lane(
     bars = []
     gaps = []
     for phase, (lease, begin_ms, end_ms) in _pieces(story.phases, leases, now_ms):
-        node = nodes.index(phase.owner) if phase.owner in nodes else -1
+        node = nodes.index(phase.owner) if phase.owner in nodes else UNKNOWN_NODE
         if lease is LeaseState.LOST:
-            gaps.append([begin_ms, end_ms, node])
+            gaps.append(Gap(begin_ms, end_ms, node))
             continue
         known_ms = max(begin_ms, min(end_ms, sure_ms)) if lease is LeaseState.HELD else begin_ms
-        bars.append([begin_ms, known_ms, end_ms, node, phase.epoch, STATES.index(phase.state)])
+        bars.append(Bar(begin_ms, known_ms, end_ms, node, phase.epoch, STATES.index(phase.state)))
     # Every takeover was preceded by a gap, even if its length is unknown.
-    ends_ms = {end_ms for _, end_ms, _ in gaps}
+    ends_ms = {gap.end_ms for gap in gaps}
     taken_ms = [event["wall_ms"] for event in story.events if is_takeover(event)]
-    gaps += [[at_ms, at_ms, -1] for at_ms in taken_ms if at_ms not in ends_ms]
+    gaps += [Gap(at_ms, at_ms, UNKNOWN_NODE) for at_ms in taken_ms if at_ms not in ends_ms]
     marked = [event for event in story.events if event["event"] in MARKED_EVENTS and not _is_second_end(event)]
-    marks = [[event["wall_ms"], event["event"] == "Refused"] for event in marked]
+    marks = [Mark(event["wall_ms"], event["event"] == REFUSED) for event in marked]
     return {"own": bars, "gaps": _joined(sorted(gaps)), "marks": marks}
 
 
 def _is_second_end(event: Event) -> bool:
     """Both a client's gateway and the command that removes the client end its session, so one of them is too late."""
-    return bool(event["event"] == "Refused" and event["op"] == "terminate" and event["from_state"] == ENDED)
+    return bool(event["event"] == REFUSED and event["op"] == "terminate" and event["from_state"] == ENDED)
 
 
 def _pieces(
@@ -180,12 +215,12 @@ def _pieces(
                 yield phase, stretch
 
 
-def _joined(gaps: Iterable[list[int]]) -> list[list[int]]:
-    """A session may change its state while it waits, and that is still one gap."""
-    found: list[list[int]] = []
-    for begin_ms, end_ms, node in gaps:
-        if found and found[-1][1:] == [begin_ms, node]:
-            found[-1][1] = end_ms
+def _joined(gaps: Iterable[Gap]) -> list[Gap]:
+    """Merge adjacent gaps of one owner, because a session may change its state while it waits."""
+    found: list[Gap] = []
+    for gap in gaps:
+        if found and found[-1].end_ms == gap.begin_ms and found[-1].node == gap.node:
+            found[-1] = found[-1]._replace(end_ms=gap.end_ms)
         else:
-            found.append([begin_ms, end_ms, node])
+            found.append(gap)
     return found

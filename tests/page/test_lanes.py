@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstore.manage.views import Unanswered
-from raftstore.page.lanes import Phase, TrailCache, lane
+from raftstore.page.lanes import Mark, Phase, TrailCache, lane
 from raftstore.page.leases import LeaseHistory
 from tests.support.page_events import T0, event
 
@@ -126,7 +126,7 @@ def test_ending_a_session_twice_leaves_no_mark():
     late = {"session_id": "s", "from_state": "TERMINATED", "to_state": "TERMINATED"}
     past = Past(created(), ended, event("Refused", 4, op="terminate", **late), event("Refused", 5, **late))
     [story] = past.trail.stories([])
-    assert lane(story, NODES, past.leases, T0 + 9_000, T0 + 9_000)["marks"] == [[T0 + 5_000, True]]
+    assert lane(story, NODES, past.leases, T0 + 9_000, T0 + 9_000)["marks"] == [Mark(T0 + 5_000, is_refusal=True)]
 
 
 def test_waiting_sessions_come_first_and_ended_ones_last():

@@ -20,7 +20,7 @@ from raftstore.errors import CorruptionError
 from raftstore.manage.backup.surplus import about_surplus
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
 from raftstore.store.storage.snapshot_format import MAGIC, has_trailer
-from raftstore.store.storage.values import REMEDY
+from raftstore.store.storage.values import without_remedy
 from raftstore.system.disk import Disk, ReadOnlyFile, SequentialReader
 from raftstore.system.file_kinds import BACKUP, GZIP, HEAD_BYTES, TEXT, kind_of, mismatch
 from raftstore.system.platform import sync_file
@@ -99,7 +99,7 @@ def reporting_damage() -> Iterator[None]:
     try:
         yield
     except (CorruptionError, ValueError) as problem:
-        text = str(problem).removesuffix(f"; {REMEDY}")
+        text = without_remedy(problem)
         raise DamagedBackupError(f"{text}. The file is not intact, so use another one.") from None
 
 

@@ -27,7 +27,7 @@ from raftstore.store.storage.inspect import read_copy
 from raftstore.store.storage.owned_disk import OwnedDisk
 from raftstore.store.storage.snapshot_format import check_file, check_format, read_chunks
 from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import REMEDY, Entry, Limits
+from raftstore.store.storage.values import Entry, Limits, without_remedy
 from raftstore.store.storage.wal_format import digest16
 from raftstore.system.disk import Disk, OsDisk, ReadOnlyFile
 from raftstore.system.platform import sync_file
@@ -227,7 +227,7 @@ def _read_directory(cluster_name: str, node: NodeConfig) -> SavedState:
     try:
         copy = read_copy(DISK, directory)
     except CorruptionError as damage:  # The usual remedy would discard what may be the last copy.
-        raise ProcedureError(f"{str(damage).removesuffix(f'; {REMEDY}')}. Use another node's copy.") from None
+        raise ProcedureError(f"{without_remedy(damage)}. Use another node's copy.") from None
     check_entries(f"{directory}/wal", copy.entries)
     machine = restore(copy.chunks) if copy.chunks else StateMachine()
     end = _apply_all(machine, copy.entries) or copy.base

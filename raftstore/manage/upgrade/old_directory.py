@@ -18,7 +18,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.manage.upgrade.log_ends import LogEnd
 from raftstore.store.storage.snapshot_format import check_file, parse_name, read_chunks, snapshot_name
-from raftstore.store.storage.values import REMEDY, Entry, Limits
+from raftstore.store.storage.values import Entry, Limits, without_remedy
 from raftstore.store.storage.wal_format import digest16
 from raftstore.store.storage.wal_reading import Owner, read_file, read_log
 from raftstore.system.disk import Disk
@@ -70,7 +70,7 @@ def read_old_directory(disk: Disk, config: ClusterConfig, node: NodeConfig) -> O
         advice = "nothing was changed; start the node with the old release, which repairs what it can"
         if not config.is_sticky:
             advice += f", or leave its data out with --log-end {node.id}:none"
-        raise CorruptionError(f"{str(damage).removesuffix(f'; {REMEDY}')}; {advice}") from None
+        raise CorruptionError(f"{without_remedy(damage)}; {advice}") from None
 
 
 def _read(disk: Disk, config: ClusterConfig, node: NodeConfig) -> OldDirectory:

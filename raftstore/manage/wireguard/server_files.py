@@ -452,13 +452,13 @@ def _stored_in(entries: Mapping[str, bytes]) -> Iterator[_Stored]:
 
 def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> ServerPeer:
     """Check each value again, because other programs may write into the table, and `wg-quick` runs lines as root."""
+    if not stored.entry.is_well_typed:
+        raise clients.unreadable(stored.name)
     try:
         entry = in_usual_form(stored.entry)
         preshared_key = entry.sealed_key and seal.open(entry.sealed_key, entry.key)
     except (CommandError, InvalidArgument) as problem:
         raise RefusedError(f"the client {clients.printable(stored.name)}: {problem}") from None
-    except (AttributeError, TypeError):
-        raise clients.unreadable(stored.name) from None
     return ServerPeer(
         public_key=entry.key,
         name=stored.name,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
@@ -107,12 +108,12 @@ def _cluster_map(name: str, value: object) -> ClusterMap:
     return found
 
 
-def _table_changes(name: str, value: Any) -> dict[str, bytes | None]:
-    """The node checks the limits, because they depend on the cluster map. The schema has the most generous ones."""
-    try:
-        return {key: None if text is None else b64decode(text, validate=True) for key, text in value.items()}
-    except (AttributeError, TypeError, ValueError):
-        raise InvalidArgument(name, "must be an object with a Base64 string, or null, for each name") from None
+def _table_changes(name: str, value: object) -> dict[str, bytes | None]:
+    """Decode the changes. The node checks their limits, because those depend on the cluster map."""
+    if isinstance(value, dict) and all(isinstance(text, str | None) for text in value.values()):
+        with suppress(ValueError):
+            return {key: None if text is None else b64decode(text, validate=True) for key, text in value.items()}
+    raise InvalidArgument(name, "must be an object with a Base64 string, or null, for each name")
 
 
 def _session_value(name: str, value: Any) -> bytes:

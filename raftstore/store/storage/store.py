@@ -43,7 +43,6 @@ from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotReader, 
 from raftstore.store.storage.start_mark import read_mark, remove_mark
 from raftstore.store.storage.survey import check_formats
 from raftstore.store.storage.values import (
-    REMEDY,
     SNAPSHOT_CORRUPT,
     Entry,
     HardState,
@@ -51,6 +50,7 @@ from raftstore.store.storage.values import (
     SnapshotInfo,
     StorageAlert,
     StoredState,
+    without_remedy,
 )
 from raftstore.store.storage.wal import Wal
 from raftstore.store.storage.wal_format import HEADER_BYTES, content_end, decode_segment_header, digest16
@@ -218,7 +218,7 @@ class Store:
         if runs.base_index > older.index or runs.at(index) != term or runs.at(older.index) not in (older.term, None):
             raise damage
         self._snapshots.set_aside(index, term)
-        found = str(damage).removesuffix(f"; {REMEDY}")  # the node keeps running, so there is nothing to remedy
+        found = without_remedy(damage)  # the node keeps running, so there is nothing to remedy
         detail = f"it was renamed to .bad, and the snapshot of entry {older.index} and the log replace it: {found}"
         return StorageAlert(SNAPSHOT_CORRUPT, self._snapshots.path_of(index, term), 0, detail)
 

@@ -24,6 +24,11 @@ REMEDY = (
 )
 
 
+def without_remedy(damage: Exception) -> str:
+    """Return the message of an error without REMEDY, for a caller that has other advice."""
+    return str(damage).removesuffix(f"; {REMEDY}")
+
+
 class HardState(NamedTuple):
     """What a node must never forget: the latest term it has seen, and whom it voted for in that term."""
 

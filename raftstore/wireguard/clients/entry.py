@@ -58,6 +58,12 @@ class ClientEntry(NamedTuple):
         is_full = self.sealed_key or self.networks or self.endpoint or self.keepalive
         return FULL_ENTRY_LEVEL if is_full else LEVEL_MIN
 
+    @property
+    def is_well_typed(self) -> bool:
+        """Whether its texts are texts. `read` does not check that, and other programs can write to the table."""
+        optional = filter(None, (self.label, self.sealed_key, self.endpoint))
+        return all(isinstance(text, str) for text in (self.key, *self.addresses, *self.networks, *optional))
+
     def pack(self) -> bytes:
         """Serialize the entry for the table. The value is different on every call.
 

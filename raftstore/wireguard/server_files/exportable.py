@@ -81,14 +81,15 @@ class ExportableTable:
         return kept
 
     def _objection(self, entry: ClientEntry) -> str | None:
+        """Return why `wg-quick` could not use this entry, or None."""
+        if not entry.is_well_typed:
+            return "the stored value has the wrong type"
         try:
             entry = in_usual_form(entry)
             if entry.endpoint:
                 check_endpoint(entry.endpoint)
         except InvalidArgument as refusal:
             return refusal.problem
-        except (AttributeError, TypeError):
-            return "the stored value has the wrong type"
         if 0 < self._gateways.mtu < IPV6_MTU_MIN:  # Such a device rejects IPv6 routes.
             for text in (*entry.addresses, *entry.networks):
                 if ip_network(text).version == 6:
