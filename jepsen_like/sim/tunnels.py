@@ -81,7 +81,7 @@ class Device:
 
     def can_read(self, client: Client) -> bool:
         peer = self.peers.get(client.entry)
-        return peer is not None and peer.keys == client.keys != 0 and self.knows(client)
+        return peer is not None and client.keys != 0 and peer.keys == client.keys and self.knows(client)
 
     def note_sender(self, place: str) -> None:
         if self.kernel.passes:

@@ -11,10 +11,11 @@ import time
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import Any, NoReturn
 
 import click
 from click.core import ParameterSource
@@ -44,6 +45,27 @@ from raftstore.testing.waiting import WaitFailed
 LONGEST = ("silent_ms", "tcp_silent_ms", "last_ms", "later_ms")  # the fields of a trial that the table shows
 CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a process with some threads.
 KEEPALIVED = "keepalived"
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of the command."""
+
+    mode: str
+    network: str | None
+    ipv6: bool
+    announce_delay_ms: int | None
+    check_every_ms: int | None
+    tries: int
+    faults: tuple[str, ...]
+    minutes: float | None
+    seed: int
+    size: int
+    rtt_ms: int
+    timing: dict[str, int]
+    beside: str | Installation | None
+    store: Path
+    no_picture: bool
 
 
 class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of click have no generic Choice.
@@ -130,23 +152,7 @@ class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of c
     help="Save the results, the plot and the gateway logs in STORE/tunnel/TIME.",
 )
 @click.option("--no-picture", is_flag=True, help="Skip the plot. matplotlib cannot run on the CPU that QEMU emulates.")
-def tunnel_command(
-    mode: str,
-    network: str | None,
-    ipv6: bool,
-    announce_delay_ms: int | None,
-    check_every_ms: int | None,
-    tries: int,
-    faults: tuple[str, ...],
-    minutes: float | None,
-    seed: int,
-    size: int,
-    rtt_ms: int,
-    timing: dict[str, int],
-    beside: str | Installation | None,
-    store: Path,
-    no_picture: bool,
-) -> None:
+def tunnel_command(**given: Any) -> None:
     """Inject faults into WireGuard gateways, and measure a client's downtime.
 
     Three gateways run in network namespaces on this machine, and stock clients talk to an inside host. Each fault hits
@@ -163,48 +169,20 @@ def tunnel_command(
         if any(context.get_parameter_source(name) is ParameterSource.COMMANDLINE for name in context.params):
             raise click.UsageError(f"{context.invoked_subcommand} has its own options. Put them after its name.")
         return
-    setup = _setup(mode, network, ipv6, announce_delay_ms, check_every_ms)
-    possible = tuple(fault for fault in FAULTS if fault not in SITES[mode].lacks)
-    if lacking := [fault for fault in faults if fault not in possible]:
-        raise click.UsageError(
-            f"Mode {mode} does not support the fault {lacking[0]}. It supports {', '.join(possible)}."
-        )
-    if why := why_no_laboratory():
-        click.echo(f"Cannot run a tunnel on this machine: {why}", err=True)
-        sys.exit(UNKNOWN)
-    if beside == KEEPALIVED and which(KEEPALIVED) is None:
-        click.echo(f"{KEEPALIVED} is not installed; run `apt install {KEEPALIVED}`", err=True)
-        sys.exit(UNKNOWN)
-    chosen = faults or tuple(fault for fault in possible if fault != STALL)
-    setup = replace(setup, disks_can_stall=STALL in chosen)
-    if "hang" in chosen and uses_kernel():
-        click.echo(NOTHING_HANGS, err=True)
-        if faults:
-            sys.exit(UNKNOWN)
-        chosen = tuple(fault for fault in chosen if fault != "hang")
-    in_order = [fault for fault in chosen for _ in range(tries)]
-    plan: Iterable[str] = in_order
-    if minutes is not None:
-        end_s = time.monotonic() + 60 * minutes
-        plan = itertools.takewhile(lambda _: time.monotonic() < end_s, at_random(chosen, seed))
+    options = Options(**given)
+    setup = _setup(options)
+    _check_machine(options)
+    faults = _chosen_faults(options)
+    setup = replace(setup, disks_can_stall=STALL in faults)
+    directory = make_directory(options.store, "tunnel", is_test=False)
     trials: list[FaultTrial] = []
-    directory = make_directory(store, "tunnel", is_test=False)
     problems: list[str] = []
     try:
-        laboratory = partial(Laboratory.open, timing=timing, others=size - 1, rtt_ms=rtt_ms)
-        asyncio.run(_run(laboratory(directory, setup=setup), plan, trials))
-        if isinstance(beside, Installation):
-            (logs := directory / beside.name).mkdir()
-            opening = laboratory(logs, setup=replace(setup, installation=beside))
-            asyncio.run(_run(opening, in_order, trials, f" ({beside.name})"))
-        for fault in keepalived.FAULTS * tries if beside == KEEPALIVED else ():
-            trials.append(trial := keepalived.run(fault))
-            click.echo(f"{trial.fault}: silent for {trial.silent_ms:.0f} ms", err=True)
+        _run_all(options, setup, faults, directory, trials)
     except ConfigError as problem:
         raise click.UsageError(str(problem)) from None
     except ShimError as problem:
-        click.echo(f"Cannot stall disks on this machine: {problem}", err=True)
-        sys.exit(UNKNOWN)
+        _cannot_run(f"Cannot stall disks on this machine: {problem}")
     except (TrialError, WaitFailed, TimeoutError, NodeFailed) as problem:
         problems.append(str(problem))
     except KeyboardInterrupt:
@@ -214,37 +192,103 @@ def tunnel_command(
         traceback.print_exc()
         sys.exit(CRASH)
     problems += [f"{trial.fault}: {problem}" for trial in trials for problem in trial.problems]
-    machine = {"cpus": os.cpu_count(), "load_average": os.getloadavg()[0], "wireguard": implementation()}
-    given = {**asdict(setup), "timing": timing, "clients": size, "rtt_ms": rtt_ms}
-    write_json(
-        directory / "tunnel.json",
-        {"machine": machine, **given, "problems": problems, "trials": [asdict(trial) for trial in trials]},
-    )
-    Console().print(table_of(trials))
-    if not no_picture and (why := plot.write(trials, directory / "tunnel.png")):
-        click.echo(f"No plot was drawn: {why}.")
-    click.echo(f"The results and the gateway logs are in {directory}.")
-    for line in problems:
-        click.echo(f"FAILED: {line}")
+    _report(options, setup, directory, trials, problems)
     if problems:
         sys.exit(FAIL)
-    click.echo("No two gateways carried a client at the same time.")
 
 
 tunnel_command.add_command(losses_command)
 
 
-def _setup(mode: str, network: str | None, ipv6: bool, delay_ms: int | None, check_ms: int | None) -> Setup:
+def _setup(options: Options) -> Setup:
     """Return what the options describe. Raises a usage error if they conflict."""
+    mode = options.mode
     networks = SITES[mode].networks
-    network = network or networks[0]
+    network = options.network or networks[0]
     if network not in networks:
         raise click.UsageError(f"Mode {mode} does not support the network {network}. Use {' or '.join(networks)}.")
-    if delay_ms is not None and (mode, network) != (FLOATING, ROUTED):
+    if options.announce_delay_ms is not None and (mode, network) != (FLOATING, ROUTED):
         raise click.UsageError(f"--announce-delay needs --mode {FLOATING} and --network {ROUTED}.")
-    if check_ms is not None and mode != BALANCED:
+    if options.check_every_ms is not None and mode != BALANCED:
         raise click.UsageError(f"--check-every needs --mode {BALANCED}.")
-    return Setup(mode, network, 6 if ipv6 else 4, delay_ms or 0, check_ms or CHECK_EVERY_MS)
+    possible = _faults_of(mode)
+    if lacking := [fault for fault in options.faults if fault not in possible]:
+        raise click.UsageError(
+            f"Mode {mode} does not support the fault {lacking[0]}. It supports {', '.join(possible)}."
+        )
+    ip_version = 6 if options.ipv6 else 4
+    return Setup(mode, network, ip_version, options.announce_delay_ms or 0, options.check_every_ms or CHECK_EVERY_MS)
+
+
+def _faults_of(mode: str) -> list[str]:
+    return [fault for fault in FAULTS if fault not in SITES[mode].lacks]
+
+
+def _cannot_run(why: str) -> NoReturn:
+    click.echo(why, err=True)
+    sys.exit(UNKNOWN)
+
+
+def _check_machine(options: Options) -> None:
+    """Exit if this machine cannot do what the options ask for."""
+    if why := why_no_laboratory():
+        _cannot_run(f"Cannot run a tunnel on this machine: {why}")
+    if options.beside == KEEPALIVED and which(KEEPALIVED) is None:
+        _cannot_run(f"{KEEPALIVED} is not installed; run `apt install {KEEPALIVED}`")
+    if "hang" in options.faults and uses_kernel():
+        _cannot_run(NOTHING_HANGS)
+
+
+def _chosen_faults(options: Options) -> Sequence[str]:
+    """Return the named faults, or else the usual ones that are possible here."""
+    if options.faults:
+        return options.faults
+    faults = [fault for fault in _faults_of(options.mode) if fault != STALL]
+    if "hang" in faults and uses_kernel():
+        click.echo(NOTHING_HANGS, err=True)
+        faults.remove("hang")
+    return faults
+
+
+def _run_all(options: Options, setup: Setup, faults: Sequence[str], directory: Path, trials: list[FaultTrial]) -> None:
+    """Try these gateways, and then those of `--beside`. Each result goes into `trials`, so a failure loses none."""
+    in_order = [fault for fault in faults for _ in range(options.tries)]
+    plan: Iterable[str] = in_order
+    if options.minutes is not None:
+        end_s = time.monotonic() + 60 * options.minutes
+        plan = itertools.takewhile(lambda _: time.monotonic() < end_s, at_random(faults, options.seed))
+    laboratory = partial(Laboratory.open, timing=options.timing, others=options.size - 1, rtt_ms=options.rtt_ms)
+    asyncio.run(_run(laboratory(directory, setup=setup), plan, trials))
+
+    beside = options.beside
+    if isinstance(beside, Installation):
+        logs = directory / beside.name
+        logs.mkdir()
+        opening = laboratory(logs, setup=replace(setup, installation=beside))
+        asyncio.run(_run(opening, in_order, trials, f" ({beside.name})"))
+    elif beside == KEEPALIVED:
+        for fault in keepalived.FAULTS * options.tries:
+            trial = keepalived.run(fault)
+            trials.append(trial)
+            click.echo(f"{trial.fault}: silent for {trial.silent_ms:.0f} ms", err=True)
+
+
+def _report(options: Options, setup: Setup, directory: Path, trials: list[FaultTrial], problems: list[str]) -> None:
+    """Save the results and the plot, and print the table and the verdict."""
+    machine = {"cpus": os.cpu_count(), "load_average": os.getloadavg()[0], "wireguard": implementation()}
+    given = {**asdict(setup), "timing": options.timing, "clients": options.size, "rtt_ms": options.rtt_ms}
+    write_json(
+        directory / "tunnel.json",
+        {"machine": machine, **given, "problems": problems, "trials": [asdict(trial) for trial in trials]},
+    )
+    Console().print(table_of(trials))
+    if not options.no_picture and (why := plot.write(trials, directory / "tunnel.png")):
+        click.echo(f"No plot was drawn: {why}.")
+    click.echo(f"The results and the gateway logs are in {directory}.")
+    for line in problems:
+        click.echo(f"FAILED: {line}")
+    if not problems:
+        click.echo("No two gateways carried a client at the same time.")
 
 
 async def _run(

@@ -342,7 +342,10 @@ class WarmStandby:
         self._path.switch(staying)
         self._deadline.end_hold()
         self.stage = StandbyStage.OPENING
-        self._present, self._ready, self._outdated, self._failed = set(), {}, {}, []
+        self._present = set()
+        self._ready = {}
+        self._outdated = {}
+        self._failed = []
         self._loops.hurry(GATE)
 
 

@@ -174,7 +174,9 @@ class _Plan:
     # --- files
     def file_steps(self) -> Iterator[PlannedStep]:
         """Yield the steps for all files. Raises InstallError if one is in the way."""
-        bundle, config, machine = self._bundle, self._config, self._machine
+        bundle = self._bundle
+        config = self._config
+        machine = self._machine
         writable = places.directories_outside(config, self._node, machine)
         unit_file = self._unit_file(writable) if machine.has_systemd else None
         server_key = files.server_key_file(bundle, config, self._previous)
@@ -257,7 +259,8 @@ class _Plan:
     def _new_record(self, *, has_new_settings: bool, has_new_key: bool) -> InstallRecord:
         bundle = self._bundle
         state = self._state
-        is_outdated = state.is_running and (has_new_settings or self._previous.outdated_run == state.run_id != "")
+        was_outdated = bool(state.run_id) and self._previous.outdated_run == state.run_id
+        is_outdated = state.is_running and (has_new_settings or was_outdated)
         if is_outdated and has_new_key:  # After a rotation `status` reports a problem until this restart.
             self.notes.append(
                 f"{bundle.node_id} is still running with its old server.key. Restart it now: systemctl restart "

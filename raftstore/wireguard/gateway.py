@@ -409,7 +409,9 @@ class WireguardGateway(Gateway, DataPath):
     # --- the checks of this machine -----------------------------------------------------------------------------------
     def _checks(self) -> Iterator[Check]:
         """Yield every check that can lower this gateway's rank, in the order in which the status names their faults."""
-        firewall, egress, pings = self._firewall, self._egress, self._health_address
+        firewall = self._firewall
+        egress = self._egress
+        pings = self._health_address
         yield Check("its mode", lambda: [self._side.fault])
         yield Check("its links", self._link_faults)
         yield Check(INSPECTION, lambda: [firewall.check.fault], self._inspect_if_due, ASK_EVERY_S, self._inspect_now)

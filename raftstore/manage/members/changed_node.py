@@ -100,6 +100,7 @@ def _address_keys(node: NodeConfig, peer: Address, *, has_bind: bool) -> Keys:
         if Address(host, port) != node.bind:
             keys["bind"] = str(Address(host, port))
     api = node.api
-    if api.kind == "tcp" and api.address is not None and api.address.host == old.host != peer.host:
+    has_moved = old.host != peer.host
+    if has_moved and api.kind == "tcp" and api.address is not None and api.address.host == old.host:
         keys["api"] = str(api._replace(address=api.address._replace(host=peer.host)))
     return keys

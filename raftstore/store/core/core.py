@@ -249,9 +249,7 @@ class Core:
 
         Until then it ends with the first map, which `recover` gives version 2 (raftstore/store/founding.py).
         """
-        journal = self.journal
-        ends_with_map = journal.base_index < journal.map_index == journal.last_index
-        return not (ends_with_map and newest.version <= FIRST_MAP_VERSION_MAX)
+        return not (self.journal.ends_with_map and newest.version <= FIRST_MAP_VERSION_MAX)
 
     def _use_settings(self, cluster_map: ClusterMap | None) -> RaftTiming:
         """Use the settings of the newest cluster map in the log instead of those in cluster.conf."""

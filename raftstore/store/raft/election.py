@@ -136,7 +136,7 @@ class Elections(Seams, ABC):
         """Whether the log ends with the first cluster map, so that this cluster has never had a leader."""
         journal = self.journal
         is_first = journal.map is not None and journal.map.version == 1
-        return is_first and journal.base_index < journal.map_index == journal.last_index
+        return is_first and journal.ends_with_map
 
     @property
     def is_founder(self) -> bool:

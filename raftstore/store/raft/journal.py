@@ -130,6 +130,11 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         return self._maps[-1][0]
 
     @property
+    def ends_with_map(self) -> bool:
+        """Whether the log has entries, and the last one is a cluster map."""
+        return self.last_index > self.base_index and self.map_index == self.last_index
+
+    @property
     def last_term(self) -> int:
         """The term of the newest entry."""
         return self._log[-1][2]

@@ -230,9 +230,9 @@ def _read_segment(contents: LogContents, data: bytes, keep_after: int) -> None:
         tail.last_group = group.offset
         tail.offset = group.end
         tail.next_seq = group.seq + 1
-    behind = tail.offset + (GROUP_HEADER_BYTES if tail.marked else 1)
+    search_from = tail.offset + (GROUP_HEADER_BYTES if tail.marked else 1)
     tail.dirty_end = max(tail.offset, content_end(data))
-    later = find_group(data, behind, segment_id, tail.dirty_end)
+    later = find_group(data, search_from, segment_id, tail.dirty_end)
     if later is not None:  # case 1 above: what is at `tail.offset` was durable before this later group was written
         problem = f"the log is damaged here, because the later group {later.seq} at offset {later.offset} is intact"
         raise corrupt(segment.path, tail.offset, problem)

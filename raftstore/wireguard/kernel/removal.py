@@ -69,7 +69,8 @@ def _restoring_steps(previous: Mapping[str, int]) -> Iterator[PlannedStep]:
         return
     for name, value in previous.items():
         now = kernel.setting(name)
-        if now is not None and now == _SET_TO.get(name.rpartition("/")[2]) != value:
+        is_still_ours = now is not None and now == _SET_TO.get(name.rpartition("/")[2])
+        if is_still_ours and now != value:
             yield PlannedStep(
                 f"set {kernel.SETTINGS / name} back to {value}", partial(kernel.ensure_setting, name, value)
             )

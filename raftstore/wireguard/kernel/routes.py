@@ -238,8 +238,8 @@ def _group(messages: Iterable[bytes], address_bytes: int) -> dict[bytes, list[by
             at = _ROUTE.size
             while not message.startswith(destination, at):
                 at += aligned(ATTRIBUTE.unpack_from(message, at)[0])
-            behind = at + len(destination) + address_bytes
-            found[message[:at] + message[behind:]].append(message[behind - address_bytes : behind])
+            end = at + len(destination) + address_bytes
+            found[message[:at] + message[end:]].append(message[end - address_bytes : end])
         else:
             found[message].append(bytes(address_bytes))
     return found

@@ -401,9 +401,9 @@ class Persistence:
             frozen.release()
             self._snapshot_written(info)
 
-        self._worker.write_snapshot(index, term, self._behind_audit(frozen), written)
+        self._worker.write_snapshot(index, term, self._after_audit(frozen), written)
 
-    def _behind_audit(self, frozen: FrozenState) -> Iterator[bytes]:
+    def _after_audit(self, frozen: FrozenState) -> Iterator[bytes]:
         """Yield the state in pieces, as soon as the audit files hold every event that led to it.
 
         The snapshot allows the log to be compacted, and after a crash the log is the only source for events that are

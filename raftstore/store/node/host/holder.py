@@ -133,7 +133,9 @@ class HandleHolder(ABC):
         return peek_session(runtime, session_id) if is_readable else None
 
     async def _get(self, session_id: str, time: CallTime) -> Session:
-        slot, sleepers, attempts = Slot(self.bindings.slots), self.bindings.sleepers, 0
+        slot = Slot(self.bindings.slots)
+        sleepers = self.bindings.sleepers
+        attempts = 0
         while True:
             try:
                 await self.queue_for(slot, time.left_ms, Rank.READ)

@@ -39,7 +39,9 @@ class Blocker(NamedTuple):
     owner: str = ""
 
 
-_READS, _WRITES, _PREDECESSOR = Blocker("reads"), Blocker("writes"), Blocker("predecessor")
+_READS = Blocker("reads")
+_WRITES = Blocker("writes")
+_PREDECESSOR = Blocker("predecessor")
 
 
 def may_recover(runtime: Admission, refusal: Unavailable | None) -> bool:

@@ -181,7 +181,7 @@ class CallbackThreads:
         if call is None or call.has_ended or call.lane not in self._lanes:
             return self._lanes[0]
         depth = call.lane.depth + 1
-        if depth == len(self._lanes) < LANES_MAX:
+        if depth == len(self._lanes) and depth < LANES_MAX:
             with contextlib.suppress(NoThreadError):
                 self._add_lane()
         return self._lanes[depth if depth < len(self._lanes) else 0]

@@ -226,7 +226,7 @@ class Servers(Server):
 
 def _conflict(current: Kind, new: Kind) -> str | None:
     """Return why a node that serves in one way cannot also serve in another, or None if it can."""
-    if current == "callbacks" or current == new != "host":
+    if current == "callbacks" or (current == new and new != "host"):
         return None
     if new == "host":
         return "already has a SessionHost, workers or a gateway; a node can serve its sessions in only one way"
