@@ -133,9 +133,9 @@ class LoopbackHosts:
         self._ports = {node: (ports[i], ports[size + i]) for i, node in enumerate(nodes)}
         self._udp = {node: ports[2 * size + i] for i, node in enumerate(nodes)}
         self._pid_of: Callable[[], dict[str, int]] = dict
-        self._proxies = proxy.Proxies(self._ports, self._dialler, random.Random(f"{seed}:proxies"))
+        self._proxies = proxy.Proxies(self._ports, self._dialer, random.Random(f"{seed}:proxies"))
 
-    def _dialler(self, port: int) -> str | None:
+    def _dialer(self, port: int) -> str | None:
         return proxy.holder_of(port, self._pid_of())
 
     def peer(self, node: str) -> str:

@@ -90,17 +90,17 @@ class Proxies:
     async def _serve(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one connection in both directions until either end closes."""
         peer = writer.get_extra_info("peername")
-        dialler = self._node_of(peer[1])
+        dialer = self._node_of(peer[1])
         far: asyncio.StreamWriter | None = None
         try:
-            if dialler is None:
+            if dialer is None:
                 return
-            await self._passable(dialler, target)
-            await self._passable(target, dialler)  # the answer to the first packet comes this way
+            await self._passable(dialer, target)
+            await self._passable(target, dialer)  # the answer to the first packet comes this way
             back, far = await asyncio.open_connection("127.0.0.1", self._ports[target][1])
             ways = [
-                asyncio.ensure_future(self._pump(dialler, target, reader, far)),
-                asyncio.ensure_future(self._pump(target, dialler, back, writer)),
+                asyncio.ensure_future(self._pump(dialer, target, reader, far)),
+                asyncio.ensure_future(self._pump(target, dialer, back, writer)),
             ]
             try:
                 await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)

@@ -19,7 +19,7 @@ from jepsen_like.cluster.cluster import ClusterError
 from jepsen_like.commands import CRASH, EXAMPLES_SHOWN, FAIL, PASS, UNKNOWN, cancel_when_interrupted
 from jepsen_like.scratch import scratch_directory
 from jepsen_like.workers import outcome
-from jepsen_like.workers.processes import Site
+from jepsen_like.workers.processes import WorkerProcesses
 from jepsen_like.workers.schedule import NODES, next_round
 from raftstore.system.time_options import Duration
 from raftstore.testing.processes import NodeFailed
@@ -67,7 +67,7 @@ async def _run(directory: Path, seed: int, time_limit_s: float) -> Verdict:
     """Run and judge. The history and all logs stay in `directory`."""
     obstacle = ""
     with scratch_directory() as scratch:
-        site = Site(scratch, directory, seed)
+        site = WorkerProcesses(scratch, directory, seed)
         work = asyncio.ensure_future(_inject_faults(site, seed, time_limit_s))
         cancel_when_interrupted(work)
         try:
@@ -84,7 +84,7 @@ async def _run(directory: Path, seed: int, time_limit_s: float) -> Verdict:
     return outcome.judge(events, obstacle)
 
 
-async def _inject_faults(site: Site, seed: int, time_limit_s: float) -> None:
+async def _inject_faults(site: WorkerProcesses, seed: int, time_limit_s: float) -> None:
     rng = random.Random(f"{seed}:faults")
     await site.start()
     began = time.monotonic()
@@ -99,7 +99,7 @@ async def _inject_faults(site: Site, seed: int, time_limit_s: float) -> None:
     await site.stop_workers()
 
 
-async def _inject_round(site: Site, rng: random.Random) -> None:
+async def _inject_round(site: WorkerProcesses, rng: random.Random) -> None:
     for fault in next_round(rng):
         await site.inject(fault)
         await site.settle()

@@ -19,7 +19,7 @@ from raftstore.testing.waiting import until
 SAVES_IN_FLIGHT_S = 0.25  # how long commits stall before a slow reload, so that the worker's saves pile up
 
 
-class Site:
+class WorkerProcesses:
     """Runs in `directory`. The workers' journals and logs go into `journals`. Call `close`, whatever happens."""
 
     def __init__(self, directory: Path, journals: Path, seed: int) -> None:

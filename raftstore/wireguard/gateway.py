@@ -38,7 +38,7 @@ from raftstore.wireguard.answers import AnswerWatch
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.comparison import Comparison
 from raftstore.wireguard.counters import CounterWatch
-from raftstore.wireguard.dialler import Dialler
+from raftstore.wireguard.dialer import EndpointDialer
 from raftstore.wireguard.egress import EGRESS, EGRESS_EVERY_S, EgressCheck
 from raftstore.wireguard.entry_guard import FOLLOW_EVERY_S, EntryGuard
 from raftstore.wireguard.expirer import EXPIRE_EVERY_S, Expirer
@@ -109,7 +109,7 @@ class WireguardGateway(Gateway, DataPath):
         self._found: Mapping[str, Peer] = {}  # by session
         self._endpoints = FixedEndpoints()
         self._of_direct_clients: list[str] = []  # warnings
-        self._dialler = Dialler(settings.address)
+        self._dialer = EndpointDialer(settings.address)
         self._has_had_client = False  # whether the session of any client here has had a real endpoint
         self._counters = CounterWatch(settings.mtu)
         self._answers = AnswerWatch(self._counters.initiations)
@@ -135,7 +135,7 @@ class WireguardGateway(Gateway, DataPath):
         self._removing = Batches(self._remove_peers)
         self._warm: WarmClients | None = None
         if isinstance(self._path, FloatingPath):
-            self._warm = WarmClients(self._path, self._do, self._loops, self._guard, self._dialler, self._peers)
+            self._warm = WarmClients(self._path, self._do, self._loops, self._guard, self._dialer, self._peers)
 
     def _probe_context(self) -> ProbeContext:
         engine = self._engine
@@ -222,7 +222,7 @@ class WireguardGateway(Gateway, DataPath):
         await self._guard.check(peer)
         remote = usable_endpoint((session.binding or NOWHERE).remote)
         self._peers.setdefault(session.session_id, {})[peer.key] = replace(peer, endpoint=remote)
-        endpoint = remote if dialled is None else self._dialler.add(peer.key, dialled, remote)
+        endpoint = remote if dialled is None else self._dialer.add(peer.key, dialled, remote)
         await self._adding.add(replace(peer, endpoint=endpoint))
 
     def _known_clients(self) -> Mapping[str, bytes] | None:
@@ -254,7 +254,7 @@ class WireguardGateway(Gateway, DataPath):
     async def _remove_peers(self, session_ids: list[str]) -> None:
         peers = {key: found for session_id in session_ids for key, found in self._peers.get(session_id, {}).items()}
         await self._do(self._path.remove_peers, list(peers.values()))
-        self._dialler.remove(peers)
+        self._dialer.remove(peers)
         for session_id in session_ids:
             self._peers.pop(session_id, None)
 
@@ -278,14 +278,14 @@ class WireguardGateway(Gateway, DataPath):
         if len(found) <= NOTE_CLIENTS_PER_S or time.monotonic() >= self._note_at_s:
             self._note_at_s = time.monotonic() + len(found) / NOTE_CLIENTS_PER_S
             self._note(found)
-        if due := self._dialler.due(peers):
+        if due := self._dialer.due(peers):
             await self._do(self._path.dial, due)
         return self._with_dialled(peers)
 
     def _with_dialled(self, peers: Mapping[str, Peer]) -> Mapping[str, str | None]:
         """Return the endpoints, marking those that the gateway chose and the client has not confirmed."""
-        redirected = self._dialler.redirected(peers)
-        new = self._dialler.new_endpoints() if self._side.reports_dialled_endpoints else {}
+        redirected = self._dialer.redirected(peers)
+        new = self._dialer.new_endpoints() if self._side.reports_dialled_endpoints else {}
         if not redirected and not new:
             return self._endpoints
         return {s: redirected.get(p.key) or self._endpoints[s] or new.get(p.key) for s, p in self._found.items()}
@@ -318,7 +318,7 @@ class WireguardGateway(Gateway, DataPath):
         dialled = {
             session_ids[key]: address
             for key, address in self._path.watch.direct.found().items()
-            if key in peers and peers[key].is_connected and key not in self._dialler
+            if key in peers and peers[key].is_connected and key not in self._dialer
         }
         self._of_direct_clients = warnings_of(dialled, self._settings.address)
 
@@ -342,7 +342,7 @@ class WireguardGateway(Gateway, DataPath):
             if client is not None and (key := client.peer.key) not in session_ids:
                 session_ids[key] = session_id
                 if client.dialled is not None:
-                    self._dialler.add(key, client.dialled, peers[key].endpoint)
+                    self._dialer.add(key, client.dialled, peers[key].endpoint)
         for key, peer in peers.items():
             self._peers.setdefault(session_ids.setdefault(key, f"peer {key}"), {})[key] = peer
         return session_ids
@@ -532,4 +532,4 @@ class WireguardGateway(Gateway, DataPath):
             warnings += first_day_warnings(self._probes.status.get("probed", {}), self._settings.address)
         warnings += self._of_direct_clients
         warnings += self._expirer.warnings()
-        return warnings + self._dialler.warnings() + self._guard.warnings() + self._comparison.warnings
+        return warnings + self._dialer.warnings() + self._guard.warnings() + self._comparison.warnings

@@ -12,7 +12,7 @@ from raftstore.gateway.loops import Loops
 from raftstore.gateway.standby import WarmClient
 from raftstore.system.programs import CommandError
 from raftstore.system.tasks import TaskSet
-from raftstore.wireguard.dialler import Dialler
+from raftstore.wireguard.dialer import EndpointDialer
 from raftstore.wireguard.entry_guard import EntryGuard
 from raftstore.wireguard.kernel.device import AT_ONCE, Peer, usable_endpoint
 from raftstore.wireguard.modes.floating_path import FloatingPath
@@ -45,14 +45,14 @@ class WarmClients:
         do: Callable[..., asyncio.Future[Any]],
         loops: Loops,
         guard: EntryGuard,
-        dialler: Dialler,
+        dialer: EndpointDialer,
         served: dict[str, dict[str, Peer]],
     ) -> None:
         self._path = path
         self._do = do
         self._loops = loops
         self._guard = guard
-        self._dialler = dialler
+        self._dialer = dialer
         self._served = served
         self._clients: dict[str, _Warm] = {}  # by session
         self._session_ids: dict[str, str] = {}  # by key
@@ -112,7 +112,7 @@ class WarmClients:
             if session_id not in staying:
                 continue
             if dialled is not None:
-                peer = replace(peer, endpoint=self._dialler.add(peer.key, dialled, peer.endpoint))
+                peer = replace(peer, endpoint=self._dialer.add(peer.key, dialled, peer.endpoint))
             self._to_initiate[session_id] = peer
         self._clients, self._session_ids = {}, {}
         self._follow(self._do(self._path.switch, list(self._to_initiate.values())))

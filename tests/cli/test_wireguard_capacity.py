@@ -17,7 +17,7 @@ PAST, FUTURE = 1_700_000_000, 4_070_908_800
 ADVICE = "raftstore wireguard remove --expired"
 
 
-class Site:
+class ClientCommands:
     def __init__(self, cluster):
         self.run, self.json = cluster.run, cluster.json
         self._cluster = cluster
@@ -65,7 +65,7 @@ class Site:
 
 @pytest.fixture
 def site(cluster):
-    return Site(cluster)
+    return ClientCommands(cluster)
 
 
 @pytest.fixture

@@ -34,7 +34,7 @@ for line in sys.stdin:
 """
 
 
-class Site:
+class LinkedHosts:
     """A gateway, `near`, and a host, `far`. On both, the interface that links them is named `cable`."""
 
     def __init__(self) -> None:
@@ -80,12 +80,12 @@ def family(host: str) -> socket.AddressFamily:
 
 
 @pytest.fixture
-def site() -> Iterator[Site]:
+def site() -> Iterator[LinkedHosts]:
     if why := why_no_namespaces():
         pytest.skip(why)
     if not which("tc"):
         pytest.skip("not installed: tc (Debian: iproute2)")
-    made = Site()
+    made = LinkedHosts()
     yield made
     made.close()
 

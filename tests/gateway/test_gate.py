@@ -28,7 +28,7 @@ from raftstore.gate.links import pinned_links
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.testing.child import python_environment
-from tests.gateway.gate_rig import AGENT, FAR, NEAR, OTHER_PORT, PORT, Site, family, is_empty
+from tests.gateway.gate_rig import AGENT, FAR, NEAR, OTHER_PORT, PORT, LinkedHosts, family, is_empty
 
 pytestmark = pytest.mark.real_clock
 
@@ -43,7 +43,7 @@ now = SystemClock.now_ns
 @pytest.mark.parametrize("host", [0, 1], ids=["ipv4", "ipv6"])
 @pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGKILL])
 def test_no_packet_passes_after_the_deadline_of_a_stopped_or_killed_process(
-    site: Site, number: signal.Signals, host: int
+    site: LinkedHosts, number: signal.Signals, host: int
 ) -> None:
     """The process cannot close the gate. A later process finds the old deadline, and can reopen the gate."""
     sender, receiver = site.udp(site.far, FAR[host]), site.udp(site.near, NEAR[host])
@@ -84,7 +84,7 @@ def test_no_packet_passes_after_the_deadline_of_a_stopped_or_killed_process(
             agent.kill()
 
 
-def test_a_time_that_cannot_be_a_lease_expiry_is_refused(site: Site) -> None:
+def test_a_time_that_cannot_be_a_lease_expiry_is_refused(site: LinkedHosts) -> None:
     """The wall clock is decades ahead, and would leave the gate open that long."""
     for wrong in (SystemClock().wall_ms() * 10**6, now() + 2 * OPEN_MAX_NS, -1):
         with pytest.raises(InvalidArgument, match="boottime_ns"):
@@ -92,7 +92,7 @@ def test_a_time_that_cannot_be_a_lease_expiry_is_refused(site: Site) -> None:
     assert site.gate.deadline_ns == 0
 
 
-def test_a_gate_left_by_an_earlier_run_can_be_opened_permanently(site: Site) -> None:
+def test_a_gate_left_by_an_earlier_run_can_be_opened_permanently(site: LinkedHosts) -> None:
     """This run has no gate of its own. If there was none before, nothing is created."""
     assert Gate.left_behind("other", bpffs=site.bpffs) is None
     site.attach(site.gate.attach_tunnel, "cable")
@@ -125,7 +125,9 @@ def in_fragments(sender: socket.socket) -> bytes:
 
 @pytest.mark.parametrize("host", [0, 1], ids=["ipv4", "ipv6"])
 @pytest.mark.parametrize("shape", [plain, with_options, in_fragments])
-def test_only_the_given_udp_port_is_gated(site: Site, shape: Callable[[socket.socket], bytes], host: int) -> None:
+def test_only_the_given_udp_port_is_gated(
+    site: LinkedHosts, shape: Callable[[socket.socket], bytes], host: int
+) -> None:
     """This holds in both directions, for packets with IPv4 options and for fragmented packets.
 
     Packets for the other port have later fragments that start with the gated port's number.
@@ -151,7 +153,7 @@ def test_only_the_given_udp_port_is_gated(site: Site, shape: Callable[[socket.so
 
 
 @pytest.mark.parametrize("host", [0, 1], ids=["ipv4", "ipv6"])
-def test_only_the_given_tcp_port_is_gated(site: Site, host: int) -> None:
+def test_only_the_given_tcp_port_is_gated(site: LinkedHosts, host: int) -> None:
     """A UDP gate does not affect the TCP port with the same number."""
     site.attach(site.gate.attach_port, "cable", PORT, "tcp")
     site.attach(site.gate.attach_port, "cable", OTHER_PORT, "udp")
@@ -171,7 +173,7 @@ def test_only_the_given_tcp_port_is_gated(site: Site, host: int) -> None:
     site.socket(site.far, gated.family, socket.SOCK_STREAM).connect(gated.getsockname())
 
 
-def test_nothing_leaves_through_a_gated_tunnel(site: Site) -> None:
+def test_nothing_leaves_through_a_gated_tunnel(site: LinkedHosts) -> None:
     """Otherwise traffic from inside hosts would still reach the clients through this gateway."""
     site.attach(site.gate.attach_tunnel, "cable")
     near, far = site.udp(site.near, NEAR[0]), site.udp(site.far, FAR[0])
@@ -181,7 +183,7 @@ def test_nothing_leaves_through_a_gated_tunnel(site: Site) -> None:
     assert far.recv(100) == b"open"
 
 
-def test_a_device_without_link_headers_can_be_gated(site: Site) -> None:
+def test_a_device_without_link_headers_can_be_gated(site: LinkedHosts) -> None:
     """On a tun device, a packet starts with its IP header."""
     if not os.path.exists("/dev/net/tun"):
         pytest.skip("no /dev/net/tun")
@@ -207,7 +209,7 @@ def test_a_device_without_link_headers_can_be_gated(site: Site) -> None:
         assert gated.recv(100) == b""
 
 
-def test_a_closed_gate_claims_no_client_address(site: Site) -> None:
+def test_a_closed_gate_claims_no_client_address(site: LinkedHosts) -> None:
     """The kernel answers ARP and NDP for the clients, and for other addresses outside the range."""
     clients = ["10.0.0.130", "10.0.0.131", "fd00::8:1", "fd00::8:2"]
     others = ["10.0.0.70", "10.0.0.71", "fd00::7:1", "fd00::7:2"]
@@ -244,7 +246,7 @@ def test_a_closed_gate_claims_no_client_address(site: Site) -> None:
 # --- devices that come and go ----------------------------------------------------------------------------------------
 
 
-def test_a_recreated_device_is_noticed(site: Site) -> None:
+def test_a_recreated_device_is_noticed(site: LinkedHosts) -> None:
     """It passes everything until the caller reattaches the gate."""
 
     def is_attached() -> bool:
@@ -290,21 +292,21 @@ except GateError as problem:
 
 
 @pytest.mark.parametrize("direction", ["ingress", "egress"])
-def test_the_loss_of_one_filter_is_noticed(site: Site, direction: str) -> None:
+def test_the_loss_of_one_filter_is_noticed(site: LinkedHosts, direction: str) -> None:
     """Another program may clear the filters of one direction."""
     site.attach(site.gate.attach_tunnel, "cable")
     site.near.run("tc", "filter", "del", "dev", "cable", direction)
     assert not site.near.inside(site.gate.is_attached)
 
 
-def test_two_processes_cannot_use_one_gate(site: Site) -> None:
+def test_two_processes_cannot_use_one_gate(site: LinkedHosts) -> None:
     """Two clusters on one machine can have nodes with the same name. Each would keep the gate open for the other."""
     for _ in range(2):  # The process that uses the gate may open it again.
         Gate.open("vpn", bpffs=site.bpffs)
     assert "another process is using the gate" in refusal(bpffs=site.bpffs)
 
 
-def test_the_gate_of_a_previous_node_is_noticed(site: Site) -> None:
+def test_the_gate_of_a_previous_node_is_noticed(site: LinkedHosts) -> None:
     """The node was renamed. Its old gate would keep dropping everything, for no visible reason."""
     site.attach(Gate.open("old", bpffs=site.bpffs, watch=True).attach_tunnel, "cable")
     with pytest.raises(GateError, match=r"the gate of old, .* run `tc qdisc del dev cable clsact`"):
@@ -318,14 +320,14 @@ def test_the_gate_of_a_previous_node_is_noticed(site: Site) -> None:
     site.attach(site.gate.attach_tunnel, "cable")  # Its own gate is not a conflict.
 
 
-def test_a_device_with_traffic_shaping_is_named(site: Site) -> None:
+def test_a_device_with_traffic_shaping_is_named(site: LinkedHosts) -> None:
     """The kernel reports only that the names of two queues must match."""
     site.near.run("tc", "qdisc", "add", "dev", "cable", "ingress")
     with pytest.raises(GateError, match="cable needs a qdisc `clsact`, which conflicts with its `ingress` qdisc"):
         site.attach(site.gate.attach_tunnel, "cable")
 
 
-def test_a_forked_child_does_not_keep_the_gate(site: Site) -> None:
+def test_a_forked_child_does_not_keep_the_gate(site: LinkedHosts) -> None:
     """A worker may outlive its gateway. The next process must still get the gate."""
     program = f"""
 import os
@@ -340,19 +342,19 @@ if os.fork() == 0:
         assert refusal(bpffs=site.bpffs) == ""
 
 
-def test_a_process_with_another_clock_is_refused(site: Site) -> None:
+def test_a_process_with_another_clock_is_refused(site: LinkedHosts) -> None:
     """In a time namespace, a deadline would be off by the namespace's offset."""
     message = refusal("unshare", "--time", "--boottime", "1000", "--fork", bpffs=site.bpffs)
     assert "this process's clock differs from the kernel's" in message
 
 
-def test_a_process_that_may_not_use_bpf_is_refused(site: Site) -> None:
+def test_a_process_that_may_not_use_bpf_is_refused(site: LinkedHosts) -> None:
     """Root in a user namespace is not root on the host."""
     script = 'mount -t bpf bpf /mnt && exec unshare --user --map-root-user "$@"'
     assert "this process is not allowed to use BPF" in refusal("unshare", "--mount", "sh", "-c", script, "sh")
 
 
-def test_what_is_missing_is_named(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_is_missing_is_named(site: LinkedHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(GateError, match=f"run `mount -t bpf bpf {tmp_path}`"):
         Gate.open("vpn", bpffs=str(tmp_path))
     with pytest.raises(GateError, match="there is no network device wg0"):

@@ -4,16 +4,16 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.support.site import Site
+from tests.support.site import OperatedCluster
 
 
 @pytest.fixture
 def running(tmp_path):
-    """A context manager for a `Site` whose cluster is serving."""
+    """A context manager for a `OperatedCluster` whose cluster is serving."""
 
     @asynccontextmanager
     async def running(size=3, public_addresses=None, **settings):
-        site = Site(tmp_path, size, public_addresses or {}, settings)
+        site = OperatedCluster(tmp_path, size, public_addresses or {}, settings)
         try:
             for node_id in site.config.node_ids:
                 await site.start(node_id)

@@ -18,7 +18,7 @@ from raftstore.store.admin import server
 from raftstore.store.transport.certs import read_revoked
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
-from tests.support.site import Site
+from tests.support.site import OperatedCluster
 
 pytestmark = pytest.mark.slow
 
@@ -241,7 +241,7 @@ async def test_at_level_1_only_the_file_is_written(running, monkeypatch):
     ("lines", "problem"), [("", "does not revoke anyone"), ("alice 2999-01-01", "in the past"), ("a b", "Fix that")]
 )
 async def test_only_unambiguous_lines_that_are_due_are_committed(tmp_path, lines, problem):
-    site = Site(tmp_path, 1, {}, {})
+    site = OperatedCluster(tmp_path, 1, {}, {})
     (site.here / "revoked").write_text(lines)
     with pytest.raises(manage.ProcedureError, match=problem):
         await manage.share_revocations(site.cluster)

@@ -163,7 +163,7 @@ class Builder:
         succeeded(self._attempt(BUILD_IMAGE.replace("build", f"build {options}")))
 
 
-class Site(ExampleNetwork):
+class PodmanHosts(ExampleNetwork):
     """The machines of the guide after step 1 of containers.md, behind a router that forwards the VPN's port."""
 
     def __init__(self, stack, directory, images):

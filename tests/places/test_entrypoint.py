@@ -47,7 +47,7 @@ READ_ONLY = ["unshare", "--mount", "sh", "-ec", 'mount -o remount,bind,ro /; exe
 OWN_PROCESSES = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]  # so that a kill ends wireguard-go too
 
 
-class Site(ExampleNetwork):
+class EntrypointHosts(ExampleNetwork):
     def __init__(self, stack, directory):
         super().__init__(stack, directory, gateways=0)
         self.directory = directory
@@ -94,7 +94,7 @@ class Site(ExampleNetwork):
 
 @pytest.fixture
 def site(stack, tmp_path):
-    yield Site(stack, tmp_path)
+    yield EntrypointHosts(stack, tmp_path)
     for log in sorted(tmp_path.glob("*.log")):
         print(f"--- {log.name}\n{log.read_text()}")  # pytest shows it if the test has failed.
 

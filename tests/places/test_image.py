@@ -12,7 +12,7 @@ from raftstore.system.programs import which
 from raftstore.testing.devices import make_device
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
-from tests.places.podman_site import GATEWAY, PATIENCE_S, WITNESS, Builder, Site, blocks, removing_cgroups
+from tests.places.podman_site import GATEWAY, PATIENCE_S, WITNESS, Builder, PodmanHosts, blocks, removing_cgroups
 from tests.wireguard.documented import ROOT
 from tests.wireguard.rig import sh
 
@@ -69,7 +69,7 @@ def images(tmp_path_factory):
 @pytest.fixture
 def site(images, stack, tmp_path):
     stack.callback(shutil.rmtree, tmp_path)
-    made = Site(stack, tmp_path, images)
+    made = PodmanHosts(stack, tmp_path, images)
     made.type("vpn-1", INIT)
     return made
 

@@ -18,7 +18,7 @@ from raftstore.testing.waiting import until
 HOLDERS = {"operator": ("operator",), "alice": ("operator",), "radius": ("gateway", "vpn-1")}
 
 
-class Site:
+class OperatedCluster:
     """The machine of the operator, and one for each node."""
 
     def __init__(self, root, size, public_addresses, settings):

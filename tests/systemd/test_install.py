@@ -32,7 +32,7 @@ KERNEL_AND_SYSTEMD = r"""
 """
 
 
-class Site(TwoCards):
+class InstalledHosts(TwoCards):
     """`untouched` is each gateway's kernel and systemd state before raftstore was installed."""
 
     def __init__(self, stack, directory):
@@ -88,7 +88,7 @@ def kernel_and_systemd(machine):
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
     with contextlib.ExitStack() as stack:
-        site = Site(stack, tmp_path_factory.mktemp("install"))
+        site = InstalledHosts(stack, tmp_path_factory.mktemp("install"))
         site.desk.type(f"raftstore init gw --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3 {GATEWAY_OPTIONS}; cd gw")
         for machine in site.gateways:
             printed = site.install(machine)

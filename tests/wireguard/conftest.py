@@ -3,7 +3,7 @@ import contextlib
 import pytest
 
 from jepsen_like.tunnel.user import why_no_laboratory
-from tests.wireguard.rig import Site
+from tests.wireguard.rig import GatewayRig
 
 
 @contextlib.contextmanager
@@ -11,7 +11,7 @@ def made_site(directory, gateways):
     if why := why_no_laboratory():
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
-        yield Site(stack, directory, gateways)
+        yield GatewayRig(stack, directory, gateways)
 
 
 @pytest.fixture

@@ -160,7 +160,7 @@ class Gateway(Loop):
         super().close()
 
 
-class Site:
+class GatewayRig:
     """Gateways in their network, which have not been started, and what a test adds to it."""
 
     def __init__(self, stack: contextlib.ExitStack, directory: Path, gateways: int) -> None:

@@ -67,7 +67,7 @@ def timing_for(short_lease_ms: int) -> dict[str, int]:
     return {**stretched, "lease_ttl_ms": max(usual["lease_ttl_ms"], 3 * short_lease_ms)}
 
 
-class Site(ABC):
+class Deployment(ABC):
     """The target of a disturbance. Gateways are identified by host number."""
 
     net: LossesNetwork
@@ -99,7 +99,7 @@ class Site(ABC):
         """Make the announce program run this shell command first. If that fails, so does the program."""
 
 
-class PlainServer(Site):
+class PlainServer(Deployment):
     """What `wg-quick` sets up. It has no node and no announce program, so their faults do not affect it."""
 
     holder = 1
@@ -141,7 +141,7 @@ class PlainServer(Site):
         """There is no announce program."""
 
 
-class ClusterSite(LocalProcesses, Site):
+class ClusterSite(LocalProcesses, Deployment):
     """Two gateways in `floating` mode and a witness."""
 
     witness = NUMBERS["witness"]

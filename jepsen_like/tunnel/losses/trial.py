@@ -27,7 +27,7 @@ from jepsen_like.tunnel.losses.machines import SmallMachine
 from jepsen_like.tunnel.losses.network import LossesNetwork
 from jepsen_like.tunnel.losses.results import RESULT_NAME, RowResult
 from jepsen_like.tunnel.losses.rows import ROWS, Row
-from jepsen_like.tunnel.losses.sites import GATEWAY_IDS, NUMBERS, ClusterSite, PlainServer, Site
+from jepsen_like.tunnel.losses.sites import GATEWAY_IDS, NUMBERS, ClusterSite, Deployment, PlainServer
 from jepsen_like.tunnel.waiting import TrialError, until
 
 SETTLE_S = 15.0  # before the row starts, so that each step of the probes has passed
@@ -122,7 +122,7 @@ async def _settle(cluster: ClusterSite, settle_s: float) -> str:
     return holder
 
 
-async def _disturb(row: Row, sites: Sequence[Site], start_s: float) -> None:
+async def _disturb(row: Row, sites: Sequence[Deployment], start_s: float) -> None:
     """Run the row's steps, and return when it is over."""
     for at_s, disturbance in row.steps:
         await asyncio.sleep(start_s + at_s - time.monotonic())

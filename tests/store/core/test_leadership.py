@@ -29,7 +29,7 @@ TRANSFER_MS = 400  # a few ticks, and an election without a timeout
 UNNOTICED_MS = 60_000  # A connection that drops its packets looks open for this long.
 
 
-class Site(NamedTuple):
+class Voters(NamedTuple):
     """Two gateways and a third voter. At first the standby leads."""
 
     world: World
@@ -82,7 +82,7 @@ def make_site(seed=1, *, timing=SHORT_LEASE_TIMING, third="witness", session_id=
     """The standby comes first in the cluster map, so a witness without a preference would choose it."""
     world = ready_world(seed, config=make_config(timing=dict(timing)), drift_ppm=200)
     standby, holder, other = world.nodes.values()
-    site = Site(world, holder, standby, other)
+    site = Voters(world, holder, standby, other)
     world.run(200)
     site.transfer_to(standby)
     if third == "witness":

@@ -24,7 +24,7 @@ from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel.device import AT_ONCE, Device, Peer
 from raftstore.wireguard.kernel.state import has_link, links
-from tests.wireguard.rig import Site
+from tests.wireguard.rig import GatewayRig
 
 pytestmark = pytest.mark.real_clock
 
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.real_clock
 
 
 @pytest.mark.parametrize("place", ["ipv4", "ipv6", "nat", "slow"])
-def test_a_client_follows_its_peer_from_gateway_to_gateway(site: Site, place: str) -> None:
+def test_a_client_follows_its_peer_from_gateway_to_gateway(site: GatewayRig, place: str) -> None:
     """Both gateways have the address that the client dials. The client is never told that it is served elsewhere.
 
     The slow client's response takes 700 ms, so the first initiations are abandoned before it arrives.
@@ -50,7 +50,7 @@ def test_a_client_follows_its_peer_from_gateway_to_gateway(site: Site, place: st
         assert old.claimed() == set()
 
 
-def test_a_gateway_with_the_wrong_key_refuses_the_client(site: Site, tmp_path: Path) -> None:
+def test_a_gateway_with_the_wrong_key_refuses_the_client(site: GatewayRig, tmp_path: Path) -> None:
     """WireGuard would silently ignore the client. After a refusal, another gateway gets the client."""
     user = site.user(site.net.near)
     (tmp_path / "server.key").write_text(new_key())
@@ -60,7 +60,7 @@ def test_a_gateway_with_the_wrong_key_refuses_the_client(site: Site, tmp_path: P
     assert not site.second.peers()
 
 
-def test_a_silent_client_gets_five_initiations(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_silent_client_gets_five_initiations(site: GatewayRig, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each initiation is new. WireGuard's own retry, five seconds later, would add to the bytes sent to the peer.
 
     The initiations come from the virtual IP, because a NAT router lets no other source in.
@@ -85,7 +85,7 @@ def test_a_silent_client_gets_five_initiations(site: Site, monkeypatch: pytest.M
 
 
 def test_a_client_that_was_removed_or_reconfigured_gets_no_more_initiations(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: GatewayRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise two gateways would have it, or it would get its old addresses back."""
     monkeypatch.setattr("raftstore.wireguard.kernel.handshake_queue.AGAIN_AFTER_S", (0.1, 0.2))
@@ -105,7 +105,7 @@ def test_a_client_that_was_removed_or_reconfigured_gets_no_more_initiations(
     assert peers_after_all_calls() == {}
 
 
-def test_an_unusable_endpoint_delays_no_client(site: Site) -> None:
+def test_an_unusable_endpoint_delays_no_client(site: GatewayRig) -> None:
     """Anyone who may change a session can write anything there. `wg` would refuse it, or retry for a long time."""
     gateway, wrong = site.first, ("203.0.113.201:5_0", "]203.0.113.201[:5", "[fe80::1%gone]:5", "a.example:5")
     keys = {public_key(new_key()): place for place in (*wrong, "[fd01::201]:5")}
@@ -116,7 +116,7 @@ def test_an_unusable_endpoint_delays_no_client(site: Site) -> None:
     }
 
 
-def test_many_clients_come_and_go_at_once(site: Site) -> None:
+def test_many_clients_come_and_go_at_once(site: GatewayRig) -> None:
     """They would not all fit into one device update."""
     gateway, keys = site.first, {public_key(new_key()) for _ in range(AT_ONCE + 1)}
 
@@ -129,7 +129,7 @@ def test_many_clients_come_and_go_at_once(site: Site) -> None:
     assert gateway.peers() == {}
 
 
-def test_a_new_process_adopts_the_state_of_the_device(site: Site) -> None:
+def test_a_new_process_adopts_the_state_of_the_device(site: GatewayRig) -> None:
     """The client notices nothing. It could not come back if its session were lost."""
     user, gateway = site.user(site.net.near), site.first
     gateway.end_process()
@@ -143,7 +143,7 @@ def test_a_new_process_adopts_the_state_of_the_device(site: Site) -> None:
     user.talk()
 
 
-def test_a_device_is_created_if_there_is_none(site: Site) -> None:
+def test_a_device_is_created_if_there_is_none(site: GatewayRig) -> None:
     """It is a `wireguard-go` device wherever the kernel lacks WireGuard. It is created only once."""
     gateway = site.first
     for _ in range(2):
@@ -171,7 +171,7 @@ def neighbours(host: Namespace, device: str) -> dict[str, str]:
     return {entry["dst"]: entry["lladdr"] for entry in json.loads(said) if "lladdr" in entry}
 
 
-def test_inside_hosts_learn_immediately_where_a_client_is(site: Site) -> None:
+def test_inside_hosts_learn_immediately_where_a_client_is(site: GatewayRig) -> None:
     """They send nothing here, so they learn it only if the new gateway announces it."""
     user = site.user(site.net.near)
     for old, new in ((site.first, site.second), (site.second, site.first)):
@@ -181,7 +181,7 @@ def test_inside_hosts_learn_immediately_where_a_client_is(site: Site) -> None:
 
 
 @pytest.mark.parametrize("device", ["inner", "wg0"])
-def test_a_client_keeps_its_addresses_when_a_device_goes_down_and_up(site: Site, device: str) -> None:
+def test_a_client_keeps_its_addresses_when_a_device_goes_down_and_up(site: GatewayRig, device: str) -> None:
     """The kernel forgets them then, as it does when a network service reconfigures the device."""
     user, gateway = site.user(site.net.near), site.first
     lines = [f"link set {device} down", f"link set {device} up", "address replace fd02::1/64 dev inner nodad"]
@@ -191,7 +191,7 @@ def test_a_client_keeps_its_addresses_when_a_device_goes_down_and_up(site: Site,
     user.talk()
 
 
-def test_a_released_client_does_not_take_the_address_from_its_successor(site: Site) -> None:
+def test_a_released_client_does_not_take_the_address_from_its_successor(site: GatewayRig) -> None:
     """The data path hung, so the removed client leaves only after its address already belongs to another one."""
     gateway, address = site.first, "10.20.128.1"
     former, present = (public_key(new_key()) for _ in range(2))
@@ -202,7 +202,7 @@ def test_a_released_client_does_not_take_the_address_from_its_successor(site: Si
     assert gateway.claimed() == {address}
 
 
-def test_initiations_follow_the_routes_of_the_outer_device(site: Site) -> None:
+def test_initiations_follow_the_routes_of_the_outer_device(site: GatewayRig) -> None:
     """They use their own routing table. Unless that is updated, they never reach a client behind a new router."""
     gateway, far = site.first, "198.51.100.7"
 
@@ -218,13 +218,13 @@ def test_initiations_follow_the_routes_of_the_outer_device(site: Site) -> None:
         assert way() == (router, SHARED[0])
 
 
-def test_the_ipv6_virtual_ip_can_be_used_immediately(site: Site) -> None:
+def test_the_ipv6_virtual_ip_can_be_used_immediately(site: GatewayRig) -> None:
     """Otherwise the kernel checks for duplicates first, and refuses routes with this source if it is busy meanwhile."""
     (loopback,) = json.loads(site.first.host.inside(lambda: run("ip", "-json", "address", "show", "dev", "lo")))
     assert [found.get("nodad") for found in loopback["addr_info"] if found["local"] == SHARED[1]] == [True]
 
 
-def test_all_gateways_answer_for_the_virtual_ip_in_the_same_way(site: Site) -> None:
+def test_all_gateways_answer_for_the_virtual_ip_in_the_same_way(site: GatewayRig) -> None:
     """The answer is a multicast address, so that all gateways receive the clients' packets."""
     for address, mac in zip(SHARED, ("03:bf:cb:00:71:64", "03:bf:00:00:01:00"), strict=True):
         with udp(site.net.near, "203.0.113.201" if "." in address else "fd01::201") as sender:
@@ -234,7 +234,9 @@ def test_all_gateways_answer_for_the_virtual_ip_in_the_same_way(site: Site) -> N
 
 
 @pytest.mark.parametrize(("address", "answers"), [*dict.fromkeys(INSIDE, True).items(), ("10.20.0.99", False)])
-def test_a_gateway_notices_whether_the_inner_network_can_be_reached(site: Site, address: str, answers: bool) -> None:
+def test_a_gateway_notices_whether_the_inner_network_can_be_reached(
+    site: GatewayRig, address: str, answers: bool
+) -> None:
     if which("ping") is None:
         pytest.skip("not installed: ping (Debian: iputils-ping)")
     gateway = site.first
@@ -251,7 +253,7 @@ def put_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, script
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
 
 
-def test_busybox_ping_is_enough(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busybox_ping_is_enough(site: GatewayRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     put_first(tmp_path, monkeypatch, "ping", 'test "$1" != -V')
     path = site.first.path._path
     monkeypatch.setattr(path, "_settings", replace(path._settings, health_address=INSIDE[0]))
@@ -260,7 +262,7 @@ def test_busybox_ping_is_enough(site: Site, tmp_path: Path, monkeypatch: pytest.
 
 
 def test_devices_are_read_without_the_details_that_can_crash_ip(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    site: GatewayRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site.first.sh("ip link add br7 type bridge; ip link add port7 master br7 type veth peer name peer7")
     with monkeypatch.context() as patch:
@@ -271,7 +273,7 @@ def test_devices_are_read_without_the_details_that_can_crash_ip(
     assert told == [("", False), ("bridge", False), ("veth", True), ("veth", False)]
 
 
-def test_a_cut_cable_is_noticed(site: Site) -> None:
+def test_a_cut_cable_is_noticed(site: GatewayRig) -> None:
     """A device without a cable is still up."""
 
     def link() -> bool:

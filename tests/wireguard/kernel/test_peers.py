@@ -115,7 +115,7 @@ def test_a_client_is_dialed_at_its_last_endpoint_and_then_at_the_configured_one(
     client.talk_to(site.net.inside)
     assert site.second.run(site.second.path.endpoints()) == {client.key: f"{NEAR}:4001"}
 
-    monkeypatch.setattr("raftstore.wireguard.dialler.FIRST_ANSWER_S", 0)
+    monkeypatch.setattr("raftstore.wireguard.dialer.FIRST_ANSWER_S", 0)
     remote = site.second.give_up(client)
     sh(client.host, f"wg set wg0 listen-port {LISTENS}")
     client.come_to(site.first, remote)
@@ -133,7 +133,7 @@ def test_names_are_resolved_again_and_delay_no_client(lone, monkeypatch):
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [(0, 0, 0, "", (address, 0)) for address in records[host]]
 
-    for name in ("resolver.LOOKUP_EVERY_S", "dialler.DIAL_EVERY_S"):
+    for name in ("resolver.LOOKUP_EVERY_S", "dialer.DIAL_EVERY_S"):
         monkeypatch.setattr(f"raftstore.wireguard.{name}", 0.2)
     gateway = lone.first
     gateway.start()
@@ -156,7 +156,7 @@ def test_names_are_resolved_again_and_delay_no_client(lone, monkeypatch):
 
 
 def test_a_client_that_falls_silent_is_dialed_again_and_keeps_its_counters(lone, monkeypatch):
-    monkeypatch.setattr("raftstore.wireguard.dialler.FIRST_ANSWER_S", 0)
+    monkeypatch.setattr("raftstore.wireguard.dialer.FIRST_ANSWER_S", 0)
     gateway = lone.first
     gateway.start()
     client = Remote(lone.net.near, endpoint=f"{NEAR}:4001", keepalive=900)
@@ -173,7 +173,7 @@ def test_a_client_that_falls_silent_is_dialed_again_and_keeps_its_counters(lone,
 def test_a_site_is_followed_to_its_new_address_while_its_session_lasts(lone, monkeypatch):
     records = [NEAR]
     monkeypatch.setattr("raftstore.wireguard.resolver.LOOKUP_EVERY_S", 0.2)
-    monkeypatch.setattr("raftstore.wireguard.dialler.QUIET_S", 0.5)
+    monkeypatch.setattr("raftstore.wireguard.dialer.QUIET_S", 0.5)
     gateway = lone.first
     gateway.start()
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", (records[0], 0))])

@@ -77,7 +77,7 @@ class _Dialled:
     is_new_until_s: float = 0.0
 
 
-class Dialler:
+class EndpointDialer:
     """Tracks the dialled clients by key. `source` is the virtual IP, whose IP version is preferred.
 
     No method blocks. Call them from the event loop.

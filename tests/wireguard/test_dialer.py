@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore.config import Address
-from raftstore.wireguard import dialler, resolver
-from raftstore.wireguard.dialler import Dialler
+from raftstore.wireguard import dialer, resolver
+from raftstore.wireguard.dialer import EndpointDialer
 from raftstore.wireguard.kernel import device
 from raftstore.wireguard.kernel.device import Peer
 
@@ -30,7 +30,7 @@ class World:
         self.asked = []
         self.running = []
         clock = SimpleNamespace(monotonic=lambda: self.now_s, time=lambda: self.now_s)
-        for module in (dialler, resolver, device):
+        for module in (dialer, resolver, device):
             monkeypatch.setattr(module, "time", clock)
         monkeypatch.setattr(
             resolver.BackgroundResolver, "_look_up", self._delayed(resolver.BackgroundResolver._look_up)
@@ -63,7 +63,7 @@ class World:
         self.now_s += 1
 
 
-class Site:
+class RemoteSite:
     """A site at `address` that has a session and sends only replies. The counters are read every `sweep_s`."""
 
     def __init__(self, world, *, keepalive=25, sweep_s=1):
@@ -74,8 +74,8 @@ class Site:
         world.records["site.example"] = [OLD]
         self.peer = Peer("key", frozenset(), f"{OLD}:{PORT}", world.now_s, keepalive=keepalive, received_bytes=92)
         self._swept = self.peer
-        self.dialler = Dialler("203.0.113.100")
-        self.dialler.add("key", Address("site.example", PORT), self.peer.endpoint)
+        self.dialer = EndpointDialer("203.0.113.100")
+        self.dialer.add("key", Address("site.example", PORT), self.peer.endpoint)
         self.run(BACK_WITHIN_S)
 
     @property
@@ -88,7 +88,7 @@ class Site:
             self._exchange_packets()
             if self.world.now_s % self.sweep_s == 0:
                 self._swept = self.peer
-            for peer in self.dialler.due({"key": self._swept}):
+            for peer in self.dialer.due({"key": self._swept}):
                 self.dialled.append(peer.endpoint)
                 self.peer = replace(
                     self.peer, endpoint=peer.endpoint, sent_bytes=self.peer.sent_bytes + KEEPALIVE_BYTES
@@ -122,7 +122,7 @@ def world(monkeypatch):
 @pytest.mark.parametrize("sweep_s", [1, 13])
 def test_a_site_is_back_within_half_a_minute_whenever_it_moves(world, is_pinged, sweep_s):
     for pause_s in range(26):
-        site = Site(world, sweep_s=sweep_s)
+        site = RemoteSite(world, sweep_s=sweep_s)
         site.is_pinged = is_pinged
         site.run(pause_s)
         site.address = NEW
@@ -134,7 +134,7 @@ def test_a_site_is_back_within_half_a_minute_whenever_it_moves(world, is_pinged,
 
 @pytest.mark.parametrize("late_s", [1, 17, 40, 200])
 def test_a_late_record_is_dialed_as_soon_as_it_is_known(world, late_s):
-    site = Site(world)
+    site = RemoteSite(world)
     site.is_pinged = True
     site.run(5)
     site.address = NEW
@@ -144,7 +144,7 @@ def test_a_late_record_is_dialed_as_soon_as_it_is_known(world, late_s):
 
 
 def test_a_site_that_has_roamed_and_falls_silent_is_dialed_at_its_name(world):
-    site = Site(world)
+    site = RemoteSite(world)
     site.is_pinged = True
     site.address = OTHER
     site.peer = replace(site.peer, endpoint=f"{OTHER}:{PORT}")
@@ -157,7 +157,7 @@ def test_a_site_that_has_roamed_and_falls_silent_is_dialed_at_its_name(world):
 @pytest.mark.parametrize("keepalive", [1, 25])
 @pytest.mark.parametrize("sweep_s", [1, 13])
 def test_keepalives_need_no_answer_and_the_order_of_records_is_no_change(world, keepalive, sweep_s):
-    site = Site(world, keepalive=keepalive, sweep_s=sweep_s)
+    site = RemoteSite(world, keepalive=keepalive, sweep_s=sweep_s)
     for records in ([OLD, OTHER], [OTHER, OLD]) * 5:
         world.records["site.example"] = records
         site.run(30)
@@ -165,34 +165,34 @@ def test_keepalives_need_no_answer_and_the_order_of_records_is_no_change(world, 
 
 
 def test_a_wrong_record_moves_no_site_that_is_heard_and_an_idle_one_comes_back(world):
-    site = Site(world)
+    site = RemoteSite(world)
     site.is_pinged = True
     world.records["site.example"] = [OTHER]
     site.run(250)
-    assert not site.dialled and not site.dialler.redirected({"key": site.peer})
+    assert not site.dialled and not site.dialer.redirected({"key": site.peer})
     site.is_pinged = False
     site.run(15)
-    assert site.dialler.redirected({"key": site.peer}) == {"key": f"{OTHER}:{PORT}"}
+    assert site.dialer.redirected({"key": site.peer}) == {"key": f"{OTHER}:{PORT}"}
     site.is_pinged = True
     assert site.seconds_until_reached() <= BACK_WITHIN_S
     site.run(300)
-    assert len(site.dialled) == 2 and not site.dialler.redirected({"key": site.peer})
+    assert len(site.dialled) == 2 and not site.dialer.redirected({"key": site.peer})
 
 
 def test_a_failing_name_server_is_reported_only_when_the_site_is_missing(world):
-    site = Site(world)
+    site = RemoteSite(world)
     world.records.clear()
     site.run(300)
-    assert not site.dialled and not site.dialler.warnings()
+    assert not site.dialled and not site.dialer.warnings()
     site.address = NEW
     site.run(200)
     assert set(site.dialled) == {f"{OLD}:{PORT}"}
-    [warning] = site.dialler.warnings()
+    [warning] = site.dialer.warnings()
     assert "cannot resolve the client endpoint site.example" in warning
 
 
 def test_lookups_are_bounded_and_each_name_has_its_turn(world):
-    many = Dialler("203.0.113.100")
+    many = EndpointDialer("203.0.113.100")
     hosts = [f"{kind}-{number}.example" for kind, count in (("slow", 200), ("quick", 1_000)) for number in range(count)]
     for host in hosts:
         many.add(host, Address(host, PORT), None)
