@@ -12,8 +12,8 @@ from typing import Any
 from jepsen_like.sim.drains import Drains
 from jepsen_like.sim.faults_network import FaultBase
 from jepsen_like.sim.plan import Plan
+from jepsen_like.sim.plan_extras import other_short_lease
 from jepsen_like.sim.plan_gateways import varies_drains
-from jepsen_like.sim.plan_short_lease import other_short_lease
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.rivals import Rivals
 from jepsen_like.sim.virtual_time import MS

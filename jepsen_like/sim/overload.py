@@ -1,4 +1,4 @@
-"""Runs with workers in which the node's steps and the servers' callbacks cost time. `plan_overload.py` has the costs.
+"""Runs with workers in which the node's steps and the servers' callbacks cost time. `plan_hosts.py` has the costs.
 
 In each wave, most clients reconnect to one worker at once. That worker or its node then fails, and the others inherit
 the clients. Nothing else goes wrong, so the `overload` check accepts no other excuse. It fails in these cases:

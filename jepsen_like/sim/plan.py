@@ -59,6 +59,7 @@ OP_KINDS = (
 LEASE_BREAKING = ("isolate", "one_way", "pause", "power", "kill", "halves")
 OPS = 200
 FAULTS = 10
+FIRST_FAULT_MS = 2_000
 APART_MS = 300  # the mean gap between two moments of a burst
 PACES: dict[str, tuple[int, int]] = {  # the percentage of seeds, and the multiplier for the number of operations
     "usual": (70, 1),
@@ -405,6 +406,20 @@ def _with_features(plan: Plan) -> Plan:
         bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
         plan = replace(plan, follows_recipe=True, bounds=bounds)
     return plan
+
+
+def with_faults(plan: Plan, kind: str, count: int, last_ms: int, rng: Random) -> Plan:
+    """Return the plan with `count` more faults of one kind, at random times up to `last_ms`."""
+    last_ms = max(FIRST_FAULT_MS, last_ms)
+    faults = [Moment(rng.randint(FIRST_FAULT_MS, last_ms), kind, rng.getrandbits(40)) for _ in range(count)]
+    return replace(plan, faults=tuple(sorted((*plan.faults, *faults))))
+
+
+def upgraded_from(plan: Plan, level: int, rng: Random) -> Plan:
+    """Return the plan with a cluster that starts at this protocol level, and is then upgraded."""
+    if not plan.is_upgraded:
+        plan = with_faults(plan, UPGRADE, 1, plan.time_limit_ms // 3, rng)
+    return replace(plan, is_upgraded=True, old_release=level)
 
 
 def _weights(rng: Random) -> dict[str, float]:

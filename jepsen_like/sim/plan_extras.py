@@ -1,4 +1,4 @@
-"""Extras that some seeds add to their plan. The `--with` option overrides the choice.
+"""Extras that some seeds add to their plan. The `--with` option overrides the choice, and `--short-lease` adds one more.
 
 Each extra has its own random generator, so a seed without it runs as if the extra did not exist.
 """
@@ -10,22 +10,22 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
-from jepsen_like.sim.plan import RESTORE, UPGRADE, HostSettings, Moment, Plan
-from jepsen_like.sim.plan_overload import with_overload
+from jepsen_like.sim.plan import RESTORE, Moment, Plan, upgraded_from, with_faults
+from jepsen_like.sim.plan_hosts import with_claims, with_host, with_overload, with_workers
+from raftstore.config.tables import SHORT_LEASE_TIMING
 from raftstore.members import LEVEL_MAX
 from raftstore.protocol.ops import HANDLES_LEVEL
 
 SHORT_STALL = "short_stall"
 SHORT_STALLS = 8
-WORKER_FAULT = "worker"
-WORKER_FAULT_EVERY_MS = 2_500
-WORKERS_DRAINED = 0.4  # the share of seeds with workers that also get WORKER_DRAINS drains
-WORKER_DRAINS = 3
-FIRST_FAULT_MS = 2_000
 OVERLOAD = "overload"
 CLAIMS = "claims"
 CLONE = "clone"
 CLONE_EVERY_MS = 5_000
+SHORT_LEASES_MS = (300, 400, 500)
+STALLED_DISKS = "stalled_disks"  # the fault in every seed with a short lease
+DISK_STALLS = 2
+FIRST_STALL_MS = 10_000  # Gateways are serving by then, even after waiting for a logged lease at startup.
 
 
 class Extra(NamedTuple):
@@ -36,22 +36,9 @@ class Extra(NamedTuple):
     add: Callable[[Plan, Random], Plan]
 
 
-def _with_faults(plan: Plan, kind: str, count: int, last_ms: int, rng: Random) -> Plan:
-    last_ms = max(FIRST_FAULT_MS, last_ms)
-    faults = [Moment(rng.randint(FIRST_FAULT_MS, last_ms), kind, rng.getrandbits(40)) for _ in range(count)]
-    return replace(plan, faults=tuple(sorted((*plan.faults, *faults))))
-
-
 def _with_short_stalls(plan: Plan, rng: Random) -> Plan:
     """Event loops stall for about `loop_stall_max_ms`, which the watchdog may miss."""
-    return _with_faults(plan, SHORT_STALL, SHORT_STALLS, plan.time_limit_ms - 500, rng)
-
-
-def upgraded_from(plan: Plan, level: int, rng: Random) -> Plan:
-    """Return the plan with a cluster that starts at this protocol level, and is then upgraded."""
-    if not plan.is_upgraded:
-        plan = _with_faults(plan, UPGRADE, 1, plan.time_limit_ms // 3, rng)
-    return replace(plan, is_upgraded=True, old_release=level)
+    return with_faults(plan, SHORT_STALL, SHORT_STALLS, plan.time_limit_ms - 500, rng)
 
 
 def _with_old_level(plan: Plan, rng: Random) -> Plan:
@@ -59,37 +46,10 @@ def _with_old_level(plan: Plan, rng: Random) -> Plan:
     return replace(upgraded_from(plan, LEVEL_MAX - 1, rng), policy="terminate", takeover="manual")
 
 
-def _with_host(plan: Plan, rng: Random) -> Plan:
-    """The programs are servers built on `SessionHost`."""
-    settings = HostSettings(rng.choice((None, 3_000, 10_000)), rng.random() < 0.5, rng.random() < 0.5)
-    # Beyond this bound, a late binding remains in place with no node acting for it.
-    bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
-    return replace(
-        plan, host=settings, releases=rng.random() < 0.8, follows_recipe=False, has_values=True, bounds=bounds
-    )
-
-
-def _with_workers(plan: Plan, rng: Random) -> Plan:
-    """The servers are worker processes, several per node, with their own faults."""
-    plan = _with_host(plan, rng)
-    assert plan.host is not None
-    plan = replace(plan, host=plan.host._replace(workers=rng.choice((2, 2, 3))))
-    drain_rng = Random(f"extra:drains:{plan.seed}")
-    if plan.size > 1 and drain_rng.random() < WORKERS_DRAINED:
-        plan = _with_faults(plan, "drain", WORKER_DRAINS, plan.time_limit_ms - 500, drain_rng)
-    return _with_faults(plan, WORKER_FAULT, plan.time_limit_ms // WORKER_FAULT_EVERY_MS, plan.time_limit_ms - 500, rng)
-
-
-def _with_claims(plan: Plan, rng: Random) -> Plan:
-    """Clients also log in with `replace=False`."""
-    assert plan.host is not None
-    return replace(plan, host=plan.host._replace(has_claims=True))
-
-
 def _with_clones(plan: Plan, rng: Random) -> Plan:
     """Copies of members' machines start. A copy of a sole node meets no peer, so the cluster has at least three."""
     plan = replace(plan, size=max(plan.size, 3))
-    return _with_faults(plan, CLONE, plan.time_limit_ms // CLONE_EVERY_MS, plan.time_limit_ms - 500, rng)
+    return with_faults(plan, CLONE, plan.time_limit_ms // CLONE_EVERY_MS, plan.time_limit_ms - 500, rng)
 
 
 def _can_host(plan: Plan) -> bool:
@@ -103,10 +63,10 @@ def _can_be_upgraded(plan: Plan) -> bool:
 EXTRAS = {
     "short-stalls": Extra(0.15, lambda plan: not plan.has_gateways, _with_short_stalls),
     "old-level": Extra(0.1, _can_be_upgraded, _with_old_level),
-    "host": Extra(0.3, _can_host, _with_host),
-    "workers": Extra(0.12, _can_host, _with_workers),
+    "host": Extra(0.3, _can_host, with_host),
+    "workers": Extra(0.12, _can_host, with_workers),
     OVERLOAD: Extra(0.15, lambda plan: plan.host is not None and plan.host.workers > 0, with_overload),
-    CLAIMS: Extra(0.4, lambda plan: plan.host is not None and not plan.host.costs, _with_claims),
+    CLAIMS: Extra(0.4, lambda plan: plan.host is not None and not plan.host.costs, with_claims),
     CLONE: Extra(0.0, lambda plan: not plan.is_sticky, _with_clones),
 }
 
@@ -123,3 +83,27 @@ def with_extras(plan: Plan, names: Collection[str] | None) -> Plan:
         if (is_drawn if names is None else name in names) and extra.fits(plan):
             plan = extra.add(plan, rng)
     return plan
+
+
+def with_short_lease(plan: Plan, *, has_gateway_timing: bool) -> Plan:
+    """Return the plan with a short lease, and with moments at which all disks stall."""
+    rng = Random(f"short lease:{plan.seed}")
+    lease_ms = rng.choice((plan.timing["lease_ttl_ms"], SHORT_LEASE_TIMING["lease_ttl_ms"]))
+    timing = {"lease_ttl_ms": lease_ms, "short_lease_ms": min(rng.choice(SHORT_LEASES_MS), lease_ms // 2)}
+    stalls = [
+        Moment(rng.randint(FIRST_STALL_MS, plan.time_limit_ms), STALLED_DISKS, rng.getrandbits(40))
+        for _ in range(DISK_STALLS if plan.time_limit_ms > FIRST_STALL_MS else 0)
+    ]
+    return replace(
+        plan,
+        timing=plan.timing | (SHORT_LEASE_TIMING if has_gateway_timing else timing),
+        faults=tuple(sorted((*plan.faults, *stalls))),
+    )
+
+
+def other_short_lease(timing: dict[str, int], rng: Random) -> dict[str, int]:
+    """Return a short lease setting that is valid with this timing. It is empty in a run without a short lease."""
+    if "short_lease_ms" not in timing:
+        return {}
+    longest_ms = timing["lease_ttl_ms"] // 2
+    return {"short_lease_ms": min(longest_ms, rng.choice((0, *SHORT_LEASES_MS, longest_ms)))}

@@ -1,4 +1,4 @@
-"""What a seed determines about its servers beyond their kind: their variety, their load and their limits.
+"""What a seed determines about its servers: their kind, their variety, their load and their limits.
 
 These choices have their own random generators. They apply only to plans with a host, so no other run depends on them.
 """
@@ -9,9 +9,14 @@ from dataclasses import replace
 from random import Random
 
 from jepsen_like.sim.bounds import BACKLOG_WORKERS, HOST_BOUNDS, draw_bounds
-from jepsen_like.sim.plan import RESTORE, Plan
-from jepsen_like.sim.plan_extras import upgraded_from
+from jepsen_like.sim.plan import RESTORE, Costs, HostSettings, Plan, upgraded_from, with_faults
+from raftstore.config.tables import TimingTable
 from raftstore.protocol.ops import HANDLES_LEVEL
+
+WORKER_FAULT = "worker"
+WORKER_FAULT_EVERY_MS = 2_500
+WORKERS_DRAINED = 0.4  # the share of seeds with workers that also get WORKER_DRAINS drains
+WORKER_DRAINS = 3
 
 STREAM = "varied hosts 38"  # This name keeps the seeds that `.ci/run` gives to the compiled build plain.
 VARIED = 0.8  # the share of seeds with hosts that get any of the following
@@ -24,6 +29,79 @@ UPGRADED = 0.15  # the share that starts at the last protocol level without hand
 WRITE_HEAVY = 0.4  # the share in which servers save faster than the cluster commits
 SLOW_SYNC_MS = 40
 SHORT_TTL_MS = 3_000
+
+# A real overload takes tens of thousands of sessions. Here a few dozen stand in for them: each costs hundreds of times
+# as much, and the limits on the work in one step are as many times smaller.
+OVERLOAD_CLIENTS = 48
+HANDLE_MS = (5, 20, 25)  # With the higher ones, a single step for all handles exceeds `loop_stall_max_ms`.
+CALL_MS = (1, 3)
+CALLBACK_MS = (10, 150, 200)  # With the higher ones, all callbacks in a row exceed WORKER_STUCK_MS.
+SCALED_BOUNDS = {
+    BACKLOG_WORKERS: (1, 2),
+    "raftstore.store.node.host.backlog.SLICE_HANDLES_MAX": (1, 2),
+    "raftstore.store.node.host.callbacks.CALLBACKS_AT_ONCE_MAX": (1,),
+    "raftstore.store.node.host.slots.CALL_SLOTS_MAX": (1, 2),
+    "raftstore.store.node.host.slots.CALL_WAKES_MAX": (1,),
+    "raftstore.store.node.workers.queues.WORKER_STARTS_MAX": (1,),
+    "raftstore.store.node.workers.worker.WORKER_EVENTS_MAX": (4, 16),
+    "raftstore.store.core.peer_exchange.HAND_OVERS_MAX": (4,),
+    "raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": (4, 8),
+    "raftstore.client.worker.calls.WORKER_READS_SENT_MAX": (1, 2),
+    "raftstore.client.worker.calls.WORKER_WAITING_MAX": (16, 32),  # A wave exceeds both.
+}
+
+
+def with_host(plan: Plan, rng: Random) -> Plan:
+    """The programs are servers built on `SessionHost`."""
+    settings = HostSettings(rng.choice((None, 3_000, 10_000)), rng.random() < 0.5, rng.random() < 0.5)
+    # Beyond this bound, a late binding remains in place with no node acting for it.
+    bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
+    return replace(
+        plan, host=settings, releases=rng.random() < 0.8, follows_recipe=False, has_values=True, bounds=bounds
+    )
+
+
+def with_workers(plan: Plan, rng: Random) -> Plan:
+    """The servers are worker processes, several per node, with their own faults."""
+    plan = with_host(plan, rng)
+    assert plan.host is not None
+    plan = replace(plan, host=plan.host._replace(workers=rng.choice((2, 2, 3))))
+    drain_rng = Random(f"extra:drains:{plan.seed}")
+    if plan.size > 1 and drain_rng.random() < WORKERS_DRAINED:
+        plan = with_faults(plan, "drain", WORKER_DRAINS, plan.time_limit_ms - 500, drain_rng)
+    return with_faults(plan, WORKER_FAULT, plan.time_limit_ms // WORKER_FAULT_EVERY_MS, plan.time_limit_ms - 500, rng)
+
+
+def with_claims(plan: Plan, rng: Random) -> Plan:
+    """Clients also log in with `replace=False`."""
+    assert plan.host is not None
+    return replace(plan, host=plan.host._replace(has_claims=True))
+
+
+def with_overload(plan: Plan, rng: Random) -> Plan:
+    """Let three nodes with the default timing serve a crowd (`overload.py`), without the plan's calls and faults."""
+    assert plan.host is not None
+    costs = Costs(rng.choice(HANDLE_MS), rng.choice(CALL_MS), rng.choice(CALLBACK_MS))
+    timing = {key: getattr(TimingTable(), key) for key in plan.timing}
+    return replace(
+        plan,
+        host=HostSettings(has_on_arrival=True, workers=2, costs=costs),
+        size=3,
+        keys=OVERLOAD_CLIENTS,
+        ops=(),
+        faults=(),
+        timing=timing,
+        drift_ppm=min(plan.drift_ppm, timing["max_clock_drift_ppm"] * 99 // 100),
+        sessions=plan.sessions | {"ttl_default_ms": 600_000, "reattach_window_ms": 600_000},
+        bounds={name: rng.choice(values) for name, values in SCALED_BOUNDS.items()},
+        sync_max_ms=2,
+        gather_ms=0,
+        clients_leave=0.0,
+        packets_per_s=0.1,
+        is_upgraded=False,
+        has_promises=False,
+        leaves_broken=False,
+    )
 
 
 def with_varied_hosts(plan: Plan) -> Plan:

@@ -45,10 +45,9 @@ from jepsen_like.sim.mutants import MUTANTS
 from jepsen_like.sim.operators import Operators
 from jepsen_like.sim.overload import OverloadLoad
 from jepsen_like.sim.plan import Plan, draw
-from jepsen_like.sim.plan_extras import with_extras
+from jepsen_like.sim.plan_extras import with_extras, with_short_lease
 from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
 from jepsen_like.sim.plan_hosts import with_heavy_writes, with_varied_hosts
-from jepsen_like.sim.plan_short_lease import with_short_lease
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.programs import RecipeLoad
 from jepsen_like.sim.promises import RemoteDataPaths
@@ -281,8 +280,6 @@ class Options(NamedTuple):
     extras: tuple[str, ...] | None = None  # names from `plan_extras` that override the seed's choice
     store: str | None = None
     replay: str = ""  # the command that reproduces the run, for its report
-    varies_hosts: bool = True  # False leaves out `plan_hosts`, for a seed that has failed without its choices
-    allows_heavy_writes: bool = True  # False leaves out only that one of them
 
 
 class Result(NamedTuple):
@@ -313,10 +310,8 @@ def plan_of(seed: int, options: Options) -> Plan:
         beyond_drift=options.beyond_drift,
     )
     plan = with_extras(plan, options.extras)
-    if options.varies_hosts:
-        plan = with_varied_hosts(plan)
-    if options.allows_heavy_writes:
-        plan = with_heavy_writes(plan)
+    plan = with_varied_hosts(plan)
+    plan = with_heavy_writes(plan)
     if options.policy is not None and not plan.has_gateways:
         plan = replace(plan, policy=options.policy)  # An extra may have changed the policy.
     if plan.has_gateways:

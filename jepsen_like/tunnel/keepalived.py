@@ -60,8 +60,7 @@ class KeepalivedHost:
         self._host.run("wg", "set", "wg0", *own, *peer, text=SERVER_KEY)
         routes = "\n".join(f"route add {address} dev wg0" for address in user.addresses)
         self._host.run("ip", "-batch", "-", text=f"link set wg0 mtu 1420 up\n{routes}")
-        forward = "for i in ipv4/ip_forward ipv6/conf/all/forwarding; do echo 1 > /proc/sys/net/$i; done"
-        self._host.run("sh", "-c", forward)
+        self._host.set_sysctls({"ipv4/ip_forward": 1, "ipv6/conf/all/forwarding": 1})
         path = directory / f"{self.name}.conf"
         path.write_text(_CONFIGURATION % (100 + number))
         self._speaker = directory / f"{self.name}.pid"  # the pid file of the VRRP process

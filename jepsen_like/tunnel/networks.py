@@ -40,10 +40,6 @@ def addresses(number: int, prefixes: Prefixes = _INNER) -> tuple[str, str]:
     return f"{prefixes[0]}.{number}", f"{prefixes[1]}::{number}"
 
 
-def _set(host: Namespace, settings: dict[str, int]) -> None:
-    host.run("sh", "-ec", "\n".join(f"echo {value} > /proc/sys/net/{name}" for name, value in settings.items()))
-
-
 def _configure(host: Namespace, device: str, own: tuple[str, str], lengths: tuple[int, int] = (24, 64)) -> None:
     ipv4, ipv6 = (f"address add {address}/{length} dev {device}" for address, length in zip(own, lengths, strict=True))
     host.ip(f"link set {device} up", ipv4, f"{ipv6} nodad")
@@ -60,7 +56,7 @@ class OneInterfaceNetwork(GatewayNetwork, ABC):
 
     def _build(self, gateways: int) -> None:
         self.router = self.add_host()
-        _set(self.router, _FORWARD | _NO_DAD | _ANY_SOURCE | _HASH)
+        self.router.set_sysctls(_FORWARD | _NO_DAD | _ANY_SOURCE | _HASH)
         self._add_clients()
         self.gateways = [self._add_server(number, INTERFACE) for number in range(1, gateways + 1)]
         self.inside = self._add_server(INSIDE_NUMBER, "inner")
@@ -68,7 +64,7 @@ class OneInterfaceNetwork(GatewayNetwork, ABC):
     def _add_clients(self) -> None:
         """The NAT translates IPv6 too, and drops unsolicited inbound packets."""
         nat = self.add_host()
-        _set(nat, _FORWARD | _NO_DAD)
+        nat.set_sysctls(_FORWARD | _NO_DAD)
         nat.run("nft", "-f", "-", text=NAT)
         self.near = self.add_host()
         for upper, device, lower, prefixes in ((self.router, "public", nat, _PUBLIC), (nat, "home", self.near, _HOME)):
@@ -146,7 +142,7 @@ class RoutedNetwork(OneInterfaceNetwork):
         numbers = range(1, len(self.gateways) + 1)
         for number, host in zip(numbers, self.gateways, strict=True):
             host.ip(f"link add {VXLAN} type vxlan id 82 dstport 4789 dev {INTERFACE}")
-            _set(host, _FORWARD | {f"ipv4/conf/{VXLAN}/rp_filter": 2})
+            host.set_sysctls(_FORWARD | {f"ipv4/conf/{VXLAN}/rp_filter": 2})
             _configure(host, VXLAN, addresses(number, _OVERLAY))
             host.ip(*(f"route add {clients} dev {VXLAN}" for clients in CLIENTS))
             floods = (f"fdb append 00:00:00:00:00:00 dev {VXLAN} dst {addresses(n)[0]}" for n in numbers if n != number)

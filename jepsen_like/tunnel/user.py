@@ -195,7 +195,7 @@ def behind_nat(net: GatewayNetwork) -> Namespace:
     cable = ("type", "veth", "peer", "name", "outer", "netns", str(home.pid))
     router.run("ip", "link", "add", "home", *cable)
     router.run("ip", "-batch", "-", text="address add 192.168.1.1/24 dev home\nlink set home up")
-    router.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+    router.set_sysctls({"ipv4/ip_forward": 1})
     router.run("nft", "-f", "-", text=NAT)
     lines = ["address add 192.168.1.2/24 dev outer", "link set outer up", "route add default via 192.168.1.1"]
     home.run("ip", "-batch", "-", text="\n".join(lines))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
@@ -56,6 +56,10 @@ class Namespace(ChildProcess):
     def ip(self, *lines: str) -> None:
         """Run these `ip` commands, given without the leading "ip"."""
         self.run("ip", "-batch", "-", text="\n".join(lines))
+
+    def set_sysctls(self, settings: Mapping[str, int]) -> None:
+        """Write these files below /proc/sys/net."""
+        self.run("sh", "-ec", "\n".join(f"echo {value} > /proc/sys/net/{name}" for name, value in settings.items()))
 
     def inside(self, function: Callable[[], T]) -> T:
         """Call a function on this host. A socket that it creates there can be used in any thread."""

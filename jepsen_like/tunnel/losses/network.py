@@ -5,7 +5,6 @@ clients ---- router ---- outer ---- gateways and witness ---- inner ---- server
 
 from __future__ import annotations
 
-from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import SHARED, SIDES, GatewayNetwork
 
 OUTER = "outer"
@@ -29,11 +28,6 @@ SERVER = address_of(SERVER_NUMBER, INNER)
 DEAD_HOST = address_of(SERVER_NUMBER + 1, INNER)
 
 
-def set_sysctls(host: Namespace, settings: dict[str, int]) -> None:
-    """Write these files below /proc/sys/net/ipv4."""
-    host.run("sh", "-ec", "\n".join(f"echo {value} > /proc/sys/net/ipv4/{name}" for name, value in settings.items()))
-
-
 class LossesNetwork(GatewayNetwork):
     """All clients are on the host `near`, and the server is `inside`. A witness is one of `gateways`."""
 
@@ -53,9 +47,11 @@ class LossesNetwork(GatewayNetwork):
             "link set uplink up", "address add 198.51.100.2/24 dev uplink", "route add default via 198.51.100.1"
         )
         # A redirect would outlast the next move of a routed virtual IP.
-        set_sysctls(self.router, {"ip_forward": 1, "conf/all/send_redirects": 0, "conf/outer/send_redirects": 0})
+        self.router.set_sysctls(
+            {"ipv4/ip_forward": 1, "ipv4/conf/all/send_redirects": 0, "ipv4/conf/outer/send_redirects": 0}
+        )
         # The clients' sockets are bound to their tunnels, which have no routes.
-        set_sysctls(self.near, {"conf/all/rp_filter": 0, "conf/default/rp_filter": 0})
+        self.near.set_sysctls({"ipv4/conf/all/rp_filter": 0, "ipv4/conf/default/rp_filter": 0})
 
     def drop_frames(self, *matches: str) -> None:
         """Make the switch drop frames that match one of these nftables expressions. All links stay up."""

@@ -17,7 +17,7 @@ from jepsen_like.tunnel.losses import network
 from jepsen_like.tunnel.losses.clients import TunnelClient
 from jepsen_like.tunnel.losses.long_link import LongLink
 from jepsen_like.tunnel.losses.machines import OTHERS, SERVICE, SmallMachine
-from jepsen_like.tunnel.losses.network import INNER, OUTER, LossesNetwork, address_of, port_of, set_sysctls
+from jepsen_like.tunnel.losses.network import INNER, OUTER, LossesNetwork, address_of, port_of
 from raftstore.config.tables import FLOATING, TimingTable
 from raftstore.config.timings import DEDICATED
 from raftstore.errors import RaftstoreError
@@ -120,11 +120,11 @@ class PlainServer(Deployment):
             f"address add {network.TUNNEL_ADDRESS}/24 dev wg0",
             "link set wg0 mtu 1420 up",
         )
-        set_sysctls(host, {"ip_forward": 1})
+        host.set_sysctls({"ipv4/ip_forward": 1})
         if layout.masquerades:
             host.run("nft", "-f", "-", text=_MASQUERADE)
         else:
-            set_sysctls(host, {f"conf/{INNER}/proxy_arp": 1})
+            host.set_sysctls({f"ipv4/conf/{INNER}/proxy_arp": 1})
         if layout.is_routed:
             net.router.ip(f"route add {layout.virtual_ip} via {address_of(self.holder, OUTER)}")
 

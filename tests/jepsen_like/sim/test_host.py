@@ -6,7 +6,8 @@ import pytest
 
 from jepsen_like.sim.bounds import BACKLOG_WORKERS, HOST_BOUNDS
 from jepsen_like.sim.host_program import Server, draw_options
-from jepsen_like.sim.plan import UPGRADE
+from jepsen_like.sim.plan import UPGRADE, draw
+from jepsen_like.sim.plan_extras import with_extras
 from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.scenes import busy_claimants, busy_servers
 from raftstore.protocol.ops import HANDLES_LEVEL
@@ -66,7 +67,7 @@ def test_seeds_with_hosts_have_crowds_short_backlogs_upgrades_and_heavy_writes()
 
 def test_a_seed_without_a_host_does_not_depend_on_the_variety_of_hosts():
     plans = [plan for seed in range(100) if (plan := plan_of(seed, Options(10))).host is None]
-    assert plans == [plan_of(plan.seed, Options(10, varies_hosts=False)) for plan in plans]
+    assert plans == [with_extras(draw(plan.seed, time_limit_s=10), None) for plan in plans]
 
 
 @pytest.mark.parametrize("seed", [59, 328, 508, 722])

@@ -12,12 +12,12 @@ pytestmark = pytest.mark.slow
 
 OPTIONS = {
     "mix": Options(),
-    "host": Options(extras=("host",), varies_hosts=False),
+    "host": Options(extras=("host",)),
     "short-stalls": Options(extras=("short-stalls",)),
     "overload": Options(extras=("overload",)),
-    "host-stalls": Options(extras=("short-stalls", "host"), varies_hosts=False),
-    "workers": Options(extras=("workers",), varies_hosts=False),
-    "varied-workers": Options(extras=("workers",), allows_heavy_writes=False),
+    "host-stalls": Options(extras=("short-stalls", "host")),
+    "workers": Options(extras=("workers",)),
+    "varied-workers": Options(extras=("workers",)),
     "write-heavy-host": Options(extras=("host",)),
     "write-heavy-workers": Options(extras=("workers",)),
     "workers-and-stalls": Options(extras=("short-stalls", "workers")),
@@ -30,6 +30,13 @@ OPTIONS = {
     "balanced": Options(workload="gateway", mode="balanced"),
     "short-lease": Options(workload="gateway", has_gateway_timing=True, has_short_lease=True),
     "floating": Options(workload="gateway", mode="floating"),
+}
+# The step of planning that the seeds of these kinds have failed without.
+LEFT_OUT = {
+    "host": "with_varied_hosts",
+    "host-stalls": "with_varied_hosts",
+    "workers": "with_varied_hosts",
+    "varied-workers": "with_heavy_writes",
 }
 # The kind of run, its seed, and the fault that it guards against.
 PRODUCT_FAULTS = (
@@ -89,8 +96,11 @@ FALSE_ALARMS = {
 
 
 def run_pinned(kind, seed):
-    """Extras would change the course of a seed that has failed without them."""
-    return run_seed(seed, OPTIONS[kind]._replace(extras=OPTIONS[kind].extras or ()))
+    """Run a seed without the extras and steps that would change its course."""
+    with pytest.MonkeyPatch.context() as patch:
+        if kind in LEFT_OUT:
+            patch.setattr(f"jepsen_like.sim.run.{LEFT_OUT[kind]}", lambda plan: plan)
+        return run_seed(seed, OPTIONS[kind]._replace(extras=OPTIONS[kind].extras or ()))
 
 
 @pytest.mark.parametrize(
