@@ -1,7 +1,7 @@
 """Lets a few VPN gateways agree on which one owns each session, and check that ownership before they act.
 
 A server embeds a `Node`, configured by the `ClusterConfig` from its `cluster.conf`, and wraps it in a `SessionHost`.
-The host's `login` and `reconnect` return a handle, which is true for as long as the server may serve that client.
+The host's `login` and `reconnect` return a handle, which is live for as long as the server may serve that client.
 Threaded programs use `BlockingNode` and `BlockingSessionHost`. A process that runs alongside `raftstore run` gets the
 same handles from a `WorkerHost`.
 """

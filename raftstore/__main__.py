@@ -27,7 +27,10 @@ def run() -> None:
 
 
 def _escape_what_the_locale_lacks() -> None:
-    """A label read from a file may contain any character, and printing it must not crash the command."""
+    """Make stdout escape the characters that it cannot encode.
+
+    A label read from a file may contain any character, and printing it must not crash the command.
+    """
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
         sys.stdout.reconfigure(errors="backslashreplace")
 

@@ -86,7 +86,10 @@ class Seal:
 
 
 def _checked(name: str, value: object) -> bytes:
-    """The message names only the type, because the value may be a secret."""
+    """Return the value as bytes, or raise InvalidArgument.
+
+    The message names only the type, because the value may be a secret.
+    """
     if not isinstance(value, bytes | bytearray | memoryview):
         raise InvalidArgument(name, f"must be bytes, not {type(value).__name__}")
     return bytes(value)

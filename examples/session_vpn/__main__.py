@@ -41,7 +41,7 @@ def demo() -> None:
 
 @commands.command()
 def download() -> None:
-    """Take a TCP download through a roam, a kill, a pause, a partition and a drain, in namespaces. Needs root."""
+    """Take a TCP download through roaming, a kill, a pause, a partition and a drain, in namespaces. Needs root."""
     from .download.faults import show
     from .download.wiretap import RunFailed
 

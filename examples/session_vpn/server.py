@@ -10,7 +10,7 @@
 is the inner address, so an address is taken exactly as long as its session lives. A server without a TUN device has no
 addresses, and uses the user's name. In both cases a second login replaces the first.
 
-**Only a true handle draws return traffic.** The node announces an address and answers ARP for it under the same check
+**Only a live handle draws return traffic.** The node announces an address and answers ARP for it under the same check
 as it passes packets.
 """
 

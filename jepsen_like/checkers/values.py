@@ -57,7 +57,7 @@ class Operation:
     returns: str | None = None  # the handle that this write's `reconnect` has returned
     follows: tuple[str, ...] = ()  # BEGIN: the values that `set_value` had acknowledged when the node made the handle
     version: int = 0  # BEGIN: `handle.session.state_version`
-    is_live: bool = False  # BEGIN: whether the handle was true at `returned`, or later
+    is_live: bool = False  # BEGIN: whether the handle was live at `returned`, or later
 
     @property
     def done_by(self) -> float:
@@ -195,7 +195,7 @@ def _promised_order(operations: Sequence[Operation]) -> Iterator[Edge]:
 
 
 def _is_predecessor(earlier: Operation, later: Operation) -> bool:
-    """Handles in a row may have the same version. But no handle is still true when its successor exists."""
+    """Handles in a row may have the same version. But no handle is still live when its successor exists."""
     is_still_newest_at = later.returned if later.is_live else later.called
     return earlier.version < later.version or earlier.returned < is_still_newest_at
 

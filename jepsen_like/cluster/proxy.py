@@ -16,6 +16,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from raftstore.system.tasks import TaskSet
+
 READ_BYTES_MAX = 65_536
 CHUNKS_IN_FLIGHT_MAX = 64  # for each direction of a connection; beyond that the proxy stops reading
 DIAL_WAIT_S = 0.2  # how long to keep a connection to a node that is not listening before closing it

@@ -132,7 +132,7 @@ HOST_MUTANTS: dict[str, Defect] = {
         attribute(BaseHandle, "__bool__", lambda _: _true_after_a_gap),
     ),
     "lost-handle-never-ends": Defect(
-        "The handle of a lost session is false, but `wait_ended` does not return.",
+        "The handle of a lost session is not live, but `wait_ended` does not return.",
         "handles",
         attribute(Bindings, "_removed_entry", lambda _: lambda self, session_id: None),
     ),

@@ -43,19 +43,19 @@ def _whoever_speaks(_original: Any) -> Any:
 
 
 def _promises_again(original: Any) -> Any:
-    def answer(self: Any, holder: str, pulse: Any) -> None:
-        self._withdrawn.pop(holder, None)
-        original(self, holder, pulse)
+    def answer(self: Any, leaseholder: str, pulse: Any) -> None:
+        self._withdrawn.pop(leaseholder, None)
+        original(self, leaseholder, pulse)
 
     return answer
 
 
 def _also_itself(original: Any) -> Any:
-    def holders(self: Any) -> list[Any]:
+    def leaseholders(self: Any) -> list[Any]:
         own = self._core.replica.machine.nodes.get(self._core.node_id)
         return [*original(self), *([own] if own is not None and own.lease_index else [])]
 
-    return holders
+    return leaseholders
 
 
 def _owes_nothing_at_start(original: Any) -> Any:
@@ -90,17 +90,19 @@ def _forgets_early_end(original: Any) -> Any:
 
 
 def _waits_for_the_disk(original: Any) -> Any:
-    def answer(self: Any, holder: str, pulse: Any) -> None:
+    def answer(self: Any, leaseholder: str, pulse: Any) -> None:
         journal = self._core.journal
         if journal.durable_index == journal.last_index:
-            original(self, holder, pulse)
+            original(self, leaseholder, pulse)
 
     return answer
 
 
 SHORT_LEASE_MUTANTS: dict[str, Defect] = {
     "own-promise-is-enough": Defect(
-        "A holder needs no majority for its short lease.", "dual_owner", attribute(Pulses, "until_ns", _by_own_promise)
+        "A leaseholder needs no majority for its short lease.",
+        "dual_owner",
+        attribute(Pulses, "until_ns", _by_own_promise),
     ),
     "short-lease-from-the-answer": Defect(
         "The short lease is measured from the arrival of the promise.",
@@ -108,7 +110,7 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
         attribute(Pulses, "take_answer", _from_the_answer),
     ),
     "short-lease-not-shortened": Defect(
-        "The holder does not subtract the clock drift from its short lease.",
+        "The leaseholder does not subtract the clock drift from its short lease.",
         "dual_owner",
         attribute(short_lease, "holder_ns", _without_drift),
     ),
@@ -163,7 +165,7 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
         lambda: replaced(machine.HANDLERS, ops.end_lease.number, _ends_any_lease),
     ),
     "early-end-after-a-new-map": Defect(
-        "A lease is ended early while its holder may still be using the previous cluster map.",
+        "A lease is ended early while its leaseholder may still be using the previous cluster map.",
         "dual_owner",
         attribute(nodes, "keep_leases_firm", lambda _: lambda step, before, after: None),
     ),

@@ -1,4 +1,4 @@
-"""Extras that some seeds add to their plan. The `--with` option overrides the choice, and `--short-lease` adds one more.
+"""Extras that some seeds add to their plan. `--with` overrides the choice, and `--short-lease` adds one more.
 
 Each extra has its own random generator, so a seed without it runs as if the extra did not exist.
 """

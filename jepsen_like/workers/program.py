@@ -1,7 +1,7 @@
 """The server that each worker process runs: `python -m jepsen_like.workers.program JOURNAL SOCKET NAME ROLE SEED`.
 
 It plays the clients too. They log in, reconnect from wherever they were before, and save for as long as their handle is
-true. SIGTERM stops it gracefully.
+live. SIGTERM stops it gracefully.
 
 The journal is a history (`history.py`) of what the public API showed, on the monotonic clock that all processes of a
 machine share. Each call is written before it is made, so a killed worker leaves calls of unknown outcome.
@@ -155,7 +155,7 @@ class Server:
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
         shown = {**_shown(handle.session), **self._of(handle), "version": handle.session.state_version}
-        seen_ns = time.monotonic_ns()  # A handle that is true afterwards was true then.
+        seen_ns = time.monotonic_ns()  # A handle that is live afterwards was live then.
         return {**shown, "seen": seen_ns, "is_live": bool(handle)}
 
     def _of(self, handle: SessionHandle) -> dict[str, Any]:

@@ -225,7 +225,10 @@ def _failover_hint(node_id: str, sessions: int) -> str:
 
 
 def _revocation_hint(node_id: str) -> str:
-    """A removed node's certificate can still read the API, and impersonate a later node with the same id."""
+    """Return the advice to revoke a removed node's certificate.
+
+    A removed node's certificate can still read the API, and impersonate a later node with the same id.
+    """
     revocation = shell_command("raftstore cert revoke", node_id)
     return (
         f"The certificate of {node_id} stays valid for years. Revoke it, and then give the file `revoked` to "

@@ -65,7 +65,10 @@ def page(target: Target, port: int, manage: bool) -> None:
 
 
 def _listen(port: int) -> socket.socket:
-    """A page outlives an SSH session that was cut. It cannot tell, because a browser's hidden tab is just as silent."""
+    """Open the page's port, or explain who may have it.
+
+    A page outlives an SSH session that was cut. It cannot tell, because a browser's hidden tab is just as silent.
+    """
     try:
         return socket.create_server((HOSTS[0], port))
     except OSError as problem:

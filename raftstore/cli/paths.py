@@ -38,7 +38,10 @@ def check_was_found(config_path: Path) -> None:
 
 
 def _is_missing(path: Path) -> bool:
-    """A broken link or an inaccessible file does not count as missing. Reading it gives a better error."""
+    """Return whether nothing is at this path.
+
+    A broken link or an inaccessible file does not count as missing. Reading it gives a better error.
+    """
     try:
         os.lstat(path)
     except OSError as problem:

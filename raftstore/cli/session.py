@@ -83,7 +83,10 @@ _policy = click.option(
 
 
 def _read_value(ctx: click.Context, param: click.Parameter, name: str | None) -> bytes | None:
-    """The value comes from a file, because any user on the machine can read a command's arguments."""
+    """Read a session's value from a file or from stdin.
+
+    The value comes from a file, because any user on the machine can read a command's arguments.
+    """
     if name is None:
         return None
     with click.open_file(name if name == STDIN else str(expanded(name)), "rb") as file:

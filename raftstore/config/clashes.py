@@ -53,7 +53,10 @@ def _shared_addresses(table: WireguardTable, nodes: Sequence[NodeConfig]) -> Ite
 
 
 def _shared_machines(nodes: Sequence[NodeConfig]) -> Iterator[Clash]:
-    """A cluster on one machine is a test setup."""
+    """Yield a clash for each witness that shares a gateway's machine, unless all nodes do.
+
+    A cluster on one machine is a test setup.
+    """
     if len({node.peer.host for node in nodes}) == 1:
         return
     gateways = {node.peer.host: node.id for node in nodes if node.role != WITNESS}
@@ -64,7 +67,10 @@ def _shared_machines(nodes: Sequence[NodeConfig]) -> Iterator[Clash]:
 
 
 def _shared_ports(table: WireguardTable, nodes: Sequence[NodeConfig]) -> Iterator[Clash]:
-    """The health port listens on all addresses. WireGuard's own port is UDP, and all others are TCP."""
+    """Yield a clash for each port that equals the health port.
+
+    The health port listens on all addresses. WireGuard's own port is UDP, and all others are TCP.
+    """
     for node in nodes:
         ports = {"peer": node.bind.port, "api": node.api.address and node.api.address.port}
         for key, port in ports.items():
@@ -74,7 +80,10 @@ def _shared_ports(table: WireguardTable, nodes: Sequence[NodeConfig]) -> Iterato
 
 
 def _resolvers_among_clients(table: WireguardTable) -> Iterator[Clash]:
-    """A client may be meant to run the DNS server."""
+    """Yield a warning for each DNS server that is in the clients' ranges.
+
+    A client may be meant to run the DNS server.
+    """
     for server in table.dns:
         try:
             address = ip_address(server)

@@ -156,7 +156,10 @@ def _check_no_typo(address: Address) -> None:
 
 
 def _is_mistyped(name: str) -> bool:
-    """No name in DNS ends in a number, but one such as gw.1 may be in /etc/hosts."""
+    """Return whether a host name looks like a typo.
+
+    No name in DNS ends in a number, but one such as gw.1 may be in /etc/hosts.
+    """
     ends_in_number = name.rpartition(".")[2].isdigit() and not _NUMBERED_HOST.fullmatch(name)
     return ends_in_number or ".." in name or _MISTYPED_ADDRESS.fullmatch(name) is not None
 

@@ -148,7 +148,10 @@ def _tunnel_address(text: str) -> str:
 
 
 def _check_ranges_are_free(reader: ConfigReader, table: WireguardTable, nodes: tuple[NodeConfig, ...]) -> None:
-    """A range that contains an address in use would give that address to a client."""
+    """Refuse client ranges that overlap addresses in use.
+
+    A range that contains an address in use would give that address to a client.
+    """
     used = {ip: f"node {node.id}" for node in nodes if (ip := node.peer.ip)}  # A host name has no address here.
     if table.address:
         used[ip_address(table.address)] = "all gateways"

@@ -176,7 +176,10 @@ def _find_own_nodes(config: ClusterConfig, names: ResolvedNames) -> tuple[tuple[
 
 
 def _has_bind(node: NodeConfig, names: ResolvedNames) -> bool:
-    """Every machine has the wildcard and loopback addresses, so they prove nothing."""
+    """Return whether the node's bind address shows that it runs on this machine.
+
+    Every machine has the wildcard and loopback addresses, so they prove nothing.
+    """
     return not is_wildcard(node.bind) and not node.bind.is_loopback() and bool(names.local(node.bind))
 
 

@@ -79,7 +79,10 @@ def check_names(
 
 
 def _loopback(config: ClusterConfig, what: str, address: Address, names: ResolvedNames) -> Check:
-    """A cluster on a single machine still works. It is recognized by all nodes having the same host."""
+    """Report a name that resolves to a loopback address.
+
+    A cluster on a single machine still works. It is recognized by all nodes having the same host.
+    """
     is_one_machine = len({node.peer.host for node in config.nodes}) == 1
     hosts = own_address.hosts_in_words(names.resolved(address))
     detail = f"{what} resolves to the loopback address {hosts}, which other machines cannot reach"

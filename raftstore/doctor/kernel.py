@@ -50,7 +50,10 @@ def check_wireguard() -> Iterator[Check]:
 
 
 def _check_tun(why_needed: str) -> Check:
-    """A container may have the file, and yet not be allowed to open it. Opening it creates no device."""
+    """Check that the TUN device can be opened.
+
+    A container may have the file, and yet not be allowed to open it. Opening it creates no device.
+    """
     try:
         os.close(os.open(TUN, os.O_RDWR))
     except OSError as problem:

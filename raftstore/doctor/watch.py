@@ -61,7 +61,10 @@ class NetworkFindings:
 
 
 def _run_cached(job: Job, number: int, found: dict[int, list[Check]]) -> list[Check]:
-    """A problem is never cached, because it may come from a program that has failed."""
+    """Return the job's previous result, or run it.
+
+    A problem is never cached, because it may come from a program that has failed.
+    """
     checks = found.get(number) or job.run()
     if all(check.verdict in (Verdict.OK, Verdict.WARNING) for check in checks):
         found[number] = checks

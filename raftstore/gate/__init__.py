@@ -251,7 +251,10 @@ class Gate:
             self._hosts.add(host)
 
     def _own_addresses(self) -> set[IPv4Address | IPv6Address]:
-        """A closed gate must not hide this machine from its peers, or it could never get a lease and reopen."""
+        """Return this machine's addresses outside the tunnels.
+
+        A closed gate must not hide this machine from its peers, or it could never get a lease and reopen.
+        """
         entries = [entry for entry in json.loads(run("ip", "-json", "address")) if entry["ifname"] not in self._tunnels]
         return {ip_address(info["local"]) for entry in entries for info in entry["addr_info"]}
 

@@ -171,7 +171,10 @@ class GatePlacement:
         return list((tcx_programs(self._bpffs, *hook) or {}).values())
 
     def _add_link(self, place: Place) -> None:
-        """Nothing runs before the filter, so the gate works even if this fails."""
+        """Attach the gate as a tcx link too, and log a failure.
+
+        Nothing runs before the filter, so the gate works even if this fails.
+        """
         try:
             self._link(place).put_first(self._attached[place].for_tcx)
         except (GateError, OSError) as problem:
@@ -181,7 +184,10 @@ class GatePlacement:
 
     # --- tc -----------------------------------------------------------------------------------------------------------
     def _set_filter(self, place: Place, code: Code, handle: str) -> None:
-        """A new filter runs first within its priority. One that replaces another keeps that one's position."""
+        """Load the program, and attach it as the tc filter with this handle.
+
+        A new filter runs first within its priority. One that replaces another keeps that one's position.
+        """
         path = f"{self._bpffs}/raftstore-{self._gate}-{place.use}"  # Operators see this name in `tc filter show`.
         descriptor = bpf.load_filter(code.for_tc)
         try:
@@ -194,7 +200,10 @@ class GatePlacement:
         os.unlink(path)  # The device holds the program now.
 
     def _put_filter_first(self, place: Place) -> None:
-        """Only a new filter goes first. A spare one gates the packets while the usual handle is free."""
+        """Move the gate's filter ahead of the others.
+
+        Only a new filter goes first. A spare one gates the packets while the usual handle is free.
+        """
         code = self._attached[place]
         handle, spare = handle_of(self._gate, place.use), _spare_handle_of(self._gate, place.use)
         self._set_filter(place, code, spare)

@@ -280,7 +280,10 @@ class DataPathHealth(GatewayHealth):
         return worst._replace(can_change=failure is None, lowest_rank=lowest_rank)
 
     def _excuse_silence_if_fixed(self) -> None:
-        """A fault that has cleared may have caused the silence, and the clients may have moved in the meantime."""
+        """Forget the clients' silence when a fault clears.
+
+        A fault that has cleared may have caused the silence, and the clients may have moved in the meantime.
+        """
         previous_count = self._fault_count
         self._fault_count = len(self._data_path.faults())
         if self._fault_count < previous_count:

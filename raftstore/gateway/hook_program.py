@@ -113,7 +113,10 @@ class HookProgram:
         self._check_not_empty()  # It may have been emptied just before it started.
 
     def _check_not_empty(self) -> None:
-        """A program is empty while `>` rewrites it, or after that has failed. Under `nice` it would then succeed."""
+        """Refuse an empty program.
+
+        A program is empty while `>` rewrites it, or after that has failed. Under `nice` it would then succeed.
+        """
         with contextlib.suppress(OSError):  # Starting it reports this.
             if os.path.getsize(shutil.which(self._path) or self._path) == 0:
                 raise HookMissingError(f"{self._path} cannot be started, because it is empty")

@@ -225,7 +225,10 @@ class InstalledClients:
 
 
 def _await_answer(client: InstalledClient, session: Session) -> None:
-    """A newly installed client gets a handshake initiation. Expect a reply, unless it is known to be idle."""
+    """Start timing the client's handshake.
+
+    A newly installed client gets a handshake initiation. Expect a reply, unless it is known to be idle.
+    """
     binding = session.binding or NOWHERE
     if binding.remote != NOWHERE.remote and binding.transport_id == NOWHERE.transport_id:
         client.handshake_started_ns = SystemClock.now_ns()

@@ -300,7 +300,10 @@ class WarmStandby:
             self._hand_over(ours)
 
     async def _remove_others(self, others: list[str]) -> None:
-        """This is only a fast path. Any that remain are released as installed clients, which logs the error."""
+        """Remove these warm clients in bulk.
+
+        This is only a fast path. Any that remain are released as installed clients, which logs the error.
+        """
         self._outdated |= dict.fromkeys(others)  # in case the anchor leaves again
         with contextlib.suppress(Exception):
             for start in range(0, len(others), WARM_AT_ONCE):

@@ -59,7 +59,10 @@ class GateRemains:
             yield PlannedStep(f"remove {self._pin}", partial(_unpin, pins))
 
     def _pins(self) -> list[Path]:
-        """The links of deleted devices are still pinned, and so is a program left over from a crash."""
+        """Return the gate's leftover pins.
+
+        The links of deleted devices are still pinned, and so is a program left over from a crash.
+        """
         program = re.compile(rf"{self._pin.name}-(?:{USES})")
         programs = [path for path in self._pin.parent.glob(f"{self._pin.name}-*") if program.fullmatch(path.name)]
         # The deadline of a node with an id such as "vpn-tunnel" looks like a program of "vpn", but it has a lock.

@@ -139,7 +139,10 @@ class _Plan:
         )
 
     def _check_paths(self, bundled: ClusterConfig, installed: ClusterConfig | None) -> None:
-        """The paths in the machine's own cluster.conf are allowed, because root has put them there."""
+        """Refuse a bundle whose paths lead outside the allowed places.
+
+        The paths in the machine's own cluster.conf are allowed, because root has put them there.
+        """
         node_id = self._bundle.node_id
         allowed = [Path(path) for path in self._allowed]
         if installed is not None and node_id in installed.node_ids:

@@ -123,7 +123,10 @@ def _in(bundle: Bundle, member: str) -> list[x509.Certificate]:
 
 
 def _keys(certificates: list[x509.Certificate]) -> set[bytes]:
-    """A CA is still the same one if its certificate is reissued for the same key."""
+    """Return the identifiers of the certificates' keys.
+
+    A CA is still the same one if its certificate is reissued for the same key.
+    """
     return {x509.SubjectKeyIdentifier.from_public_key(cert.public_key()).digest for cert in certificates}
 
 

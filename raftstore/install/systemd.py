@@ -123,7 +123,10 @@ class Service:
             self._run("systemctl", "reset-failed", self.name)
 
     def _last_error(self) -> str:
-        """The journal also has the lines of earlier runs. systemd writes "Starting" before each."""
+        """Describe why the last run of the service has failed.
+
+        The journal also has the lines of earlier runs. systemd writes "Starting" before each.
+        """
         command = f"journalctl -u {self.name}"
         with suppress(CommandError):
             journal = self._run(*command.split(), "--lines=50", "--output=cat", "--no-pager")

@@ -81,7 +81,10 @@ def _config_with_node(machine: Machine, record: InstallRecord) -> ClusterConfig:
 
 
 def _service_steps(machine: Machine, service: Service) -> Iterator[PlannedStep]:
-    """The service is disabled first, so that it stays down if the machine reboots halfway through."""
+    """Yield the steps that remove the service.
+
+    The service is disabled first, so that it stays down if the machine reboots halfway through.
+    """
     if not machine.has_systemd:
         return
     state = service.state()

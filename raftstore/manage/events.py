@@ -32,7 +32,10 @@ def _ages_ms(status: Status) -> dict[str, int]:
 
 
 def _is_current(kind: str, ages_ms: Mapping[str, int]) -> bool:
-    """A condition is current until it ends, and any other event until it expires."""
+    """Return whether events of this kind are still worth showing.
+
+    A condition is current until it ends, and any other event until it expires.
+    """
     if kind not in LASTS_UNTIL:
         return ages_ms[kind] < SHOWN_FOR_MS[severity_of(kind)]
     end = LASTS_UNTIL[kind]

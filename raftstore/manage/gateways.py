@@ -70,7 +70,10 @@ def _in_words(found: Objection) -> str:
 
 
 def _about_connections(node_id: str, statuses: Statuses) -> Iterator[str]:
-    """Two nodes may both serve while they reach only a third. Nodes that do not serve get their own remarks."""
+    """Yield a remark for each missing connection of a node.
+
+    Two nodes may both serve while they reach only a third. Nodes that do not serve get their own remarks.
+    """
     for peer in statuses[node_id].get("peers", []):
         other = peer["node"]
         if not peer["connected"] and other in statuses and statuses[other]["quorum"] and statuses[node_id]["quorum"]:
@@ -78,7 +81,10 @@ def _about_connections(node_id: str, statuses: Statuses) -> Iterator[str]:
 
 
 def _about_clocks(node_id: str, statuses: Statuses) -> Iterator[str]:
-    """The nodes answered at different times, so their clocks are compared through the cluster time."""
+    """Yield a remark if the node's wall clock differs from the others.
+
+    The nodes answered at different times, so their clocks are compared through the cluster time.
+    """
     origins_ms = {
         name: status["wall_ms"] - status["cluster_time_ms"]
         for name, status in statuses.items()

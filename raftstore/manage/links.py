@@ -55,7 +55,10 @@ def about_missing_links(views: Views) -> str:
 
 
 def _missing_links(views: Views) -> set[Link]:
-    """A report from one end is enough, because the other end's API may be unreachable."""
+    """Return the pairs of nodes that are not connected.
+
+    A report from one end is enough, because the other end's API may be unreachable.
+    """
     return {
         Link((name, peer["node"]))
         for name, status in answers(views).items()
@@ -65,5 +68,8 @@ def _missing_links(views: Views) -> set[Link]:
 
 
 def _can_elect(voters: Collection[str], missing: Set[Link], majority: int) -> bool:
-    """A leader needs connections to a majority, which includes itself. Its followers need none among themselves."""
+    """Return whether these voters can elect a leader without the missing links.
+
+    A leader needs connections to a majority, which includes itself. Its followers need none among themselves.
+    """
     return any(sum(Link((leader, voter)) not in missing for voter in voters) >= majority for leader in voters)

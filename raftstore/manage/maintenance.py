@@ -57,7 +57,10 @@ async def drain_node(
 
 
 async def _is_refused_as_witness(client: Client, refusal: Unavailable) -> bool:
-    """A witness never has a lease. Any other refusal, such as for a missing majority, still counts."""
+    """Return whether a node has refused only because it is a witness.
+
+    A witness never has a lease. Any other refusal, such as for a missing majority, still counts.
+    """
     return refusal.reason is Reason.LEASE_LOST and bool((await client.status()).get("is_witness"))
 
 

@@ -186,7 +186,9 @@ def _about_refused_sessions(name: str, status: Status) -> Iterator[str]:
 
 
 def _about_disputes(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """Both gateways warn of a disputed probe. Report it once, in the target's words, because it knows its firewall.
+    """Yield a remark for each disputed probe.
+
+    Both gateways warn of a disputed probe. Report it once, in the target's words, because it knows its firewall.
 
     If those words quote another warning of the target, refer to it. Omit even that reference if it has no advice to
     move, and the verdict can point to another warning of each gateway.

@@ -40,7 +40,10 @@ async def ask_and_confirm(cluster: Cluster) -> dict[str, View]:
 
 
 async def _add_cluster_id(cluster: Cluster, node_id: str, status: Status) -> None:
-    """An older release reports its cluster id only in the map. Such a node does not stop for a successor either."""
+    """Add the cluster id to a status that lacks it.
+
+    An older release reports its cluster id only in the map. Such a node does not stop for a successor either.
+    """
     with suppress(RaftstoreError):
         async with cluster.client(cluster.config.node(node_id), PROBE_TIMEOUT_S) as client:
             cluster_map = await client.cluster_map()
@@ -58,7 +61,10 @@ def about_two_clusters(views: Views) -> str:
         return ""
 
     def claim_to_stay(cluster_id: str) -> tuple[bool, int, int]:
-        """A successor without a majority may be a restore that never started, so it does not beat one that serves."""
+        """Return a cluster's rank. The highest should stay.
+
+        A successor without a majority may be a restore that never started, so it does not beat one that serves.
+        """
         has_quorum = any(statuses[name]["quorum"] for name in clusters[cluster_id])
         return has_quorum, sum(is_successor(cluster_id, of=other) for other in clusters), len(clusters[cluster_id])
 

@@ -80,7 +80,10 @@ def _has_majority_without(status: Status, holder: str) -> bool:
 
 
 def _is_gateway(row: Row, view: View) -> bool:
-    """A silent node counts as a gateway if it has ever had a lease, which a witness never has."""
+    """Return whether a node is a gateway.
+
+    A silent node counts as a gateway if it has ever had a lease, which a witness never has.
+    """
     if isinstance(view, Unanswered):
         return row.sessions is not None and row.state != NO_MEMBER
     return "clients" in view

@@ -83,7 +83,10 @@ def _silent_at(status: Status) -> int:
 
 
 def _what_to_check(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """The two kinds of unanswered client have different causes. An earlier release does not name them."""
+    """Yield advice for the unanswered clients.
+
+    The two kinds of unanswered client have different causes. An earlier release does not name them.
+    """
     traffic = [status["traffic"] for status in statuses.values() if "traffic" in status]
     without_handshake = _some(name for each in traffic for name in each.get("without_handshake", []))
     without_reply = _some(name for each in traffic for name in each.get("without_reply", []))
@@ -117,7 +120,10 @@ def _masquerades(status: Status) -> bool:
 
 
 def _suspects_for_requests(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """A closed step may be intentional, but proves nothing in the gateway's favor. An unknown one is never a fault."""
+    """Yield the probe steps that may explain unanswered requests.
+
+    A closed step may be intentional, but proves nothing in the gateway's favor. An unknown one is never a fault.
+    """
     for name, status in statuses.items():
         for step, result in status.get("probed", {}).items():
             if _unanswered_at(status) and result not in ("passes", "unknown"):
@@ -125,7 +131,10 @@ def _suspects_for_requests(statuses: Mapping[str, Status]) -> Iterator[str]:
 
 
 def _suspects_for_silence(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """Only an inbound step can explain silence. A closed one has never passed, so it cannot explain a change."""
+    """Yield the probe steps that may explain silent clients.
+
+    Only an inbound step can explain silence. A closed one has never passed, so it cannot explain a change.
+    """
     for name, status in statuses.items():
         for step, result in status.get("probed", {}).items():
             if _silent_at(status) and step in INBOUND_STEPS and result in ("fails", "disputed"):
@@ -137,7 +146,10 @@ def _about_step(node_id: str, step: str) -> str:
 
 
 def _may_be_answering(views: Views) -> bool:
-    """Without a traffic report, a gateway that owns sessions may still be answering clients, unless it is gone."""
+    """Return whether any gateway may be answering clients.
+
+    Without a traffic report, a gateway that owns sessions may still be answering clients, unless it is gone.
+    """
     measured = {name: status["traffic"] for name, status in answers(views).items() if "traffic" in status}
     if any(traffic["is_answering"] for traffic in measured.values()):
         return True

@@ -339,7 +339,9 @@ def _outages(views: Views) -> Iterator[Problem]:
 
 
 def _failing_holders(statuses: Mapping[str, Status], gateways: Mapping[str, Takeover]) -> Iterator[Problem]:
-    """A holder stays until another gateway is known to be healthier. The operator may try one without that proof.
+    """Yield a problem for each holder that fails its probes.
+
+    A holder stays until another gateway is known to be healthier. The operator may try one without that proof.
 
     A failed step that has not lowered the holder's rank may be the prober's fault.
     """

@@ -112,7 +112,10 @@ class Changes:
         return result._replace(message=" ".join([result.message, *notes]))
 
     async def _check_answer_can_arrive(self, order: Order) -> None:
-        """`replace-key` takes one step, so the tunnel of that client is gone before the only copy of its key leaves."""
+        """Refuse to replace the key of the client through which the operator is logged in.
+
+        `replace-key` takes one step, so the tunnel of that client is gone before the only copy of its key leaves.
+        """
         if order.action == "replace-key" and await is_login_client(self._cluster, order.name, self._login):
             raise RefusedError(
                 f"you are logged in through {order.name}, so its new key could not reach you. Use draft-key, and then "
@@ -121,7 +124,10 @@ class Changes:
 
 
 async def _at_a_gateway(cluster: Cluster) -> Cluster:
-    """The witness refuses all changes, but it is the node of choice if the gateways are slow to report their status."""
+    """Return the same cluster, reached through a gateway.
+
+    The witness refuses all changes, but it is the node of choice if the gateways are slow to report their status.
+    """
     async with cluster.connect() as client:
         status = await client.status()
     if not status.get("is_witness"):

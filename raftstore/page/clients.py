@@ -189,7 +189,10 @@ class ClientList:
 
 
 def _displayed(label: str) -> str:
-    """The browser isolates a label from its surroundings, so only its control characters need escapes."""
+    """Return a label as the page shows it.
+
+    The browser isolates a label from its surroundings, so only its control characters need escapes.
+    """
     parts = _DIRECTION_MARK.split(_DIRECTION_SCOPE.sub("", label))
     return "".join(part if _DIRECTION_MARK.match(part) else printable(part) for part in parts)
 
@@ -210,7 +213,10 @@ def _endpoint(client: WireguardClient) -> str | None:
 
 
 def _updated(client: WireguardClient, missing: Collection[str], trail: TrailCache) -> WireguardClient:
-    """The list is older than the rest of the page, and must not contradict it."""
+    """Return the client with what is now known about its gateway.
+
+    The list is older than the rest of the page, and must not contradict it.
+    """
     if client.epoch is None or client.state in WITHDRAWN_STATES:
         return client
     if owner := trail.newer_owner(client.client, client.epoch):
@@ -227,7 +233,7 @@ def _urgency(client: WireguardClient) -> int:
 
 
 def _first_address(client: WireguardClient) -> tuple[int, int]:
-    """An entry that cannot be read has no valid address."""
+    """Return a sort key for the client's first address. An entry that cannot be read has no valid address."""
     try:
         address = ip_address(client.addresses[0])
     except (IndexError, ValueError):

@@ -78,7 +78,7 @@ def _without_manual(advice: str) -> tuple[str, tuple[str, ...]]:
 
 
 def _about_vpn(views: Views, causes: set[Cause]) -> str:
-    """Only answers to clients show that the VPN is up."""
+    """Return the headline's statement about the VPN. Only answers to clients show that the VPN is up."""
     if causes & DOWN:
         return "The VPN is down"
     if causes & MAY_BE_DOWN:

@@ -1,6 +1,7 @@
 """Tracks what is known about sessions, chooses which ones the page draws, and builds their lanes.
 
-Times are wall-clock milliseconds. Bars, gaps and marks reach `lanes.js` as arrays, so the order of their fields matters.
+Times are wall-clock milliseconds. Bars, gaps and marks reach `lanes.js` as arrays, so the order of their fields
+matters.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from raftstore.types import Session, SessionState
 EVENTS_MAX = 10_000  # how many recent audit events are kept
 # How many sessions' last owners are kept. For older ones, the owner before a takeover is drawn as unknown.
 OWNERS_KEPT_MAX = 30_000
-STATES = tuple(state.name for state in SessionState)
 ENDED = SessionState.TERMINATED.name
+STATES = (SessionState.RECOVERING.name, SessionState.ATTACHED.name, SessionState.FROZEN.name, ENDED)
 UNKNOWN_NODE = -1
 OWNER_CHANGED: Kind = "OwnerChanged"
 REFUSED: Kind = "Refused"
@@ -197,7 +198,10 @@ def lane(
 
 
 def _is_second_end(event: Event) -> bool:
-    """Both a client's gateway and the command that removes the client end its session, so one of them is too late."""
+    """Return whether this is a refused attempt to end an ended session.
+
+    Both a client's gateway and the command that removes the client end its session, so one of them is too late.
+    """
     return bool(event["event"] == REFUSED and event["op"] == "terminate" and event["from_state"] == ENDED)
 
 

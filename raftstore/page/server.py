@@ -132,7 +132,10 @@ def application(watch: ClusterWatch, token: str, changes: Changes | None = None)
 
 
 def _is_from_the_page(request: web.Request) -> bool:
-    """The origin is compared with the `Host` header, because SSH may forward from another port."""
+    """Return whether a request comes from the page's own script.
+
+    The origin is compared with the `Host` header, because SSH may forward from another port.
+    """
     return request.headers.get("Origin") == f"http://{request.host}" and request.content_type == "application/json"
 
 

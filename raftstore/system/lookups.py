@@ -50,7 +50,10 @@ class HostName:
         raise OSError(f"{self._name} does not resolve: {self._problem}")
 
     async def _wait_for_lookup(self, wait_s: float) -> None:
-        """The time counts from the start of the lookup, so that its callers do not wait one after another."""
+        """Start a lookup unless one is running, and wait for it.
+
+        The time counts from the start of the lookup, so that its callers do not wait one after another.
+        """
         ended: Future[None] = Future()
         with self._lock:
             if self._started_s is None:
@@ -92,7 +95,10 @@ class HostName:
 
 
 def _with_scope(address: tuple[Any, ...]) -> str:
-    """A link-local IPv6 address is useless without its interface."""
+    """Return a socket address's host, with its scope if it has one.
+
+    A link-local IPv6 address is useless without its interface.
+    """
     match address:
         case host, _port, _flow, scope if scope:
             return f"{host}%{scope}"

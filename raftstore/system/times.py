@@ -171,7 +171,10 @@ def _unix_time(text: str) -> int | None:
 
 
 def _relative_time(text: str, now_ms: int, *, is_ahead: bool) -> int | None:
-    """`is_ahead` is the direction of a duration that has neither "in" nor "ago"."""
+    """Parse a time that is relative to now, or return None.
+
+    `is_ahead` is the direction of a duration that has neither "in" nor "ago".
+    """
     if text.lower() == "now":
         return now_ms
     if text.startswith("in "):

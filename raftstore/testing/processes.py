@@ -262,7 +262,10 @@ class LocalProcesses(ProcessCluster):
 
 
 def _stays_ready(status: Status) -> bool:
-    """A lease counts from its request. If a fault has delayed that, the node may be ready for only milliseconds."""
+    """Return whether a node is ready, with enough of its lease left.
+
+    A lease counts from its request. If a fault has delayed that, the node may be ready for only milliseconds.
+    """
     if not status.get("ready"):
         return False
     if "timing" not in status:  # An earlier release does not report the length of its lease.

@@ -111,7 +111,10 @@ def _outvoted_setting(own: Mapping[str, str], others: Digests) -> Fault | None:
 
 
 def _about_lans(lans: Iterable[ExtraLan], others: Digests) -> Iterator[str]:
-    """A machine with forwarding enabled globally, like any former VPN server, forwards on all its interfaces."""
+    """Yield a warning for each LAN that other gateways forward, but this one does not.
+
+    A machine with forwarding enabled globally, like any former VPN server, forwards on all its interfaces.
+    """
     for lan in (lan for lan in lans if not lan.is_forwarded()):
         wanted = digest(str(lan.network))
         if ids := sorted(

@@ -101,7 +101,10 @@ class CounterWatch:
 
 
 def _growth(before: Peer | None, peer: Peer) -> int:
-    """A peer left by a previous process may have old bytes in its counter. A recreated peer counts from 0."""
+    """Return how many bytes a peer has received since the previous reading.
+
+    A peer left by a previous process may have old bytes in its counter. A recreated peer counts from 0.
+    """
     if before is None:
         return peer.received_bytes if peer.is_connected else 0
     was_reset = peer.received_bytes < before.received_bytes

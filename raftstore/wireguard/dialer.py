@@ -118,7 +118,10 @@ class EndpointDialer:
         return found
 
     def _follow_name(self, client: _Dialled, peer: Peer) -> None:
-        """A DNS server may return the same addresses in a different order each time."""
+        """Update the client's addresses, and note whether its name has moved.
+
+        A DNS server may return the same addresses in a different order each time.
+        """
         previous, client.addresses = client.addresses, self._names.known(client.place)
         has_changed = bool(previous) and previous != client.addresses and set(previous) != set(client.addresses)
         if has_changed or client.has_moved:
@@ -138,7 +141,10 @@ class EndpointDialer:
         return endpoint
 
     def _endpoints_of(self, client: _Dialled) -> list[str]:
-        """Only addresses of the same IP version can be dialled from the virtual IP."""
+        """Return the endpoints at which the client can be dialled.
+
+        Only addresses of the same IP version can be dialled from the virtual IP.
+        """
         usable = [address for address in client.addresses if address.version == self._version] or client.addresses
         return sorted(str(Address(str(address), client.place.port)) for address in usable)
 

@@ -194,7 +194,10 @@ class EntryGuard:
                 self._machine = machine
 
     def _judge(self, read: Topology | None, named: Mapping[Address, str], table: Table | None) -> None:
-        """If the machine's state has never been read, only the nodes are known, and no route is safe to add."""
+        """Decide which clients' addresses and networks are safe to route.
+
+        If the machine's state has never been read, only the nodes are known, and no route is safe to add.
+        """
         machine = read or Topology()
         entries = table or {}
         self._prefixes = {entry: self._prefixes.get(entry) or prefixes_of(entry) for entry in entries.values()}

@@ -28,7 +28,10 @@ class HealthAddress:
         await self.check.run(self._attempt, PING_EVERY_S)
 
     async def _attempt(self) -> str | None:
-        """Each ping is a separate command, because `ping` exits on the first ICMP error."""
+        """Ping the address, and return the problem or None.
+
+        Each ping is a separate command, because `ping` exits on the first ICMP error.
+        """
         ping = partial(run, "ping", "-q", "-c", "1", "-W", "1", self._address)
         count = PINGS_WHILE_UNSURE if self.check.failures else 1
         results = await asyncio.gather(*(asyncio.to_thread(ping) for _ in range(count)), return_exceptions=True)

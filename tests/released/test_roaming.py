@@ -1,6 +1,6 @@
 """Clients roam between released and new nodes, as they do during a rolling upgrade.
 
-A new node proposes the steps of a roam in pairs, and 0.6.0 proposes them one by one. Either can be at either end.
+A new node proposes the steps of a move in pairs, and 0.6.0 proposes them one by one. Either can be at either end.
 """
 
 import asyncio

@@ -19,7 +19,7 @@ VALUE = state_of(0)  # stands for a client's sealed key
 
 
 class OwnerUnchanged(Exception):  # noqa: N818 - says what happened
-    """A roam found its session at this node already, so it did less than a roam must."""
+    """A roaming client found its session at this node already, so its reconnect moved nothing."""
 
 
 def server_and_host(

@@ -2,13 +2,13 @@
 
 The connection has a loop of its own, so that a busy application keeps its deadline. That is safe for these reasons:
 
-- **No deadline overtakes an event.** One thread reads both. It makes a released handle false before it reads the next
+- **No deadline overtakes an event.** One thread reads both. It ends a released handle before it reads the next
   line, and never waits for the application to do so.
-- **No release is confirmed between a check and a send.** The application may have found its handle true just before the
-  connection's thread made it false. So the confirmation starts here, on the application's loop, even without an
-  `on_release`. By then the step that made that check has ended, and every later step finds the handle false.
+- **No release is confirmed between a check and a send.** The application may have found its handle live just before the
+  connection's thread ended it. So the confirmation starts here, on the application's loop, even without an
+  `on_release`. By then the step that made that check has ended, and every later step finds the handle ended.
 - **A stuck application pins no session.** It confirms no release, so its worker stops renewing the deadline once this
-  loop has not run for WORKER_STUCK_MS. When that deadline passes, all handles are false, as in a paused process.
+  loop has not run for WORKER_STUCK_MS. When that deadline passes, no handle is live, as in a paused process.
 
 A `BlockingWorkerHost` has no such loop, because any thread may use its handles. This part then runs on the connection's
 loop, and the callbacks on their own threads.
@@ -91,7 +91,7 @@ class Application:
         self._post(partial(self._callbacks.announce, handle, vetoed))
 
     def release(self, handle: BaseHandle, confirm: Confirm, context: Context | None) -> None:
-        """Release a handle that is false, and then call `confirm` on the application's loop.
+        """Release a handle that has ended, and then call `confirm` on the application's loop.
 
         `context` is that of a blocking call that waits for this release. It may come from a callback, so the release
         must not wait behind other callbacks.

@@ -34,7 +34,7 @@ log = logging.getLogger("raftstore.worker")
 WORKER_CONNECT_AGAIN_S = 0.1  # the delay between connection attempts
 
 _POLL_S = 0.01
-_LEAVES = ("close", "logout")  # Their handle is already false, so they are never refused for overload.
+_LEAVES = ("close", "logout")  # Their handle has already ended, so they are never refused for overload.
 
 Connect = Callable[[asyncio.Protocol], Awaitable[None]]  # gives the protocol a transport to the node, or raises OSError
 
@@ -188,7 +188,10 @@ class Connection:
         return None
 
     def _takes_turns(self, call: Call) -> bool:
-        """A read of a session that is being released may come from `on_release`, for which earlier calls wait."""
+        """Return whether a call must wait in line.
+
+        A read of a session that is being released may come from `on_release`, for which earlier calls wait.
+        """
         if call.handle is not None or call.is_urgent:
             return False
         return call.request["op"] in BINDS or not self._held.is_being_released(call.session_id)
@@ -235,7 +238,10 @@ class Connection:
         link.request(call.request, partial(self._answered, link, call))
 
     def _answered(self, link: NodeLink, call: Call, answer: Message | None) -> None:
-        """A handle is created before the next line is read, because that may be the event that ends it."""
+        """Finish a call with the node's response.
+
+        A handle is created before the next line is read, because that may be the event that ends it.
+        """
         if answer is None:
             call.finish(self._no_answer(call, Reason.NODE_STOPPING, "has closed the connection"))
         elif "error" not in answer and call.request["op"] in BINDS:
@@ -262,7 +268,10 @@ class Connection:
         call.timer = asyncio.get_running_loop().call_later(after_ms / 1_000, self._time_out, call, timeout_ms)
 
     def _time_out(self, call: Call, timeout_ms: int) -> None:
-        """A logout gets more time once if it has had to wait for the handle's `on_release`."""
+        """Handle the timeout of a call.
+
+        A logout gets more time once if it has had to wait for the handle's `on_release`.
+        """
         if call.may_wait_for_release and call.handle is not None and self._held.remotes[call.handle].was_asked:
             call.may_wait_for_release = False
             self._set_timer(call, timeout_ms, int(dispatch.RELEASE_MAX_S * 1_000))

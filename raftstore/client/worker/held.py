@@ -1,6 +1,6 @@
 """A worker's handles, from the node's message to their release.
 
-A new handle is held back until the worker has a valid deadline, because it would otherwise be permanently false. It
+A new handle is held back until the worker has a valid deadline, because it would otherwise never be live. It
 also waits for the release of its session's previous handle, because the node does not wait for a worker that it has
 given up on.
 """
@@ -204,7 +204,7 @@ class HeldHandles:
 
     # --- releases --------------------------------------------------------------------------------------------------
     def end(self, held: Held, reason: str) -> None:
-        """Make the handle false, have the application release it unless it is doing so, and then notify the node."""
+        """End the handle, have the application release it unless it is doing so, and then notify the node."""
         held.handle._end(reason)
         match held.remote.state:
             case State.WAITING:

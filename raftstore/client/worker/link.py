@@ -1,6 +1,6 @@
 """One connection of a worker to its node: its requests, its events and its deadline.
 
-Messages are handled in order, and a `release` event makes its handle false before the next line is read. So by the time
+Messages are handled in order, and a `release` event ends its handle before the next line is read. So by the time
 the worker accepts a deadline, it has applied all earlier events. raftstore/store/node/workers/deadline.py explains why
 that matters.
 """
@@ -37,7 +37,7 @@ class LinkObserver(Protocol):
         """Accept the handle of a session that has arrived."""
 
     def ended(self, link: NodeLink, number: int, reason: str) -> None:
-        """Make a handle false before returning, and have it released."""
+        """End a handle before returning, and have it released."""
 
     def forget(self, link: NodeLink, number: int) -> None:
         """Drop a handle whose release has failed."""
@@ -174,11 +174,14 @@ class NodeLink(Lines):
             timer.cancel()
 
     def _deadline_ns(self, asked_ns: int, valid_ms: int) -> int:
-        """A deadline counts from before the request, because the response may have been delayed arbitrarily."""
+        """Return when a granted deadline passes.
+
+        A deadline counts from before the request, because the response may have been delayed arbitrarily.
+        """
         return asked_ns + valid_ms * 1_000_000
 
     def _take(self, until_ns: int) -> None:
-        """Extend the deadline. Handles that may have been false meanwhile are ended first, so that they stay false."""
+        """Extend the deadline. Handles that may have lapsed meanwhile are ended first, so that none is live again."""
         previous_ns = self._until_ns
         had_gap = self._report_gap(previous_ns)
         self._until_ns = max(previous_ns, until_ns)

@@ -147,7 +147,7 @@ class WorkerClient:
         return self._pid not in (0, os.getpid())
 
     def forget_after_fork(self) -> None:
-        """Make all handles false, because this is a forked child's copy."""
+        """Make sure that no handle is live, because this is a forked child's copy."""
         if self._link is not None:
             self._link.forget_after_fork()
 

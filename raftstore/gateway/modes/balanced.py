@@ -188,7 +188,10 @@ class Balanced(FetchingMode):
 
     # --- status for operators -----------------------------------------------------------------------------------------
     def problem(self) -> str | None:
-        """A gateway that cannot listen would fetch no clients, so the balancer should choose another one."""
+        """Return why this gateway cannot listen, or None.
+
+        A gateway that cannot listen would fetch no clients, so the balancer should choose another one.
+        """
         error = self._context.last_error(LISTENING)
         return error and f"it cannot listen for clients: {error}"
 

@@ -165,7 +165,10 @@ def choose(situation: Situation, memory: Memory) -> NextMove:
 
 
 def _is_starving(situation: Situation) -> bool:
-    """One client may simply be talking to a dead host."""
+    """Return whether enough clients have gone unanswered for long enough.
+
+    One client may simply be talking to a dead host.
+    """
     needed = 1 if situation.fails_probe else SEVERAL_CLIENTS
     return situation.quiet_ms >= QUIET_MS and situation.asking >= needed
 
@@ -179,7 +182,10 @@ def _calls_for_round(situation: Situation) -> bool:
 
 
 def _guess_after_reply(situation: Situation, memory: Memory) -> Guess:
-    """A guess has helped if a gateway on trial has replied, and its clients have then stopped asking."""
+    """Return the guess, updated for a reply to a client.
+
+    A guess has helped if a gateway on trial has replied, and its clients have then stopped asking.
+    """
     guess = memory.guess
     if guess.at_ms and memory.is_trial:
         return guess._replace(at_ms=situation.now_ms, was_answered=1)
@@ -201,14 +207,20 @@ def _can_prove_itself(situation: Situation, memory: Memory) -> bool:
 
 
 def _has_failed_to_prove_itself(situation: Situation, memory: Memory) -> bool:
-    """There is no need to wait for a holder whose replies would prove nothing."""
+    """Return whether the holder has had its chance to answer clients.
+
+    There is no need to wait for a holder whose replies would prove nothing.
+    """
     if not _can_prove_itself(situation, memory) or _is_starving(situation):
         return True
     return situation.quiet_ms >= (IDLE_TRIAL_MS if memory.is_trial and not situation.asking else PROOF_MS)
 
 
 def _reopen_if_checks_changed(situation: Situation, memory: Memory) -> Memory:
-    """The checks are compared only between rounds of trials, because each move changes what they cover."""
+    """Allow new trials if the results of the checks have changed.
+
+    The checks are compared only between rounds of trials, because each move changes what they cover.
+    """
     if not memory.tried or memory.is_trial:
         return memory
     said = situation.holder, sorted(situation.healthy), situation.has_own_fault, situation.fails_probe
@@ -240,7 +252,10 @@ def _may_return(situation: Situation, memory: Memory) -> bool:
 
 
 def _return_home(situation: Situation, memory: Memory) -> NextMove | None:
-    """The backoff protects working clients from a home that keeps failing. It never delays unanswered clients."""
+    """Return the move back to the home gateway if it is due, or None.
+
+    The backoff protects working clients from a home that keeps failing. It never delays unanswered clients.
+    """
     if not _may_return(situation, memory):
         return None
     if not memory.is_trial:  # The end of a trial is limited by the backoff between rounds.

@@ -85,7 +85,7 @@ class Chooser:
             raise
 
     async def _take_back(self, stored: Session, previous: Memory) -> None:
-        """A move that was refused counts neither as a trial nor toward a backoff."""
+        """Restore the previous memory. A move that was refused counts neither as a trial nor toward a backoff."""
         session = await self._context.get(stored.session_id)
         if session is not None and session.epoch == stored.epoch and session.owner == self._context.node_id:
             with contextlib.suppress(RaftstoreError):

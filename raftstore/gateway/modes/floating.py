@@ -216,7 +216,7 @@ class Floating(FetchingMode):
         return self._chooser.is_available() and self._context.standing().traffic is not None
 
     def expects_answers(self) -> bool:
-        """Only the holder hears clients."""
+        """Return whether clients' answers can reach this gateway. Only the holder hears clients."""
         return self.is_announced() or self._is_unannounced(Unannounced.IS_REACHED)
 
     def creator(self, able: Placement, session_id: str) -> str | None:

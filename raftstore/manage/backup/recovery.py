@@ -207,7 +207,10 @@ def _replace_directory(
 
 
 def _owner_of_new_directory(node: NodeConfig) -> FileOwner:
-    """If the old directory is gone, the node's user is the one who alone can read its key."""
+    """Return who should own a new data directory.
+
+    If the old directory is gone, the node's user is the one who alone can read its key.
+    """
     if not node.data_dir.exists() and node.key.exists():
         key = node.key.lstat()
         if not key.st_mode & (stat.S_IRGRP | stat.S_IROTH):

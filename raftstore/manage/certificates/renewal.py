@@ -41,7 +41,10 @@ async def names_to_renew(cluster: Cluster, *, progress: Progress = silent) -> li
 
 
 def _starts_at_or_after(path: Path, moment_s: float) -> bool:
-    """A missing or damaged certificate does not show that the name was renewed after its revocation."""
+    """Return whether a certificate's validity begins at this moment or later.
+
+    A missing or damaged certificate does not show that the name was renewed after its revocation.
+    """
     try:
         return own_certificates(path)[0].not_valid_before_utc.timestamp() >= moment_s
     except TransportError:

@@ -134,7 +134,10 @@ def _now_s() -> float:
 
 
 def _listed(names: Iterable[str]) -> list[str]:
-    """A string is one name. It is not split like a list, because "Alice Smith" must not revoke two other people."""
+    """Return the names as a list without duplicates.
+
+    A string is one name. It is not split like a list, because "Alice Smith" must not revoke two other people.
+    """
     listed = [names] if isinstance(names, str) else list(dict.fromkeys(names))
     for name in listed:
         refuse_empty(names=name)

@@ -242,7 +242,7 @@ def _holds_sessions_of_others(node_id: str, state: OldState, mapping: LegacyMapp
 
 
 def _complete_trail(disk: Disk, config: ClusterConfig, directory: _Directory, founder: NodeConfig | None) -> None:
-    """`founder` is None if its directory is on another machine."""
+    """Add the missing events to a node's audit trail. `founder` is None if its directory is on another machine."""
     unaudited = [] if directory.replayed is None else directory.replayed.unaudited
     founder_files = None if founder is None or founder == directory.node else founder.audit_dir
     complete_audit(disk, config, directory.node, unaudited, founder_files)

@@ -269,12 +269,18 @@ class _ClientEdit:
 
 
 def _basis(entry: ClientEntry) -> str:
-    """The label is left out, because a client's file does not depend on it."""
+    """Return a hash of the entry that a client's file is based on.
+
+    The label is left out, because a client's file does not depend on it.
+    """
     return hashlib.sha256(repr(entry._replace(label=None)).encode()).hexdigest()
 
 
 def _changed_expiry(previous: Expiry | None, entry: ClientEntry, expires_at: int | None) -> Expiry | None:
-    """An expiry refers to its client's key, so it must be updated when the key changes."""
+    """Return the client's expiry after the change.
+
+    An expiry refers to its client's key, so it must be updated when the key changes.
+    """
     if expires_at is None:
         return previous and previous._replace(key=entry.key)
     return Expiry(entry.key, expires_at) if expires_at else None
@@ -289,5 +295,8 @@ def _admit(others: Roster, name: str, entry: ClientEntry) -> None:
 
 
 def _sealed(gateways: WireguardTable, secret: str | None, entry: ClientEntry) -> str | None:
-    """A sealed key is bound to the client's public key, so it must be sealed again when that changes."""
+    """Return the preshared key, sealed for this entry.
+
+    A sealed key is bound to the client's public key, so it must be sealed again when that changes.
+    """
     return None if secret is None else keys.PresharedKeySeal(keys.read_key(gateways.key)).seal(secret, entry.key)

@@ -71,7 +71,10 @@ async def wireguard_client_settings(
 
 
 def _about_gateways(gateways: WireguardTable, settings: WireguardTable) -> Iterator[str]:
-    """Two of the keys in cluster.conf also configure the gateways."""
+    """Yield a remark for each client setting that does not fit the gateways.
+
+    Two of the keys in cluster.conf also configure the gateways.
+    """
     forwarded = [ip_network(text) for text in gateways.networks]
     further = [text for text in settings.networks if not any(covers(each, ip_network(text)) for each in forwarded)]
     if further:

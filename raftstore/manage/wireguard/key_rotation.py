@@ -113,7 +113,10 @@ async def rotate_wireguard_key(
 
 
 def _check_room(table: Table, cluster_map: ClusterMap | None) -> None:
-    """An earlier release may have filled the table to its last entry."""
+    """Refuse a rotation for which the shared table has no room.
+
+    An earlier release may have filled the table to its last entry.
+    """
     if ROTATED_KEY not in table.entries and len(table.entries) >= TABLE_ENTRIES_MAX and not has_reserve(cluster_map):
         other_way = f"After `raftstore config set level {RESERVE_LEVEL}` the key fits as it is"
         raise RefusedError(f"{about_full_table(table.entries)}. {other_way}. Nothing was changed.")

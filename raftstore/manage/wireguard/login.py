@@ -31,7 +31,10 @@ def login_address() -> Host | None:
 
 
 def _connection_of_ancestors() -> str:
-    """`sudo` and `su -` drop the variable, but root can read it from the shell that started them."""
+    """Return the SSH connection from the environment of a parent process.
+
+    `sudo` and `su -` drop the variable, but root can read it from the shell that started them.
+    """
     prefix = f"{_VARIABLE}=".encode()
     for process in _ancestors():
         with suppress(OSError):

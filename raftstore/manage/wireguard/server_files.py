@@ -313,7 +313,10 @@ class _Planner:
         return replace(peer, allowed_ips=kept, endpoint=endpoint, lost_parts=[*peer.lost_parts, *lost])
 
     def _entry(self, peer: ServerPeer, allowed: Container[Network]) -> ClientEntry:
-        """The peer also gets the address in 10.8.0.2/24, unless that is among the `allowed` IPs of the file's peers."""
+        """Return the table entry for an imported peer.
+
+        The peer also gets the address in 10.8.0.2/24, unless that is among the `allowed` IPs of the file's peers.
+        """
         if peer.problem:
             raise InvalidArgument("peer", peer.problem)
         addresses, networks = self._roster.split(map(str, peer.allowed_ips))
@@ -350,7 +353,10 @@ class _Planner:
 
 
 def _about_other_date(name: str, at_s: int) -> str:
-    """An earlier release imported a client without its date."""
+    """Return the remark for a client whose expiry date differs in the cluster.
+
+    An earlier release imported a client without its date.
+    """
     problem = f"the client {name} does not have this expiry date in the cluster, and was not changed"
     if at_s <= time.time():
         return problem

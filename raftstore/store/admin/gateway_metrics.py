@@ -98,7 +98,10 @@ def _clients(counts: Mapping[str, int]) -> Iterator[Metric]:
 
 
 def _refused(status: GatewayStatus) -> Metric:
-    """Only the WireGuard gateway counts its clients. Other gateways list the most recent ones."""
+    """Return the metric for refused clients.
+
+    Only the WireGuard gateway counts its clients. Other gateways list the most recent ones.
+    """
     listed = sum("problem" in client for client in status.get("clients", {}).values())
     count = status.get("client_counts", {}).get("refused", listed)
     return GaugeMetricFamily("raftstore_gateway_refused_clients", "Clients that this gateway cannot serve", value=count)

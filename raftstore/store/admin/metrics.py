@@ -98,7 +98,10 @@ def _gauges(status: Mapping[str, object]) -> Iterator[Metric]:
 
 
 def _identity(status: Status) -> Iterator[Metric]:
-    """These are not labels of `raftstore_node_info`, because its series would change whenever they do."""
+    """Yield the metrics that name the release and the cluster.
+
+    These are not labels of `raftstore_node_info`, because its series would change whenever they do.
+    """
     if "release" in status:
         release = GaugeMetricFamily("raftstore_release_info", "The release that this node runs", labels=["release"])
         release.add_metric([status["release"]], 1)
@@ -123,7 +126,10 @@ def _duplicates(status: Status) -> Iterator[Metric]:
 
 
 def _leases(status: Status) -> Iterator[Metric]:
-    """Without a majority, the node's view of other nodes' leases may be stale."""
+    """Yield the metrics for drains and leases.
+
+    Without a majority, the node's view of other nodes' leases may be stale.
+    """
     leases = status.get("nodes", [])
     is_draining = any(lease["draining"] for lease in leases if lease["node"] == status["node"])
     yield GaugeMetricFamily("raftstore_draining", "1 if this node is drained, otherwise 0", value=float(is_draining))
@@ -144,7 +150,10 @@ def _peers(peers: Sequence[PeerStatus]) -> Iterator[Metric]:
 
 
 def _event_times(times_ms: Mapping[str, int]) -> Metric:
-    """A counter does not record when it increased, so after a gap in scraping an old event would look new."""
+    """Return the metric for the time of each kind's last event.
+
+    A counter does not record when it increased, so after a gap in scraping an old event would look new.
+    """
     text = "When the last event of each kind happened, by this node's clock"
     metric = GaugeMetricFamily("raftstore_last_event_timestamp_seconds", text, labels=["kind", "severity"])
     for kind, wall_ms in times_ms.items():

@@ -181,7 +181,10 @@ class AdminServer:
         )
 
     def _sockets_for_workers(self, share: int) -> list[WorkerSocket]:
-        """Each has its own slots, so that it cannot crowd out `api`. `share` bounds those, and also its strangers."""
+        """Create the node's sockets for workers.
+
+        Each has its own slots, so that it cannot crowd out `api`. `share` bounds those, and also its strangers.
+        """
         config = self._node.config
         node = config.node(self._node.node_id)
         slots_max, limit = _slots_within(config.limits.api_connections_max, share)

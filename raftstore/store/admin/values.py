@@ -117,7 +117,7 @@ def _table_changes(name: str, value: object) -> dict[str, bytes | None]:
 
 
 def _session_value(name: str, value: Any) -> bytes:
-    """The node checks the length."""
+    """Decode a session's value. The node checks the length."""
     try:
         return b64decode(value, validate=True)
     except (TypeError, ValueError):
@@ -158,7 +158,7 @@ def number_text(low: int, high: int = ops.NUMBER_MAX) -> ValueKind:
 
 
 def _id_text(name: str, value: str) -> str:
-    """In a query, "+" decodes to a space, and Base64 keys often contain it."""
+    """Validate a session id from a query. In a query, "+" decodes to a space, and Base64 keys often contain it."""
     if " " in value:
         raise InvalidArgument(name, "contains a space or a '+'; ids cannot contain spaces, and in a query '+' is %2B")
     ops.Word(name).validate(value)

@@ -156,7 +156,10 @@ class GroupSocket(WorkerSocket):
             self._report(f"it cannot enter {closed} (run: {shell_command('chmod o+x', closed)})")
 
     async def _look_up(self) -> LocalGroup:
-        """A directory service can be slow, and the node's loop must not wait for it."""
+        """Look up the socket's group on another thread.
+
+        A directory service can be slow, and the node's loop must not wait for it.
+        """
         thread = DaemonExecutor("raftstore-group")
         try:
             async with asyncio.timeout(GROUP_LOOKUP_S):

@@ -119,8 +119,8 @@ class LeaderDuties:
             return False
         now_ns = self._clock.now_ns()
         self.gathers_until_ns = self.gathers_until_ns or now_ns + RENEWALS_GATHER_MS * 1_000_000
-        holders = sum(not is_lost(node, machine.clock_ms) for node in machine.nodes.values())
-        return waiting < holders and now_ns < self.gathers_until_ns
+        leaseholders = sum(not is_lost(node, machine.clock_ms) for node in machine.nodes.values())
+        return waiting < leaseholders and now_ns < self.gathers_until_ns
 
     def stamp_ms(self) -> int:
         """Return the cluster time for the next entry. It never goes backward."""

@@ -4,19 +4,20 @@ With `timing.short_lease_ms`, a node acts until either its logged lease (lease.p
 logged lease can therefore be long, and outlast a stall of all disks. Other nodes need not wait for it when the node has
 died, because the cluster ends it early. A logged lease is identified by the index of the entry that granted it.
 
-1. A holder sends *lease heartbeats* to all seats, naming its logged lease. They are called `pulse` on the wire
+1. A leaseholder sends *lease heartbeats* to all seats, naming its logged lease. They are called `pulse` on the wire
    (`Pulses`).
 2. A voter answers with a *promise* not to withdraw for one short lease (`Voter`). With the promises of a majority, the
-   holder's short lease is measured from before it sent the heartbeat.
+   leaseholder's short lease is measured from before it sent the heartbeat.
 3. A voter whose promise has expired *withdraws*, and notifies all nodes. It never again promises for that logged lease
-   or an older one. No node withdraws from its own lease, so a holder can always count its own seat.
+   or an older one. No node withdraws from its own lease, so a leaseholder can always count its own seat.
 4. When a majority has withdrawn, the leader proposes `end_lease` (`EarlyEnds`).
 
-**Why the holder has stopped when its lease is ended early.** The majority that withdrew and the majority behind the
-holder's short lease share a voter. That voter promised before it withdrew, and then waited for the short lease plus the
-drift. The holder counts from an earlier moment and subtracts the drift. Its short lease has therefore expired, and it
-cannot get another for that logged lease. A newer logged lease either precedes `end_lease` in the log, in which case the
-machine refuses `end_lease`, or follows it, which is no different from a renewal after any other expiry.
+**Why the leaseholder has stopped when its lease is ended early.** The majority that withdrew and the majority behind
+the leaseholder's short lease share a voter. That voter promised before it withdrew, and then waited for the short lease
+plus the drift. The leaseholder counts from an earlier moment and subtracts the drift. Its short lease has therefore
+expired, and it cannot get another for that logged lease. A newer logged lease either precedes `end_lease` in the log,
+in which case the machine refuses `end_lease`, or follows it, which is no different from a renewal after any other
+expiry.
 
 **Restarts.** A voter persists none of this. It therefore starts as if it had just promised to every node, and had
 withdrawn from all leases in its log. That covers every withdrawal, because it withdraws only from a lease that is on
@@ -25,7 +26,7 @@ its disk. A voter that has lost its disk has lost its seat.
 **Map changes.** Each node uses the map that it has applied. The majorities of two maps need not overlap, and their
 short leases may differ. After such a change, the machine therefore ends no lease early until all leases that were valid
 at the time have expired (`NodeRecord.firm_until_ms`). The new seats may promise for a lease that was already ended, so
-a holder forgets its logged lease when it applies the early end, or a snapshot that may cover one
+a leaseholder forgets its logged lease when it applies the early end, or a snapshot that may cover one
 (`Replica.early_ends`).
 
 Nothing here waits for a disk or a leader. The event loop sends the heartbeats, so a node whose loop hangs is replaced.
@@ -55,7 +56,7 @@ _MILLION = 1_000_000
 
 
 def holder_ns(params: Params) -> int:
-    """Return how long a short lease lasts for its holder, or 0 if the cluster has none."""
+    """Return how long a short lease lasts for its leaseholder, or 0 if the cluster has none."""
     return int(params["short_lease_ms"]) * (_MILLION - int(params["max_clock_drift_ppm"]))
 
 
@@ -94,7 +95,7 @@ def _applied_seats(core: Core) -> dict[str, int]:
 
 
 class Pulses:
-    """This node as a holder: it sends lease heartbeats, and tracks how long the promises last."""
+    """This node as a leaseholder: it sends lease heartbeats, and tracks how long the promises last."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -148,28 +149,28 @@ class Pulses:
 class Voter:
     """This node as a voter: it promises and withdraws. It needs no lease for that, so a witness does it too.
 
-    It keeps three numbers for each holder that it has ever seen, because a removed one may still send heartbeats.
+    It keeps three numbers for each leaseholder that it has ever seen, because a removed one may still send heartbeats.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
         # The previous process may have withdrawn from any lease in the log.
         self._refused_at_start = core.journal.last_index
-        self._promised_ns: dict[str, int] = {}  # when this node last promised to each holder
-        self._withdrawn: dict[str, int] = {}  # the newest lease of each holder from which it has withdrawn
-        self._seen: dict[str, int] = {}  # the lease of each holder at the last check
+        self._promised_ns: dict[str, int] = {}  # when this node last promised to each leaseholder
+        self._withdrawn: dict[str, int] = {}  # the newest lease of each leaseholder from which it has withdrawn
+        self._seen: dict[str, int] = {}  # the lease of each leaseholder at the last check
         self._checked_ns = core.clock.now_ns()
         self._awake_ns = 0  # After its own pause, this node has until then to read the queued heartbeats.
 
-    def _refuses(self, holder: str, lease: int) -> bool:
-        return lease <= self._withdrawn.get(holder, self._refused_at_start)
+    def _refuses(self, leaseholder: str, lease: int) -> bool:
+        return lease <= self._withdrawn.get(leaseholder, self._refused_at_start)
 
-    def answer(self, holder: str, pulse: Mapping[str, Any]) -> None:
+    def answer(self, leaseholder: str, pulse: Mapping[str, Any]) -> None:
         """Answer a heartbeat with a promise, unless this node has withdrawn from the lease that it names."""
-        is_promised = not self._refuses(holder, pulse["lease"])
+        is_promised = not self._refuses(leaseholder, pulse["lease"])
         if is_promised:
-            self._promised_ns[holder] = self._core.clock.now_ns()
-        self._core.exchange.send(holder, {**pulse, "type": "pulse_response", "is_promised": int(is_promised)})
+            self._promised_ns[leaseholder] = self._core.clock.now_ns()
+        self._core.exchange.send(leaseholder, {**pulse, "type": "pulse_response", "is_promised": int(is_promised)})
 
     def check(self, now_ns: int) -> int:
         """Withdraw, or repeat the withdrawal, wherever a promise has expired. Returns when the next one expires."""
@@ -197,25 +198,25 @@ class Voter:
     def _promise_ends_ns(self, record: NodeRecord, now_ns: int) -> int:
         """Return the earliest time at which this node may withdraw.
 
-        Seeing a holder for the first time counts as a promise, because the previous process may have made one. So does
-        the first lease after a withdrawal, because its holder needs time to send a heartbeat.
+        Seeing a leaseholder for the first time counts as a promise, because the previous process may have made one. So
+        does the first lease after a withdrawal, because its leaseholder needs time to send a heartbeat.
         """
-        holder = record.node_id
-        seen = self._seen.get(holder)
-        if seen is None or (seen != record.lease_index and self._refuses(holder, seen)):
-            self._promised_ns[holder] = now_ns
-        self._seen[holder] = record.lease_index
-        return self._promised_ns[holder] + voter_ns(self._core.replica.machine.params)
+        leaseholder = record.node_id
+        seen = self._seen.get(leaseholder)
+        if seen is None or (seen != record.lease_index and self._refuses(leaseholder, seen)):
+            self._promised_ns[leaseholder] = now_ns
+        self._seen[leaseholder] = record.lease_index
+        return self._promised_ns[leaseholder] + voter_ns(self._core.replica.machine.params)
 
     def _has_stored(self, lease: int) -> bool:
         return lease <= self._core.journal.durable_index
 
-    def _withdraw(self, holder: str, lease: int) -> None:
-        """Notify all nodes, because the holder may be the leader, and then the next leader should know right away."""
+    def _withdraw(self, leaseholder: str, lease: int) -> None:
+        """Notify all nodes, because the leaseholder may be the leader, whose successor should know right away."""
         core = self._core
-        self._withdrawn[holder] = max(lease, self._withdrawn.get(holder, self._refused_at_start))
-        core.exchange.broadcast({"type": "withdrawal", "node": holder.encode(), "lease": lease})
-        core.short_lease.early_ends.note(holder, core.node_id, Reported(core.store_id, lease))
+        self._withdrawn[leaseholder] = max(lease, self._withdrawn.get(leaseholder, self._refused_at_start))
+        core.exchange.broadcast({"type": "withdrawal", "node": leaseholder.encode(), "lease": lease})
+        core.short_lease.early_ends.note(leaseholder, core.node_id, Reported(core.store_id, lease))
 
 
 class EarlyEnds:
@@ -223,27 +224,27 @@ class EarlyEnds:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self.withdrawals: dict[str, dict[str, Reported]] = {}  # by holder and voter. Almost always empty.
-        self._asked: dict[str, Ticket] = {}  # by holder, the last proposal
+        self.withdrawals: dict[str, dict[str, Reported]] = {}  # by leaseholder and voter. Almost always empty.
+        self._asked: dict[str, Ticket] = {}  # by leaseholder, the last proposal
 
-    def note(self, holder: str, voter: str, withdrawal: Reported) -> None:
-        """Record that a voter has withdrawn from that lease of the holder, and from all before it."""
-        if holder != self._core.node_id and holder in self._core.replica.machine.nodes:
-            _note(self.withdrawals.setdefault(holder, {}), voter, withdrawal)
+    def note(self, leaseholder: str, voter: str, withdrawal: Reported) -> None:
+        """Record that a voter has withdrawn from that lease of the leaseholder, and from all before it."""
+        if leaseholder != self._core.node_id and leaseholder in self._core.replica.machine.nodes:
+            _note(self.withdrawals.setdefault(leaseholder, {}), voter, withdrawal)
 
     def propose(self) -> None:
         """Propose the early ends that are due, and forget withdrawals from leases that have expired or were renewed."""
         core = self._core
         machine = core.replica.machine
-        for holder, reported in list(self.withdrawals.items()):
-            record = machine.nodes.get(holder)
+        for leaseholder, reported in list(self.withdrawals.items()):
+            record = machine.nodes.get(leaseholder)
             lease = record.lease_index if record is not None and record.lease_until_ms > machine.clock_ms else 0
             if record is None or not lease or all(one.number < lease for one in reported.values()):
-                del self.withdrawals[holder]  # A voter that is ahead of this replica repeats it.
-                self._asked.pop(holder, None)
+                del self.withdrawals[leaseholder]  # A voter that is ahead of this replica repeats it.
+                self._asked.pop(leaseholder, None)
             elif self._is_withdrawn(reported, lease) and self._may_ask(record):
-                self._asked[holder] = Ticket(Request(ops.end_lease, (holder, lease), OWN_TIMEOUT_MS))
-                core.submit(self._asked[holder])
+                self._asked[leaseholder] = Ticket(Request(ops.end_lease, (leaseholder, lease), OWN_TIMEOUT_MS))
+                core.submit(self._asked[leaseholder])
 
     def _is_withdrawn(self, reported: Mapping[str, Reported], lease: int) -> bool:
         return (_majority_value(reported, _applied_seats(self._core)) or 0) >= lease
@@ -309,13 +310,13 @@ class ShortLease:
         elif message["type"] == "pulse_response":
             self.pulses.take_answer(peer_id, peer.store_id, message)
         else:
-            holder = message["node"].decode(errors="replace")
-            self.early_ends.note(holder, peer_id, Reported(peer.store_id, message["lease"]))
+            leaseholder = message["node"].decode(errors="replace")
+            self.early_ends.note(leaseholder, peer_id, Reported(peer.store_id, message["lease"]))
 
-    def has_withdrawn(self, voter: str, holder: str) -> bool:
-        """Return whether this node knows that the voter has withdrawn from the holder's current logged lease."""
-        record = self._core.replica.machine.nodes.get(holder)
-        reported = self.early_ends.withdrawals.get(holder, {}).get(voter)
+    def has_withdrawn(self, voter: str, leaseholder: str) -> bool:
+        """Return whether this node knows that the voter has withdrawn from the leaseholder's current logged lease."""
+        record = self._core.replica.machine.nodes.get(leaseholder)
+        reported = self.early_ends.withdrawals.get(leaseholder, {}).get(voter)
         return record is not None and reported is not None and 0 < record.lease_index <= reported.number
 
     def delays_join(self, now_ns: int) -> bool:

@@ -50,5 +50,8 @@ class EventLog:
         return None if self._last_fenced_ns is None else self._last_fenced_ns // 1_000_000 + self._offset_ms()
 
     def _offset_ms(self) -> int:
-        """The wall clock is read first, so a pause between the two readings cannot put an event into the future."""
+        """Return the wall clock's offset from the monotonic clock.
+
+        The wall clock is read first, so a pause between the two readings cannot put an event into the future.
+        """
         return self._clock.wall_ms() - self._clock.now_ns() // 1_000_000

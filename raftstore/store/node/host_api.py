@@ -50,7 +50,7 @@ class SessionHost(HostMethods):
                 forward(packet)
 
     Call `login` when a client has authenticated, and `get` followed by `reconnect` when it returns, to this node or any
-    other. You get a `SessionHandle`, which is true for as long as you may serve that client. **Never serve a client
+    other. You get a `SessionHandle`, which is live for as long as you may serve that client. **Never serve a client
     without a live handle.**
 
     A node has one host, which you can create before or after starting the node. The cluster must be at protocol level

@@ -84,7 +84,7 @@ class Node(Caller):
     the GIL with your program, so a call that holds the GIL for a long time, such as `json.loads` on a large document,
     stalls the node and can get its sessions fenced. A slow log handler does not, because the node's records are queued.
 
-    After a fork the node survives in the parent only. In the child all handles are false, and calls raise
+    After a fork the node survives in the parent only. In the child no handle is live, and calls raise
     `Unavailable`. Your main thread may return, and you may stop the node in `atexit`, provided that you have imported
     raftstore before. Python 3.12 cannot start threads that late, so only `stop` works there. A `Gateway` needs the main
     thread.

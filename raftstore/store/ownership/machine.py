@@ -336,7 +336,7 @@ class StateMachine:
     def _resume_clock(self, step: Step, before_ms: int, jump_ms: int) -> None:
         """Resume cluster time after all nodes were down, and restart every lease that had not expired.
 
-        No clock measured the outage, and a lease holder may still be running. `jump_ms` is the leader's estimate of how
+        No clock measured the outage, and a leaseholder may still be running. `jump_ms` is the leader's estimate of how
         long the outage lasted. Cluster time advances by that much, but by no more than the parameter allows. If the
         wall time of the last entry is known, it also advances by no more than the wall time since then, so two leaders
         that resume in succession do not count the same outage twice.

@@ -5,8 +5,8 @@ that it picks at startup. When a newer process joins, the machine refuses all fu
 the older one may not have noticed, and may still be acting for its sessions. No one may therefore bind those sessions
 until its lease has expired, not even the newer process. `fence_until_ms` is that time.
 
-A node may renew its lease after it has expired. That is safe, because the holder had stopped acting before the expiry,
-and whatever another node has taken over in the meantime stays with that node.
+A node may renew its lease after it has expired. That is safe, because the leaseholder had stopped acting before the
+expiry, and whatever another node has taken over in the meantime stays with that node.
 
 From protocol level 4 on, such a renewal records the loss in `lost_index`, and so does a join. Otherwise the node's
 return would save those of its sessions with the policy "terminate" that the sweep has not reached yet.
@@ -138,7 +138,7 @@ def _lease_index(step: Step) -> int:
 
 
 def end_lease(step: Step, _actor: NodeRecord, op: Op) -> Result:
-    """End a node's lease now. A majority has withdrawn from it, so its holder has stopped acting.
+    """End a node's lease now. A majority has withdrawn from it, so its leaseholder has stopped acting.
 
     That says nothing about a newer lease, about one from before the last change of the map, or about older processes of
     the node. The first two are therefore refused, and the fence stays.

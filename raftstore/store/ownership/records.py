@@ -62,7 +62,7 @@ def params_of(cluster_map: ClusterMap) -> Params:
 def lease_length_ms(params: Params) -> int:
     """Return how long the machine considers a lease valid: its length plus the clock drift, rounded up.
 
-    The holder of the lease counts from an earlier moment and subtracts the drift, so it stops acting before the machine
+    The leaseholder counts from an earlier moment and subtracts the drift, so it stops acting before the machine
     considers the lease expired. `docs/reference/never-two.md` has the whole argument.
     """
     ttl_ms = int(params["lease_ttl_ms"])

@@ -64,7 +64,10 @@ def advice_on_read_only(directory: Path) -> str:
 
 
 def _is_mount_point(path: Path) -> bool:
-    """A read-only bind mount has the device of its parent, so `ismount` misses it."""
+    """Return whether something is mounted at this path.
+
+    A read-only bind mount has the device of its parent, so `ismount` misses it.
+    """
     return os.path.ismount(path) or (_is_read_only(path) and not _is_read_only(path.parent))
 
 

@@ -84,7 +84,10 @@ def is_run_for_another(directory: Path) -> bool:
 
 
 def _owner_beside(place: Place) -> FileOwner:
-    """`identity` comes first, because a node may be able to write to a data directory only through its group."""
+    """Return who should own a new file at this place.
+
+    `identity` comes first, because a node may be able to write to a data directory only through its group.
+    """
     return FileOwner.of(place.sibling(identity.FILE_NAME).status() or place.parent_status())
 
 

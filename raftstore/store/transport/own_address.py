@@ -34,7 +34,10 @@ def is_local(resolved: Resolved) -> bool:
 
 
 def _is_own_source(family: socket.AddressFamily, address: tuple[Any, ...]) -> bool:
-    """With ip_nonlocal_bind, IPv6 accepts any bound source. But only a local address is chosen as its own source."""
+    """Return whether the kernel would send to this address from the same address.
+
+    With ip_nonlocal_bind, IPv6 accepts any bound source. But only a local address is chosen as its own source.
+    """
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(address)
         return bool(probe.getsockname()[0] == address[0])

@@ -310,7 +310,10 @@ def check_endpoint(text: str, behind: Iterable[Network] = ()) -> str:
 
 
 def _stored_endpoint(text: str, behind: Iterable[Network]) -> str:
-    """Older releases stored typos such as 203.0.113.256:51820. Such a client must remain readable and editable."""
+    """Normalize a stored endpoint, more leniently than a new one.
+
+    Older releases stored typos such as 203.0.113.256:51820. Such a client must remain readable and editable.
+    """
     try:
         endpoint = Address.parse(text.strip().replace("%", " "))  # Interface names may differ between gateways.
     except ValueError as error:

@@ -70,7 +70,10 @@ def plan_absences(settings: WireguardTable, clients: Mapping[str, Prefixes], sur
 
 
 def _is_on_link(route: KernelRoute | None) -> bool:
-    """A default route without a next hop, as with PPP, does not lead to a LAN."""
+    """Return whether a route leads directly to a LAN.
+
+    A default route without a next hop, as with PPP, does not lead to a LAN.
+    """
     return route is not None and route.destination.prefixlen > 1 and all(not hop.router for hop in route.next_hops)
 
 
@@ -81,7 +84,10 @@ def _is_return_path(settings: WireguardTable, route: KernelRoute | None) -> bool
 
 
 def _nested(clients: Mapping[str, Prefixes]) -> set[Network]:
-    """The cost grows with the number of distinct prefix lengths, not with the number of networks."""
+    """Return the networks that are nested with those of another client.
+
+    The cost grows with the number of distinct prefix lengths, not with the number of networks.
+    """
     owners: defaultdict[tuple[int, int], dict[int, str]] = defaultdict(dict)  # by IP version and mask
     for name, client in clients.items():
         for network in client.networks:

@@ -379,7 +379,10 @@ class KernelPath:
         return restore_masquerade(self._settings, self.membership.addresses, probes)
 
     def _restore_virtual_ip(self) -> list[str]:
-        """A node that has just started may not know its cluster yet, so an existing address is left in place."""
+        """Restore the virtual IP if this node is a member.
+
+        A node that has just started may not know its cluster yet, so an existing address is left in place.
+        """
         return self.virtual_ip.restore() if self.membership.is_member else []
 
     def _restore_device(self, *, asks_wireguard: bool = False) -> list[str]:
@@ -478,6 +481,9 @@ def networks_of(peers: Iterable[Peer]) -> set[str]:
 
 
 def _device_numbers(settings: WireguardTable) -> dict[str, int]:
-    """This takes microseconds, even on a machine with thousands of devices."""
+    """Return the interface index of each of the gateway's devices.
+
+    This takes microseconds, even on a machine with thousands of devices.
+    """
     numbers = {name: kernel.number_of(name) for name in (settings.device, settings.outer, settings.inner)}
     return {name: number for name, number in numbers.items() if number}

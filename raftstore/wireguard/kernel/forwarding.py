@@ -122,7 +122,10 @@ def _rules_to_clients(version: int, clients: Iterable[Network]) -> list[str]:
 
 
 def _leads_to_a_network(link: Link) -> bool:
-    """The machine's own packets arrive on `lo` or a VRF, and client packets on a gateway's device."""
+    """Return whether an interface connects this machine to a network.
+
+    The machine's own packets arrive on `lo` or a VRF, and client packets on a gateway's device.
+    """
     return not (link.name == "lo" or link.kind == "vrf" or link.is_port or link.alias.startswith(ALIAS))
 
 
@@ -159,7 +162,10 @@ def _restore_ipv6(inner: str, devices: list[str], to_clients: list[str]) -> list
 
 
 def _keep_learning_routes(device: str) -> list[str]:
-    """An interface that forwards IPv6 drops routes from router advertisements, unless `accept_ra` is 2."""
+    """Keep an interface accepting router advertisements.
+
+    An interface that forwards IPv6 drops routes from router advertisements, unless `accept_ra` is 2.
+    """
     name = f"ipv6/conf/{device}/accept_ra"
     return kernel.ensure_setting(name, 2) if kernel.setting(name) == 1 else []
 

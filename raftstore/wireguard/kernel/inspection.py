@@ -125,7 +125,10 @@ def check_links(
 
 
 def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[Finding]:
-    """A routing daemon may announce it from a dummy device, for which the kernel does not answer ARP on `outer`."""
+    """Check that no other interface has the virtual IP.
+
+    A routing daemon may announce it from a dummy device, for which the kernel does not answer ARP on `outer`.
+    """
     holders = [link for link in links if settings.address in (str(address.ip) for address in link.addresses)]
     problem = "the virtual IP {} is also an address of {}, so only this gateway gets packets"
     remedy = "remove it there, because the gateway adds it automatically, or set wireguard.address to a free address"
@@ -137,7 +140,10 @@ def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[F
 
 
 def _check_outer(settings: WireguardTable, links: Iterable[Link]) -> list[Finding]:
-    """Only `outer` answers ARP and NDP for the virtual IP. In `balanced` mode, it is reached by routing instead."""
+    """Check that `outer` is the interface on the virtual IP's LAN.
+
+    Only `outer` answers ARP and NDP for the virtual IP. In `balanced` mode, it is reached by routing instead.
+    """
     if settings.mode == BALANCED or not settings.address:
         return []
     address = ip_address(settings.address)

@@ -48,7 +48,10 @@ def lan_interface(settings: WireguardTable, links: Mapping[str, Link], preferred
 
 
 def _in_subnet(settings: WireguardTable, links: Mapping[str, Link]) -> list[str]:
-    """A host address (/32 or /128) has no subnet. That also excludes the virtual IP itself on its holder."""
+    """Return the interfaces whose subnet contains the virtual IP.
+
+    A host address (/32 or /128) has no subnet. That also excludes the virtual IP itself on its holder.
+    """
     if not settings.address:
         return []
     address = ip_address(settings.address)

@@ -176,7 +176,10 @@ def _program(port: int, places: int) -> bytes:
 
 
 def _message(packet: bytes, *, is_sent: bool) -> TappedMessage:
-    """The filter has read the same offsets. But a packet may claim the other IP version, so this must never raise."""
+    """Parse a tapped packet.
+
+    The filter has read the same offsets. But a packet may claim the other IP version, so this must never raise.
+    """
     if packet[0] >> 4 == 6 and len(packet) >= 40:
         host = f"[{socket.inet_ntop(socket.AF_INET6, packet[24:40] if is_sent else packet[8:24])}]"
         source = packet[8:24]

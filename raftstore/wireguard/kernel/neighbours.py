@@ -197,7 +197,10 @@ class AddressSocket:
 
 
 def _target_mac(options: bytes) -> bytes | None:
-    """Each NDP option starts with its type and its length in units of eight bytes."""
+    """Return the target's MAC address from NDP options, or None.
+
+    Each NDP option starts with its type and its length in units of eight bytes.
+    """
     while len(options) >= 8 and options[1]:
         if options[0] == _TARGET_MAC_OPTION:
             return options[2:8]

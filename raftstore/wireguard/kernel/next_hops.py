@@ -58,7 +58,10 @@ def unreachable(settings: WireguardTable, hosts: Collection[Address]) -> dict[Ad
 
 
 def _is_dead(device: str, router: Address, virtual_ip: str) -> bool:
-    """A router counts as alive if the kernel would not probe it either, or if this process is not allowed to."""
+    """Return whether a router fails to answer.
+
+    A router counts as alive if the kernel would not probe it either, or if this process is not allowed to.
+    """
     try:
         if int.from_bytes(ask_device(device, HARDWARE_ADDRESS)[:2], sys.byteorder) != _ETHERNET:
             return False

@@ -61,7 +61,10 @@ gated:
 
 
 def _has_probe_port(at: int) -> str:
-    """`MATCH_PORT` has left the offset of the ports in r7."""
+    """Return code that jumps to `gated` unless the port at this offset is a probe's.
+
+    `MATCH_PORT` has left the offset of the ports in r7.
+    """
     return f"ldhx r0 r7 {at}\n and r0 {_PORT_MASK}\n jne r0 {PROBE_PORTS.start} gated\n"
 
 

@@ -281,7 +281,10 @@ def _next_hops(attributes: Mapping[int, bytes], flags: int, devices: Mapping[int
 
 
 def _router(attributes: Mapping[int, bytes]) -> str | None:
-    """A next hop of the other IP version follows a two-byte address family. Other families are ignored."""
+    """Return the next hop in a route's attributes, or None.
+
+    A next hop of the other IP version follows a two-byte address family. Other families are ignored.
+    """
     packed = attributes.get(_RTA_GATEWAY) or attributes.get(_RTA_VIA, b"")[2:]
     return str(ip_address(packed)) if len(packed) in _ADDRESS_BYTES.values() else None
 

@@ -76,7 +76,9 @@ def _adding(address: Interface, tunnel: str) -> str:
 
 
 def _remove_anycast_routes(tunnel: str, ours: Collection[Interface], assigned: Collection[kernel.Address]) -> None:
-    """The kernel adds them whenever forwarding is enabled, so this is not reported as an outside change.
+    """Remove the subnet-router anycast routes of the tunnel's networks.
+
+    The kernel adds them whenever forwarding is enabled, so this is not reported as an outside change.
 
     It ignores the type of the route to delete, so the route for an address of the device itself must not be named.
     """

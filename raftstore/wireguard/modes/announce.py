@@ -80,7 +80,7 @@ class AnnounceCheck:
             self._due_s = time.monotonic() + self._pause_s()
 
     def _exists(self) -> bool:
-        """A dangling link counts, so that it is reported."""
+        """Return whether the program exists. A dangling link counts, so that it is reported."""
         return os.path.lexists(self._path)
 
     async def _attempt(self) -> str | None:

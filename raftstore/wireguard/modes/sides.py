@@ -85,7 +85,10 @@ class FloatingSide(SharedSide):
         return self._rules
 
     def _schedule(self) -> AnnounceSchedule:
-        """The settings apply only to a program. ARP and NDP are instant, and are not rate-limited."""
+        """Return when to announce the virtual IP.
+
+        The settings apply only to a program. ARP and NDP are instant, and are not rate-limited.
+        """
         if self._program is None:
             return USUAL_SCHEDULE
         every_ms = self._settings.announce_every_ms and max(self._settings.announce_every_ms, ANNOUNCE_EVERY_MIN_MS)

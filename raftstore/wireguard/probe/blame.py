@@ -142,7 +142,10 @@ def _blame_by_earlier_release(probe: Probe, survey: Survey) -> Blame:
 
 
 def _certain_unless_wavering(prober: str, survey: Survey) -> Blame:
-    """A prober that has itself started to miss a check may be about to show a fault of its own."""
+    """Return how certain a prober's blame is.
+
+    A prober that has itself started to miss a check may be about to show a fault of its own.
+    """
     is_wavering = any(probe.target == prober and result is Result.WAVERS for probe, result in survey.results.items())
     return Blame.LIKELY if is_wavering else Blame.CERTAIN
 
@@ -174,6 +177,9 @@ def _is_seconded(probe: Probe, survey: Survey, failed: Collection[Probe], silenc
 
 
 def _pass_each_other(one: str, other: str, check: ProbeCheck, survey: Survey) -> bool:
-    """With more than five gateways, it may be that only one of the two probes the other."""
+    """Return whether two gateways pass each other's probes.
+
+    With more than five gateways, it may be that only one of the two probes the other.
+    """
     measured = [probe for probe in (Probe(one, other, check), Probe(other, one, check)) if probe in survey.results]
     return bool(measured) and all(map(survey.has_passed, measured))

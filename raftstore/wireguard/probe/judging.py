@@ -116,7 +116,10 @@ class Judge:
         return not all(self._are_cut_off(probe.prober, probe.target) for probe in disputed)
 
     def _are_cut_off(self, one: str, other: str) -> bool:
-        """A paused gateway misses its handshakes too, but only in one direction, and briefly."""
+        """Return whether two gateways cannot reach each other.
+
+        A paused gateway misses its handshakes too, but only in one direction, and briefly.
+        """
         handshakes = Probe(one, other, ProbeCheck.HANDSHAKE), Probe(other, one, ProbeCheck.HANDSHAKE)
         records = [self._disputes.get(probe) for probe in handshakes]
         return all(record is not None and record.is_settled(record.confirmed_s) for record in records)
@@ -181,7 +184,9 @@ def _confirmed(charge: Charge, now_s: float) -> Charge:
 
 
 def _of_previous_holder(charge: Charge, moment: Moment) -> Charge | None:
-    """A previous holder is no longer probed for this check, so use the current holder's result instead.
+    """Return what remains of a charge against a previous holder, or None.
+
+    A previous holder is no longer probed for this check, so use the current holder's result instead.
 
     If that fails too, the cause is shared, and clears for both at the same time. If the charge ended sooner, the
     virtual IP would flap.

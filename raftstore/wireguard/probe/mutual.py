@@ -196,7 +196,10 @@ class MutualProbes:
         return of_version((*self._tunnel_addresses, *inner), version)
 
     def _publish(self) -> None:
-        """While the peer is being recreated, the notice keeps the previous addresses, so that it changes only once."""
+        """Update the notice that tells other gateways how to probe this one.
+
+        While the peer is being recreated, the notice keeps the previous addresses, so that it changes only once.
+        """
         self._has_opened |= self._context.is_gate_open()
         places = self._path.places
         peer = self._path.probe_peer

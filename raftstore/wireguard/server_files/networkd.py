@@ -57,7 +57,7 @@ def drop_ins_of(path: Path) -> list[Path]:
 
 
 def _sections(text: str, drop_ins: Mapping[str, str]) -> Iterator[Section]:
-    """A section never continues into the next file."""
+    """Yield the sections of a file and of its drop-ins. A section never continues into the next file."""
     yield from split_sections(_logical_lines(text))
     before = text.count("\n") + 2
     for name, more in drop_ins.items():

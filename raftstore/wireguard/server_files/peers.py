@@ -90,7 +90,10 @@ class Draft:
 
 
 def _is_only_a_value(setting: Setting) -> bool:
-    """A line that was merged with the next one may contain a preshared key, which must never be dropped."""
+    """Return whether a setting holds nothing but its value.
+
+    A line that was merged with the next one may contain a preshared key, which must never be dropped.
+    """
     return not (_MORE_THAN_A_VALUE.search(setting.value) or holds_key(setting.value))
 
 

@@ -142,7 +142,10 @@ class _WgQuickReader:
             _read_hook(self._server, setting, tunnel)
 
     def is_of_a_client(self) -> bool:
-        """Some generators give clients a ListenPort too. Those have a full tunnel and a DNS server."""
+        """Return whether the file looks like a client's.
+
+        Some generators give clients a ListenPort too. Those have a full tunnel and a DNS server.
+        """
         server = self._server
         if len(server.peers) != 1 or not server.peers[0].endpoint or not self._given:
             return False

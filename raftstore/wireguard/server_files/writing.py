@@ -51,19 +51,28 @@ def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[Serve
 
 
 def _switch_on(setting: str) -> str:
-    """A container or AppArmor may forbid this. If the line failed, wg-quick would delete the device."""
+    """Return a PostUp line that enables a sysctl, and only warns if that fails.
+
+    A container or AppArmor may forbid this. If the line failed, wg-quick would delete the device.
+    """
     path = f"/proc/sys/net/{setting}"
     return f"PostUp = grep -q 1 {path} || echo 1 > {path} || echo 'Set {path} to 1, or packets may be dropped.' >&2"
 
 
 def _keep_learning_routes(device: str) -> str:
-    """An interface that forwards IPv6 drops routes from router advertisements, unless `accept_ra` is 2."""
+    """Return a PostUp line that keeps an interface accepting router advertisements.
+
+    An interface that forwards IPv6 drops routes from router advertisements, unless `accept_ra` is 2.
+    """
     path = f"/proc/sys/net/ipv6/conf/{device}/accept_ra"
     return f"PostUp = grep -qs 1 {path} && echo 2 > {path} || true"
 
 
 def _nat() -> Iterator[str]:
-    """The rule names no interface, so that it works on any machine. WireGuard's own packets have a local source."""
+    """Yield the lines that set up NAT.
+
+    The rule names no interface, so that it works on any machine. WireGuard's own packets have a local source.
+    """
     yield f"PostUp = nft add table {_NAT_TABLE}"
     yield f"PostUp = nft add chain {_NAT_TABLE} postrouting '{{ type nat hook postrouting priority 100; }}'"
     packets = """iifname '"%i"' oifname != '"%i"' fib saddr type != local"""
@@ -72,7 +81,10 @@ def _nat() -> Iterator[str]:
 
 
 def _neighbour_proxy(gateways: WireguardTable, peers: Sequence[ServerPeer]) -> Iterator[str]:
-    """Without NAT, inside hosts resolve clients by ARP and NDP, and the gateways answer for them."""
+    """Yield the lines that set up proxy ARP and NDP.
+
+    Without NAT, inside hosts resolve clients by ARP and NDP, and the gateways answer for them.
+    """
     ranges = [ip_network(text) for text in gateways.clients]
     networks = (network for peer in peers if not peer.is_disabled for network in peer.allowed_ips)
     singles = (network.network_address for network in networks if network.num_addresses == 1)

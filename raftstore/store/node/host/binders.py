@@ -116,7 +116,10 @@ class Binder(Claim[HandleEntry]):
         return self._slot.lent(self._left_ms)
 
     async def _ask_owner(self, session: Session) -> None:
-        """A hand-over is work for the owner, whose lease must not wait behind thousands of them."""
+        """Ask the owner for a hand-over, within the limit for that owner.
+
+        A hand-over is work for the owner, whose lease must not wait behind thousands of them.
+        """
         at_owner = Slot(self._bindings.slots_by_owner[session.owner])
         async with self._long_wait():
             try:
@@ -137,7 +140,10 @@ class Binder(Claim[HandleEntry]):
         await sleepers.sleep(self._session_id, sleepers.blocker_of(self._record()), attempts, self._left_ms())
 
     async def _read(self, left_ms: int) -> SessionRecord | None:
-        """This runs on the node's loop, so it needs `get` only where that has its own reasons to refuse."""
+        """Return the session after a linearizable read.
+
+        This runs on the node's loop, so it needs `get` only where that has its own reasons to refuse.
+        """
         if self._runtime.config.is_sticky or not self._runtime.core.replica.is_joined:
             return await super()._read(left_ms)
         await self._node._ready_to_read("linearizable", left_ms)
@@ -323,7 +329,10 @@ class Login(Binder):
         return None if await self._release_previous(request) else await self._commit(request)
 
     def _has_just_arrived(self, record: SessionRecord) -> bool:
-        """Such a life needs no release. During one, the node could not put the next life on its list."""
+        """Return whether the session was moved here, and has not been served yet.
+
+        Such a life needs no release. During one, the node could not put the next life on its list.
+        """
         is_ours = record.state == FROZEN and record.transferred and record.owner_inc == self._runtime.incarnation
         return is_ours and not self._has_previous()
 
@@ -373,7 +382,10 @@ class FirstLogin(Login):
         return standing(self._runtime.machine, record, self._now_ms()) is not None
 
     def _why_too_early(self, record: SessionRecord) -> Rejected | None:
-        """This does not read the clock again for a life that is not swept yet, because the answer might differ."""
+        """Return why the next life cannot begin yet, or None.
+
+        This does not read the clock again for a life that is not swept yet, because the answer might differ.
+        """
         if record.state != TERMINATED:
             return Rejected(Reason.SESSION_EXPIRED, to_session(record), detail="its previous life is still ending")
         return super()._why_too_early(record)
@@ -460,7 +472,10 @@ class Reconnect(Binder):
         return self._request(ops.reconnect, version, self._binding, *proof, self._new_ttl_ms(record), self._value)
 
     def _new_ttl_ms(self, record: SessionRecord) -> int | None:
-        """Without a TTL from the caller, the reconnect doubles as a renewal of `keep_alive`."""
+        """Return the TTL that the reconnect sets, or None.
+
+        Without a TTL from the caller, the reconnect doubles as a renewal of `keep_alive`.
+        """
         if self._runtime.is_draining:  # A draining sticky node extends no session.
             return None
         if self._asked_ttl_ms is not None:
@@ -476,7 +491,7 @@ class TakeUp(Binder):
         super().__init__(holder, HandOverRequest(session_id, None))
 
     async def _take_slot(self) -> None:
-        """The backlog of arrivals has its own bound, and must not lose a session to a timeout."""
+        """Take no slot. The backlog of arrivals has its own bound, and must not lose a session to a timeout."""
 
     async def _first_read(self) -> None:
         self._check(self._record())
@@ -503,7 +518,10 @@ class TakeUp(Binder):
         return await self._commit(request)
 
     def _may_open(self) -> bool:
-        """The previous handle may have had a logout, a last value or a release while the binding was in flight."""
+        """Return whether the new handle may be opened.
+
+        The previous handle may have had a logout, a last value or a release while the binding was in flight.
+        """
         if self._bindings.index.has_open_logout(self._session_id):
             raise NothingToTakeUp
         if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):

@@ -109,7 +109,7 @@ class Bindings:
         return was_live
 
     def why_lapsed(self, session_id: str) -> str | None:
-        """Return why the session's handle has become false without being ended yet, or None.
+        """Return why the session's handle has lapsed without being ended yet, or None.
 
         That stays its reason, regardless of which call ends it before the node has reported the loss.
         """
@@ -131,7 +131,7 @@ class Bindings:
         """End the handles of sessions that have left the node's list. `Owned` calls this for every removal.
 
         The watchdog's thread may call this too. After a large fence the handles end in slices. An embedded one is
-        already false, and a worker gets no deadline until then.
+        no longer live, and a worker gets no deadline until then.
         """
         if len(session_ids) > backlog.SLICE_HANDLES_MAX:
             self._fences.append(reason)
@@ -154,7 +154,10 @@ class Bindings:
             self._retire(entry)
 
     def _removed_entry(self, session_id: str) -> HandleEntry | None:
-        """A session that is back on the list has lost its previous handle in `_granted`, and may have a new one."""
+        """Return the live entry of a session that has left the node's list, or None.
+
+        A session that is back on the list has lost its previous handle in `_granted`, and may have a new one.
+        """
         entry = self.index.live.get(session_id)
         return None if session_id in self.runtime.owned else entry
 

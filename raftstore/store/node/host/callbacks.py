@@ -65,7 +65,10 @@ class Pacer:
             self._started += 1
 
     async def _caught_up(self) -> None:
-        """The wait is bounded, because a release behind a blocked callback must get to its own timeout."""
+        """Wait until the pending callbacks have started.
+
+        The wait is bounded, because a release behind a blocked callback must get to its own timeout.
+        """
         loop = asyncio.get_running_loop()
         reached: asyncio.Future[None] = loop.create_future()
 
@@ -118,7 +121,7 @@ class HostCallbacks:
             raise
 
     async def release(self, handle: BaseHandle) -> object:
-        """Run `on_release` for a handle that is false in this process, and return its result.
+        """Run `on_release` for a handle that has ended in this process, and return its result.
 
         With the veto, this raises what the callback raises, or TimeoutError. An arrival lifts its predecessor's veto
         only once the program has it. Until then it stands for that handle, whose traffic may still be flowing.

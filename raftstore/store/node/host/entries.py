@@ -84,7 +84,7 @@ class HandleIndex:
 
     def __init__(self, runtime: Admission) -> None:
         self._runtime = runtime
-        self.live: dict[str, HandleEntry] = {}  # Their handles may have become false a moment ago.
+        self.live: dict[str, HandleEntry] = {}  # Their handles may have lapsed a moment ago.
         self.unreleased: dict[str, HandleEntry] = {}  # those that are neither LIVE nor SETTLED
         # The last retired entry, until the session is bound again, and while a call, a worker or `logouts` keeps it.
         self.remembered: WeakValueDictionary[str, HandleEntry] = WeakValueDictionary()

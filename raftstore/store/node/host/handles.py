@@ -53,10 +53,10 @@ class BaseHandle:
     epoch: int
     binding: Binding  #: The connection to the client.
     session: Session  #: The session as it was bound, or as this handle last saved or renewed it.
-    #: Why the handle ended, or None. After a process pause, it is set shortly after the handle becomes false.
+    #: Why the handle ended, or None. After a process pause, it is set shortly after the handle stops being live.
     reason: str | None
 
-    _is_logout_called = False  # whether `logout` was called while the handle was true
+    _is_logout_called = False  # whether `logout` was called while the handle was live
 
     def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:
         assert session.binding is not None
@@ -114,8 +114,8 @@ class BaseHandle:
 class SessionHandle(BaseHandle):
     """Your permission to serve one session over one connection. You get it from `SessionHost` or `WorkerHost`.
 
-    A handle is true until the session leaves this node, the node's lease lapses, or a newer binding replaces it, even
-    on the same node. Check it before each packet, and drop the connection once it is false: a handle never becomes true
+    A handle is live until the session leaves this node, the node's lease lapses, or a newer binding replaces it, even
+    on the same node. Check it before each packet, and drop the connection once it is not: a handle never becomes live
     again. To react without waiting for the next packet, use `wait_ended`.
 
     Use `async with handle:` to close it automatically.
@@ -156,9 +156,9 @@ class SessionHandle(BaseHandle):
     async def logout(self, *, timeout_ms: int | None = None) -> None:
         """End the session, so that its client must log in again. Raises Rejected if the handle has already ended.
 
-        The handle is false afterwards, even if the call fails. The client can then still reconnect, so call this again:
-        it retries the logout, unless the session has been bound or moved since, the node has restarted, or a worker has
-        lost its connection. Meanwhile the node does not offer the session to `on_arrival`.
+        The handle has ended afterwards, even if the call fails. The client can then still reconnect, so call this
+        again: it retries the logout, unless the session has been bound or moved since, the node has restarted, or a
+        worker has lost its connection. Meanwhile the node does not offer the session to `on_arrival`.
         """
         await self._writes.logout(self, timeout_ms)
 

@@ -68,7 +68,7 @@ class HandleHolder(ABC):
         """Drop an ended handle, because the node will not ask for its release again."""
 
     async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle checks the node directly
-        """Return when none of this holder's handles can still be true. The node has already ended them all."""
+        """Return when none of this holder's handles can still be live. The node has already ended them all."""
 
     async def queue_for(self, slot: Slot, left_ms: int, rank: Rank) -> None:
         """Let one of this holder's calls wait for a slot. Raises Unavailable if that takes too long."""

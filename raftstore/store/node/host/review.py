@@ -193,7 +193,10 @@ class Review:
         )
 
     def _is_being_detached(self, record: SessionRecord) -> bool:
-        """The replica's queue has no index, so a session that may be in it waits until it is empty."""
+        """Return whether a detach of this session may be queued.
+
+        The replica's queue has no index, so a session that may be in it waits until it is empty.
+        """
         runtime = self._runtime
         if record.state != ATTACHED:
             return False

@@ -51,7 +51,10 @@ class HandleServer(Server):
         return self._bindings.why_lapsed(session_id)
 
     def end(self, session_id: str, reason: str) -> None:
-        """The handle's write may be in flight. The operation that gives the session up would lose the race with it."""
+        """End the session's handle, and make the release wait for its writes.
+
+        The handle's write may be in flight. The operation that gives the session up would lose the race with it.
+        """
         self._bindings.end(session_id, reason)
         for ticket in self._bindings.undecided.in_flight(session_id):
             self._bindings.runtime.releases.note_write(ticket)

@@ -1,7 +1,7 @@
 """The states through which a handle ends, and the only transitions between them.
 
-Only the node's event loop makes a transition. LIVE does not mean that the handle is true, because time alone or the
-watchdog's thread can make it false. In every other state it is false.
+Only the node's event loop makes a transition. A handle in the state LIVE may already have lapsed, because time alone or
+the watchdog's thread can cause that. In no other state is it live.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ class State(Enum):
     ENDED = auto()  # The node has not requested the release yet. A worker begins it without a request.
     RELEASING = auto()
     VETOED = auto()  # `on_release` has failed, so the program may still pass traffic.
-    OVERDUE = auto()  # A worker is alive and has not answered, so its copy may even be true.
+    OVERDUE = auto()  # A worker is alive and has not answered, so its copy may even be live.
     LOST = auto()  # The worker's deadline has passed. It may wake up, and still send a last value.
     UNSAVED = auto()  # It is released, and its last value is in memory.
     DONE = auto()

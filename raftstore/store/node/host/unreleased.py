@@ -265,7 +265,10 @@ class Unreleased:
         return why_not_taken(core) is None or (core.is_stopping and core.stopped is None and core.raft.has_quorum)
 
     async def _save_in_background(self, session_id: str) -> None:
-        """This takes the session's turn, so that the write does not race with a binding. `tick` retries a failure."""
+        """Save a last value for which no caller waits.
+
+        This takes the session's turn, so that the write does not race with a binding. `tick` retries a failure.
+        """
         with suppress(TimeoutError, LastValueNotSavedError):
             async with self._runtime.turns.take(session_id, self._runtime.config.timing.op_timeout_ms / 1_000):
                 entry = self._entries.get(session_id)
@@ -273,7 +276,10 @@ class Unreleased:
                     await self._save_last_value(entry, 0)
 
     async def _save_last_value(self, entry: HandleEntry, left_ms: int) -> None:
-        """Another task may save or drop the value during each wait."""
+        """Save the entry's last value, if it still has one.
+
+        Another task may save or drop the value during each wait.
+        """
         assert entry.saving is not None
         timeout_ms = max(left_ms, self._runtime.config.timing.op_timeout_ms)
         async with entry.saving:
@@ -294,7 +300,7 @@ class Unreleased:
             self._advance(entry, Event.DROPPED)
 
     def _log_drop(self, entry: HandleEntry, why: str) -> None:
-        """The end of a life is routine, and needs no value."""
+        """Log that a last value was dropped. The end of a life is routine, and needs no value."""
         machine = self._runtime.machine
         record = machine.sessions.get(entry.session_id)
         level = logging.WARNING
@@ -309,5 +315,8 @@ class Unreleased:
 
 
 def _is_vetoed_by(entry: HandleEntry, holder: Holder) -> bool:
-    """A worker that has not answered may still serve its handle, and the next one might never reach it."""
+    """Return whether this holder has answered the release with a failure.
+
+    A worker that has not answered may still serve its handle, and the next one might never reach it.
+    """
     return entry.state is State.VETOED and entry.holder is holder

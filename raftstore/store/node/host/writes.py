@@ -7,7 +7,7 @@ increases the version, so a write from an old handle never affects it.
 cancelled or has timed out may still be undecided when the next is proposed. It expects the same version as that one or
 an older one, so it either commits first, or never. undecided.py extends that to the session's next handle.
 
-**Logout.** It counts if the handle was true when the program called it, whatever has ended the handle since. Until the
+**Logout.** It counts if the handle was live when the program called it, whatever has ended the handle since. Until the
 session is bound or moved, it can be repeated, and the session is not offered to `on_arrival`.
 """
 
@@ -139,7 +139,7 @@ class HandleWrites:
     async def _run_last(
         self, entry: HandleEntry, reason: str, work: Coroutine[object, None, None], time: CallTime
     ) -> None:
-        """Run the call that ends a handle. It is false afterwards, even if the node's loop has not seen the call."""
+        """Run the call that ends a handle. It has ended afterwards, even if the node's loop has not seen the call."""
         try:
             await time.write(work, entry.session_id)
         except (OutcomeUnknown, asyncio.CancelledError):
@@ -189,7 +189,10 @@ class HandleWrites:
                 self._keep_logout(entry)
 
     def _keep_logout(self, entry: HandleEntry) -> None:
-        """The entry of a failed logout must outlive its call, and even its holder."""
+        """Remember a failed logout for as long as it can be repeated.
+
+        The entry of a failed logout must outlive its call, and even its holder.
+        """
         if self._index.can_log_out(entry):
             entry.logout = Logout.WANTED
             self._index.logouts.put(entry.session_id, entry)
@@ -280,7 +283,10 @@ class HandleWrites:
         return self._record_in_release(entry) if entry.is_in_callback else None
 
     def _record_in_release(self, entry: HandleEntry) -> SessionRecord | None:
-        """The host releases a handle before it opens the next, so there was no other handle in between."""
+        """Return the session that a handle may still write during its release, or None.
+
+        The host releases a handle before it opens the next, so there was no other handle in between.
+        """
         if not entry.is_in_release:
             return None
         return self._record_of(entry) or self._detached_record_of(entry)
@@ -292,7 +298,10 @@ class HandleWrites:
         return record if record.value in _queue_of(entry).values else None
 
     def _record_for_logout(self, entry: HandleEntry) -> SessionRecord | None:
-        """A failed logout leaves the session detached, and so may a stall."""
+        """Return the session that a handle may still log out, or None.
+
+        A failed logout leaves the session detached, and so may a stall.
+        """
         if not self._index.can_log_out(entry):
             return None
         return self._record_of(entry) or self._detached_record_of(entry)

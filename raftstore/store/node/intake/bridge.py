@@ -275,7 +275,10 @@ class Errand(Generic[T]):
         self._task = self._bridge.loop.create_task(self._work_and_answer(), context=self._context)
 
     async def _work_and_answer(self) -> None:
-        """A done callback would answer one iteration later, when the node may already have posted a callback."""
+        """Run the work, and send its outcome to the caller's loop.
+
+        A done callback would answer one iteration later, when the node may already have posted a callback.
+        """
         try:
             self._result = await self._work
         except (GeneratorExit, KeyboardInterrupt, SystemExit):  # The loop is ending, and that answers the caller.
@@ -286,7 +289,7 @@ class Errand(Generic[T]):
         self._bridge._answer(self._has_finished.get_loop(), self._has_finished, True)
 
     def _cancel(self) -> None:
-        """This queues behind the task's first step, so that the coroutine always gets to clean up."""
+        """Cancel the task. This queues behind the task's first step, so that the coroutine always gets to clean up."""
         if self._task is not None:
             self._bridge.loop.call_soon(self._task.cancel)
 

@@ -55,7 +55,10 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
 
 
 async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
-    """The freeze carries the request's deadline, so no move starts after the caller of `attach` has been refused."""
+    """Move a session to the node that has asked for it.
+
+    The freeze carries the request's deadline, so no move starts after the caller of `attach` has been refused.
+    """
     requests = Requests(node.config, node.current_map, f"node:{to}")
     if unclaimed_session(node, asked.session_id):
         try:
@@ -94,7 +97,9 @@ class _HandOver:
         return HandOverAnswer("")
 
     async def _propose(self, freeze: Request) -> Answer:
-        """This runs after the release, whose writes have advanced the version that the freeze expects.
+        """Propose the freeze, together with the transfer where that can succeed.
+
+        This runs after the release, whose writes have advanced the version that the freeze expects.
 
         **Why the transfer may go with the freeze.** It needs the session frozen at this node, and only this node can
         freeze it. Each of its freezes follows a release, and it acts again only once all such steps are decided.

@@ -227,7 +227,10 @@ class Takeovers:
         return self._may_go_on(gone, answer)
 
     def _may_go_on(self, gone: str, answer: Answer) -> bool:
-        """If this node accepts no operations now, or the other node is back, the rest would fail too."""
+        """Return whether the takeover should continue after this answer.
+
+        If this node accepts no operations now, or the other node is back, the rest would fail too.
+        """
         return answer.reason not in BEFORE_PROPOSAL and self._left(gone) > 0
 
     def _failover(self, record: SessionRecord, automatic: bool) -> asyncio.Future[Answer]:

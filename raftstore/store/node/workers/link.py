@@ -136,7 +136,7 @@ class WorkerLink(Lines):
             self.send({"id": request["id"]})
             return
         self._node._requests.timeout_ms.validate(request.get("timeout_ms"))
-        # The first close and the first logout of a handle are never refused, because it is already false.
+        # The first close and the first logout of a handle are never refused, because it has already ended.
         is_first_leave = number is not None and op != "save" and self._worker.note_leave(op, number)
         if not is_first_leave and self._unanswered.is_full(op):
             self._node._runtime.count_refusal(Reason.OVERLOADED)
@@ -206,7 +206,10 @@ class WorkerLink(Lines):
         return {}
 
     def _released(self, message: Message) -> None:
-        """This message gets no response, so without a valid handle it closes the connection."""
+        """Handle a worker's answer to a release.
+
+        This message gets no response, so without a valid handle it closes the connection.
+        """
         try:
             number = _number_of(message)
         except InvalidArgument as mistake:
@@ -217,7 +220,10 @@ class WorkerLink(Lines):
         self._queues.add_confirmation(number, partial(self._worker.note_answer, number, problem))
 
     def _last_value_of(self, number: int, message: Message) -> bytes | None:
-        """An unusable value is only logged, as it is for `on_release`."""
+        """Return the last value in a worker's message, or None.
+
+        An unusable value is only logged, as it is for `on_release`.
+        """
         try:
             value = decoded(message, "value")
             MAYBE_VALUE.validate(value)

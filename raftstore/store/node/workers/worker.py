@@ -124,7 +124,10 @@ class RemoteWorker(HandleHolder):
         return self._handles[number]
 
     def _entry_of(self, handle: RemoteHandle) -> HandleEntry:
-        """The node keeps the entry of each handle in `_handles`, because it calls `forget` when it drops one."""
+        """Return the entry of one of this worker's handles.
+
+        The node keeps the entry of each handle in `_handles`, because it calls `forget` when it drops one.
+        """
         entry = self.bindings.index.entry_of(handle)
         assert entry is not None
         return entry
@@ -132,7 +135,7 @@ class RemoteWorker(HandleHolder):
     def note_leave(self, op: str, number: int) -> bool:
         """Record a `close` or a `logout` as soon as its line is read. Returns whether it is the handle's first.
 
-        The worker has not released the handle, so it may have been true there, even if the node's copy has ended.
+        The worker has not released the handle, so it may have been live there, even if the node's copy has ended.
         """
         entry = self._entry_of(self._handles[number]) if number in self._handles else self._lost.get(number)
         if entry is None:
@@ -336,7 +339,10 @@ class RemoteWorker(HandleHolder):
             self.bindings.arrivals.orphan(entry)
 
     async def wait_stopped(self) -> None:
-        """The node grants no more deadlines, so this returns when the last one passes, at the latest."""
+        """Wait until the worker can no longer serve any handle.
+
+        The node grants no more deadlines, so this returns when the last one passes, at the latest.
+        """
         while self._handles and self._deadline.may_run:  # noqa: ASYNC110 - either condition ends it
             await asyncio.sleep(waiting.POLL_S)
 

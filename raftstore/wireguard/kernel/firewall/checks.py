@@ -209,7 +209,10 @@ def _forward_findings(
         return drop_of([Packet("forward", by, tunnel, hosts, clients, "tcp", state, not_from=ranges) for by in devices])
 
     def only_replies_from_beyond() -> Drop | None:
-        """A rule for another range may match a packet from anywhere, but none from the networks that clients use."""
+        """Return the rule that lets only replies from those networks reach clients, or None.
+
+        A rule for another range may match a packet from anywhere, but none from the networks that clients use.
+        """
         devices = [*exits, tunnel]  # Such a network may be behind a client.
         found = None
         for network in beyond:

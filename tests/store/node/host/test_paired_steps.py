@@ -1,4 +1,4 @@
-"""The steps of a roam share commits, and tell the truth if they are split, reordered, refused or cancelled."""
+"""The steps of a move share commits, and tell the truth if they are split, reordered, refused or cancelled."""
 
 import asyncio
 
