@@ -141,7 +141,11 @@ def sim(
 
 
 def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | None) -> int:
-    began, worst, faults, events = time.monotonic(), PASSED, 0, 0
+    began = time.monotonic()
+    worst = PASSED
+    faults = events = 0
+    fault_kinds: set[str] = set()
+    checked: set[str] = set()
     bar = click.progressbar(length=len(seeds), label="Simulating", show_pos=True, file=sys.stderr)
     with bar:
         for result in run_seeds(seeds, options, jobs):
@@ -151,9 +155,15 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
             if result.valid is not True:
                 worst = FAILED if result.valid is False or worst == FAILED else UNKNOWN
                 _report_failure(result, options, shrinks, store)
-            elif len(seeds) == 1:
+                continue
+            fault_kinds.update(result.stats["fault_kinds"])
+            checked.update(result.stats["checked"])
+            if len(seeds) == 1:
                 click.echo(result.line())
     took = time.monotonic() - began
+    if worst == PASSED:
+        click.echo(f"  Kinds of faults drawn: {', '.join(sorted(fault_kinds)) or 'none'}")
+        click.echo(f"  Checked: {', '.join(sorted(checked))}")
     word = {PASSED: "passed", FAILED: "FAILED", UNKNOWN: "unknown"}[worst]
     click.echo(
         f"{word}: {counted(len(seeds), 'seed')}, {counted(faults, 'fault')}, {events} events in {took:.1f} s "

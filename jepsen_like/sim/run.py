@@ -335,9 +335,11 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
     ran = time.process_time() - began
     found = list(world.violations)
     valid: bool | str = not found
+    checked: list[str] = []
     if not found:
         verdicts = check_all(world.history, world.test(), world.finals())
         valid = worst(verdict.valid for verdict in verdicts.values())
+        checked = [name for name, verdict in verdicts.items() if verdict.valid is True]
         found += [(name, error) for name, verdict in verdicts.items() for error in verdict.errors]
         if valid is not True and not found:
             found.append(("checkers", "a checker failed, but reported no error"))
@@ -347,6 +349,7 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
         "ops": simulation.load.begun,
         "faults": simulation.faults.done,
         "fault_kinds": plan.fault_kinds,
+        "checked": checked,
         "reached": dict(world.reached),
         "run_s": round(ran, 3),
         "check_s": round(time.process_time() - began - ran, 3),

@@ -80,6 +80,7 @@ class Competitor(click.Choice):  # type: ignore[type-arg]  # Older releases of c
 
 @click.group(
     "tunnel",
+    short_help="Inject faults into WireGuard gateways.",
     invoke_without_command=True,
     subcommand_metavar="[losses ...]",
     epilog="\b\nFaults:\n" + "\n".join(f"  {name:8} {what}" for name, what in FAULTS.items()),

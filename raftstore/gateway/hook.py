@@ -169,7 +169,7 @@ class Hook:
 
         If the program fails, a gateway that may resign does so and keeps retrying. Otherwise this raises HookError.
         """
-        self._store.on_bound(self._clients.note_bound)
+        self._store.on_bound(self._note_bound)
         await self._deadline.take_gate()
         if self.gate is not None:
             self.gate.shut()
@@ -228,6 +228,9 @@ class Hook:
         return {*given_up, *self._clients.kept, *self._clients.lost, *self._tasks.values()}
 
     # --- arriving and departing sessions ------------------------------------------------------------------------------
+    def _note_bound(self, session: Session) -> None:
+        self._clients.note_bound(session)
+
     async def _release(self, session_id: str, current: Session | None) -> None:
         """Call `release`. The current session may name another gateway's connection, which means nothing here."""
         served = self._clients.bound.get(session_id)

@@ -4,6 +4,7 @@ import json
 import re
 
 from raftstore.errors import InvalidArgument
+from tests.support.fake_node import first_map
 from tests.support.zones import local_zone
 
 
@@ -19,6 +20,7 @@ def test_a_time_printed_by_audit_tail_selects_exactly_that_event(cluster):
 
 def test_a_ttl_above_the_cluster_limit_is_reported_in_days(cluster):
     """Programs get the node's response unchanged."""
+    cluster.maps.append(first_map())
     problem = "must be an integer from 1 to 604800000"
     cluster.nodes["vpn-1"].failure = InvalidArgument("ttl_ms", problem)
     result = cluster.run("session", "create", "alice", "--ttl", "30d", "-n", "vpn-1", "-o", "json")

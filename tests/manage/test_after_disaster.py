@@ -43,38 +43,76 @@ async def test_status_names_the_directories_that_have_no_seat(running):
         assert "network" not in said
 
 
-def test_a_port_counts_as_a_node_only_after_a_handshake(running, tmp_path, monkeypatch):
-    """vpn-2 runs, then becomes a silent port, as behind a proxy. The user has no name, and the data is linked."""
+async def test_a_node_that_completes_a_handshake_prevents_a_recovery(running, monkeypatch):
     monkeypatch.setattr(recovery, "HANDSHAKE_TIMEOUT_S", 30.0)
+    async with running() as site:
+        await site.stop("vpn-1", "vpn-3")
+        with pytest.raises(RaftstoreError, match=r"still answer: vpn-2\."):
+            await asyncio.to_thread(manage.recover_cluster, site.config_of("vpn-1"), "vpn-1", confirm=CONFIRMATION)
 
-    async def recover_while_it_runs():
+
+@pytest.fixture
+def stopped(running, tmp_path):
+    """The configuration of vpn-1, in a cluster that has saved the file `backup` and then stopped."""
+
+    async def run():
         async with running() as site:
             await manage.save_backup(site.cluster, tmp_path / "backup")
-            await site.stop("vpn-1", "vpn-3")
-            config = site.config_of("vpn-1")
-            with pytest.raises(RaftstoreError, match=r"still answer: vpn-2\."):
-                await asyncio.to_thread(manage.recover_cluster, config, "vpn-1", confirm=CONFIRMATION)
 
-    asyncio.run(recover_while_it_runs())
-    config = ClusterConfig.load(tmp_path / "vpn-1/cluster.conf")
-    link, real = config.node("vpn-1").data_dir, tmp_path / "disk/vpn-1"
-    real.parent.mkdir()
-    link.rename(real)
-    link.symlink_to(real)
+    asyncio.run(run())
+    return ClusterConfig.load(tmp_path / "vpn-1/cluster.conf")
+
+
+@pytest.fixture(params=["recover", "restore"])
+def start_over(request, stopped, tmp_path):
+    """A function that makes vpn-1 the first node of a new cluster, from its own data or from the backup."""
+
+    def recover(**options):
+        manage.recover_cluster(stopped, "vpn-1", confirm=CONFIRMATION, **options)
+
+    def restore(**options):
+        shutil.rmtree(stopped.node("vpn-1").data_dir.resolve())
+        manage.restore_cluster(stopped, "vpn-1", tmp_path / "backup", confirm=CONFIRMATION, **options)
+
+    return {"recover": recover, "restore": restore}[request.param]
+
+
+def test_a_silent_port_as_behind_a_proxy_does_not_count_as_a_node(stopped, start_over, monkeypatch):
     monkeypatch.setattr(recovery, "HANDSHAKE_TIMEOUT_S", 0.1)
+    said = []
+    with socket.create_server(stopped.node("vpn-2").peer):
+        start_over(progress=said.append)
+    assert any("accepts connections for vpn-2" in line for line in said)
+
+
+def test_a_user_without_a_name_can_start_over(stopped, start_over, monkeypatch):
+    data = str(stopped.node("vpn-1").data_dir)
+    before = read_identity(OsDisk(), data)
     monkeypatch.setattr(os, "getuid", lambda: NAMELESS_UID)
     monkeypatch.setattr(os, "geteuid", lambda: NAMELESS_UID)
     for variable in ("LOGNAME", "USER", "LNAME", "USERNAME"):
         monkeypatch.delenv(variable, raising=False)
-    said = []
-    with socket.create_server(config.node("vpn-2").peer):
-        recovered = manage.recover_cluster(config, "vpn-1", confirm=CONFIRMATION, progress=said.append)
-        assert any("accepts connections for vpn-2" in line for line in said)
-        assert link.is_symlink() and recovered.old_data_dir.parent == real.parent and (real / "audit").is_dir()
-        shutil.rmtree(real)
-        for words in ({}, {"confirm": "yes"}):
-            with pytest.raises(RaftstoreError, match=CONFIRMATION):
-                manage.restore_cluster(config, "vpn-1", tmp_path / "backup", **words)
-        assert not real.exists()
-        manage.restore_cluster(config, "vpn-1", tmp_path / "backup", confirm=CONFIRMATION)
+    start_over()
+    assert read_identity(OsDisk(), data) not in (None, before)
+
+
+def test_a_linked_data_directory_stays_on_its_disk(stopped, tmp_path):
+    link, real = stopped.node("vpn-1").data_dir, tmp_path / "disk/vpn-1"
+    real.parent.mkdir()
+    link.rename(real)
+    link.symlink_to(real)
+    recovered = manage.recover_cluster(stopped, "vpn-1", confirm=CONFIRMATION)
+    assert link.is_symlink() and recovered.old_data_dir.parent == real.parent and (real / "audit").is_dir()
+    shutil.rmtree(real)
+    manage.restore_cluster(stopped, "vpn-1", tmp_path / "backup", confirm=CONFIRMATION)
     assert link.is_symlink() and read_identity(OsDisk(), str(real)).node_id == "vpn-1"
+
+
+def test_a_restore_beside_a_silent_port_needs_the_exact_confirmation(stopped, tmp_path, monkeypatch):
+    monkeypatch.setattr(recovery, "HANDSHAKE_TIMEOUT_S", 0.1)
+    data = stopped.node("vpn-1").data_dir
+    shutil.rmtree(data)
+    for words in ({}, {"confirm": "yes"}):
+        with socket.create_server(stopped.node("vpn-2").peer), pytest.raises(RaftstoreError, match=CONFIRMATION):
+            manage.restore_cluster(stopped, "vpn-1", tmp_path / "backup", **words)
+    assert not data.exists()

@@ -5,8 +5,9 @@ import contextlib
 import http.client
 import json
 import socket
-import time
 from typing import Any, NamedTuple
+
+from raftstore.testing.waiting import wait_until
 
 PATIENCE_S = 90.0  # Only a failing test waits this long.
 CALL_WAIT_S = 45.0
@@ -14,13 +15,8 @@ POLL_S = 0.1
 
 
 def until(condition, what):
-    """Return the first true result of the condition. `what` completes the sentence "waited in vain until ..."."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited in vain until {what}")
-        time.sleep(POLL_S)
-    return result
+    """Return the first true result of the condition, or raise TimeoutError, which names `what`."""
+    return wait_until(condition, what, within_s=PATIENCE_S, poll_s=POLL_S, error=TimeoutError)
 
 
 def binding(number):

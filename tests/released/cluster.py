@@ -5,11 +5,12 @@ import json
 import random
 import shutil
 import socket
-import subprocess
 import tomllib
 from typing import NamedTuple
 
-from raftstore.local import dies_with_parent, temporary_directory
+from raftstore.local import temporary_directory
+from raftstore.testing.child import ChildProcess
+from raftstore.testing.processes import ProcessCluster
 from raftstore.wireguard.clients.keys import new_key
 from tests.released.api import PATIENCE_S, Api, until
 from tests.released.trees import environment
@@ -63,11 +64,10 @@ class Ending(NamedTuple):
         return found
 
 
-class Cluster:
+class Cluster(ProcessCluster):
     """The cluster that a tree's `raftstore init` creates from these arguments. The `with` block cleans it up."""
 
     def __init__(self, tree, *init_arguments):
-        self.processes = {}
         self.enter = {}  # for each node, the command prefix that runs it on another host
         with contextlib.ExitStack() as cleanup:
             self.directory = temporary_directory()
@@ -81,6 +81,7 @@ class Cluster:
             self.config.write_text(self.config.read_text() + SETTINGS)
         self.is_sticky = written["strategy"] == "sticky"
         self.ids = [node["id"] for node in written["node"]]
+        super().__init__(self.ids, self.directory)
         self.api = {node_id: Api(node_id, f"{self.directory}/run/{node_id}.sock") for node_id in self.ids}
 
     def __enter__(self):
@@ -121,16 +122,10 @@ class Cluster:
             self.spawn(node_id, tree.command("raftstore", "run", "--node", node_id))
 
     def spawn(self, node_id, command):
-        """Start a process for this node."""
+        """Start a process for this node. Unlike with `start_process`, this checkout is not on its path."""
         in_directory = ["env", "--chdir", self.directory]  # Entering a host changes the working directory.
-        with open(self.directory / f"{node_id}.log", "ab") as log:
-            self.processes[node_id] = subprocess.Popen(
-                [*dies_with_parent(), *self.enter.get(node_id, ()), *in_directory, *command],
-                env=environment(),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
+        command = [*self.enter.get(node_id, ()), *in_directory, *command]
+        self.processes[node_id] = ChildProcess(command, log=self.log_path(node_id), env=environment())
 
     def begin(self, tree, *, bootstrap=True):
         """Start all nodes of a new cluster, and wait until they are ready."""
@@ -148,23 +143,13 @@ class Cluster:
         for node_id in node_ids:
             assert self.processes[node_id].wait(PATIENCE_S) == 0, f"{node_id} fails: {self.last_words(node_id)}"
 
-    def kill(self, *node_ids):
-        """Kill these nodes at the same moment, with signal 9."""
-        for node_id in node_ids:
-            self.processes[node_id].kill()
-        for node_id in node_ids:
-            self.processes[node_id].wait()
-
     # --- polling and waiting -----------------------------------------------------------------------------------------
-    def log(self, node_id):
-        return (self.directory / f"{node_id}.log").read_text(errors="replace")
-
     def last_words(self, node_id):
         return self.log(node_id).strip().rpartition("\n")[2]
 
     def check_running(self, *node_ids):
         for node_id in node_ids:
-            assert self.processes[node_id].poll() is None, f"{node_id} has ended: {self.last_words(node_id)}"
+            assert self.is_running(node_id), f"{node_id} has ended: {self.last_words(node_id)}"
 
     def wait_for(self, path, *node_ids):
         """Wait until these nodes answer a health check with 200. Fail immediately if one of them exits."""

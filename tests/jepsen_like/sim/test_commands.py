@@ -27,6 +27,7 @@ def test_a_seed_that_passes_exits_with_0() -> None:
     done = CliRunner().invoke(main, ["sim", "--seed", "1", "--time-limit", "6"])
     assert done.exit_code == 0, done.output
     assert "seed 1: passed, digest" in done.output
+    assert re.search(r"Kinds of faults drawn: \w+.*\n  Checked: .*dual_owner.*\npassed: 1 seed,", done.output)
 
 
 @pytest.mark.plain

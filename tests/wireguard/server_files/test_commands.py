@@ -26,8 +26,6 @@ from tests.support.fake_cluster import FakeCluster, cli
 from tests.support.fake_node import first_map
 from tests.wireguard.server_files.scenes import FOLDER, INTERFACE, PRIVATE, SAMPLES, SECRET, key, peer, read, result_of
 
-pytestmark = pytest.mark.real_clock
-
 each_sample = pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.stem)
 
 TABLE = """
