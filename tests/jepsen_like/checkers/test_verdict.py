@@ -140,6 +140,17 @@ def test_the_verdict_on_the_stock_library_says_that_its_reads_may_be_stale(
     assert sorted("own copy" in row for row in rows) == [False, True, True]
 
 
+def test_a_passing_run_ends_with_its_checks_and_its_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = write_run(tmp_path / "run", history(1, ops=20, sessions=2))
+    store.write_json(run / "test.json", {"checkers": ["availability", "leaders", "handles", "eras"]})
+    assert show(store.judge(run), run) == 0
+    said = capsys.readouterr().out
+    assert any(line.endswith(" ok") for line in said.splitlines()) and " refused" in said and " fail" not in said
+    [unchecked] = [line for line in said.splitlines() if "not checked" in line.lower()]
+    assert "handles" in unchecked and "eras" in unchecked
+    assert said.splitlines()[-2] == f"  Report: {run / 'index.html'}"
+
+
 def test_a_torn_history_is_reported_and_never_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """There is no way to know what the missing end would have shown."""
     run = write_run(tmp_path / "run", history(1, ops=20, sessions=2))
