@@ -172,7 +172,7 @@ def test_a_power_off_leaves_what_the_table_says(network, way, mode):
         for download in downloads:
             assert not download.has_something_arrived()
             download.reader.sendall(b"?")
-    assert promise in ("tunnel", "tunnel, and connections on which the client sends", "connections")
+    assert promise in ("tunnel", "tunnel, and each connection once its client sends", "connections")
     for download in downloads:
         with pytest.raises(ConnectionResetError) if promise == "tunnel" else contextlib.nullcontext():
             download.go_on()
