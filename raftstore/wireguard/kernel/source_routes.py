@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from heapq import nsmallest
 from ipaddress import ip_address
@@ -173,9 +173,15 @@ class SourceRoutes:
         # `ip` treats a missing route as an error. Here that is a valid result, so all errors are ignored.
         said = run("ip", "-Numeric", "-json", "-force", "-batch", "-", text=questions, ignore=error_texts.ANY_ERROR)
         answers = [answer for line in said.splitlines() if line.endswith("]") for answer in json.loads(line)]
-        # A result with a type is for a local or broadcast address.
-        right = {answer["dst"] for answer in answers if answer.get("prefsrc") == self._source or "type" in answer}
+        right = {answer["dst"] for answer in answers if self._is_right(answer)}
         return next((place for place in places if place not in right), None)
+
+    def _is_right(self, answer: Mapping[str, object]) -> bool:
+        """Return whether a result of `ip route get` has our source, or is for an address that no client sends from."""
+        is_local_or_broadcast = "type" in answer
+        # A sample of a LAN may be a tunnel address, which the gateway's own earlier rules send into the tunnel.
+        is_in_tunnel = answer.get("dev") == self._tunnel and answer["dst"] != _FAR_AWAY[self._version]
+        return answer.get("prefsrc") == self._source or is_local_or_broadcast or is_in_tunnel
 
     def _sample(self, network: Network) -> str:
         return str(network[network.num_addresses // 2]) if network.prefixlen else _FAR_AWAY[self._version]

@@ -241,6 +241,30 @@ def test_a_route_that_cannot_be_copied_is_left_out(lone, caplog):
     assert f"src {SHARED[0]} " in gateway.sh(f"ip route get 203.0.113.201 ipproto 17 sport {PORT}")
 
 
+def priority_of_source_rule(gateway):
+    return int(gateway.sh("ip rule show table 5182").partition(":")[0])
+
+
+def test_a_client_in_the_middle_of_a_lan_is_not_mistaken_for_a_diversion(lone, caplog):
+    """The gateway asks the kernel about that address. In the manual's first VPN, the probes have it."""
+    gateway = lone.first
+    gateway.sh("echo 0 > /proc/sys/net/ipv4/ip_forward; ip address add 10.8.0.1/24 dev inner")
+    gateway.start(clients=("10.8.0.128/26",), tunnel_addresses=("10.8.0.129",))
+    gateway.run(gateway.carry(public_key(new_key()), ("10.8.0.128",)))
+    gateway.restore()
+    assert priority_of_source_rule(gateway) == 5182
+    assert "restored kernel state" not in caplog.text and not gateway.path.warnings()
+
+
+def test_a_rule_that_sends_everything_into_the_tunnel_is_a_diversion(lone):
+    gateway = lone.first
+    gateway.sh("ip route add default via 203.0.113.7")
+    gateway.start(tunnel_addresses=("10.20.128.1",))
+    gateway.sh("ip route add default dev wg0 table 7; ip rule add priority 100 lookup 7")
+    gateway.restore()
+    assert priority_of_source_rule(gateway) == 1
+
+
 def test_a_large_routing_table_is_not_read_for_each_comparison(lone, monkeypatch):
     """Its routes are wider than the LAN and the route to `networks`, which must still count."""
     gateway = lone.first
