@@ -6,8 +6,10 @@ import tomllib
 
 from tests.released.cluster import Cluster
 from tests.released.facts import completed
+from tests.released.releases import LOGGERS_ARE_MODULES
 
 PUBLIC_MODULES = ("raftstore", "raftstore.client")  # Other names are public if the documents of a release name them.
+LOGGER_TABLE = re.compile(r"^\| logger \|.*\n(?:\|.*\n)+", re.MULTILINE)  # in docs/run/monitor.md
 
 
 def python_facts(tree, released):
@@ -29,6 +31,8 @@ def python_facts(tree, released):
 @functools.cache
 def _documented_python_facts(released):
     text = released.documents()
+    if released.name not in LOGGERS_ARE_MODULES:
+        text = LOGGER_TABLE.sub("", text)
     names = {*PUBLIC_MODULES, *re.findall(r"(?<![\w/.-])raftstore(?:\.\w+)+", text)}
     for module, imported in re.findall(r"from (raftstore(?:\.\w+)+) import ([\w, ]+)", text):
         names |= {f"{module}.{name}" for name in re.findall(r"\w+", imported)}

@@ -20,7 +20,11 @@ RELEASES = [
     Release("bda11cc", has_workers=True),  # Its snapshots and audit files have version 5.
     Release("50df361", has_new_data_format=False, has_workers=True),
     Release("ecaf262", has_new_data_format=False, has_workers=True),
+    Release("176ffd0", has_new_data_format=False, has_workers=True),
 ]
+
+# Up to 0.6.0, a module was public even if the manual named it only as a logger. Those releases keep that promise.
+LOGGERS_ARE_MODULES = {"07bbe2d", "e376b77", "4f510df", "c71e050", "bda11cc", "50df361", "ecaf262"}
 
 ROLLING = [release for release in RELEASES if not release.needs_upgrade]
 WITH_WORKERS = [release for release in RELEASES if release.has_workers]

@@ -7,8 +7,8 @@ import pytest
 from tests.released.accepted import ACCEPTED, accepted_losses
 from tests.released.answers import answer_facts
 from tests.released.facts import losses
-from tests.released.names import name_facts
-from tests.released.releases import RELEASES, ROLLING
+from tests.released.names import name_facts, python_facts
+from tests.released.releases import LOGGERS_ARE_MODULES, RELEASES, ROLLING
 from tests.released.trees import PRESENT, plant
 
 HEADINGS = {
@@ -33,6 +33,20 @@ def test_nothing_is_lost(release, tree_of):
     offered = surface(released, released)
     assert {fact[0] for fact in offered} == HEADINGS
     check(losses(offered, surface(PRESENT, released)), accepted_losses(release))
+
+
+def test_the_name_of_a_logger_makes_no_module_public(tree_of):
+    released = tree_of(RELEASES[-1])
+    assert "`raftstore.cli.boot`" in released.documents()
+    offered = python_facts(released, released)
+    assert ("python", "raftstore.cli.boot") not in offered
+    assert ("python", "raftstore.hook.PAGE") not in offered
+    assert ("python", "raftstore.hook.GatedPlace") in offered  # The reference names it.
+
+
+def test_an_earlier_release_keeps_the_modules_that_its_loggers_made_public(tree_of):
+    released = tree_of([release for release in RELEASES if release.commit in LOGGERS_ARE_MODULES][-1])
+    assert ("python", "raftstore.hook.PAGE") in python_facts(released, released)
 
 
 def test_an_accepted_loss_that_no_longer_applies_fails():
