@@ -18,7 +18,7 @@ _reported: set[str] = set()  # Names come from the code, never from callers, so 
 def warn(name: str, advice: str) -> None:
     """Warn the Python program that used this name. `advice` is a sentence that names the successor."""
     if name not in _reported:
-        warnings.warn(_notice(name, advice), DeprecationWarning, stacklevel=_level_of_caller())
+        warnings.warn(_notice(name, advice), DeprecationWarning, stacklevel=level_of_caller())
         _reported.add(name)  # Only now, so that a program that treats warnings as errors gets one each time.
 
 
@@ -40,7 +40,7 @@ def _notice(name: str, advice: str) -> str:
     return f"{name} is deprecated. {advice}"
 
 
-def _level_of_caller() -> int:
+def level_of_caller() -> int:
     """Return the `stacklevel` of the first frame outside raftstore, so that the warning points to the user's line."""
     level = 1
     frame: FrameType | None = sys._getframe(1)

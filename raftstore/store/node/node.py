@@ -628,7 +628,7 @@ class Node(Caller):
         Like every callback, it can be an `async def`, which runs as a task. A stopping node announces that it has left
         only after these tasks have finished.
         """
-        self._runtime.dispatcher.on_fenced.append(checked(callback))
+        self._runtime.dispatcher.on_fenced.append(checked(callback, "on_fenced", "session_id", "epoch", "reason"))
 
     def on_assigned(self, callback: AssignedCallback) -> None:
         """Call `callback(session)` when a session is waiting for your program on this node.
@@ -649,7 +649,7 @@ class Node(Caller):
 
         Without this callback, the node resumes a FROZEN session itself as soon as the session has to move again.
         """
-        self._runtime.dispatcher.on_assigned.append(checked(callback))
+        self._runtime.dispatcher.on_assigned.append(checked(callback, "on_assigned", "session"))
 
     def on_release(self, callback: ReleaseCallback) -> None:
         """Call `callback(session)`, and await what it returns, before this node gives a session up.
@@ -661,18 +661,18 @@ class Node(Caller):
         The callback may call `set_value` and `renew` for the session, and the move then uses the new version. Other
         operations on that session are rejected with SESSION_FROZEN.
         """
-        self._runtime.dispatcher.on_release.append(checked(callback))
+        self._runtime.dispatcher.on_release.append(checked(callback, "on_release", "session"))
 
     def on_node_gone(self, callback: NodeCallback) -> None:
         """Call `callback(node_id)` when another node has left or its lease has expired, so that it acts for no session.
 
         At startup, the callback is also called for nodes that are already gone.
         """
-        self._runtime.dispatcher.on_node_gone.append(checked(callback))
+        self._runtime.dispatcher.on_node_gone.append(checked(callback, "on_node_gone", "node_id"))
 
     def on_node_back(self, callback: NodeCallback) -> None:
         """Call `callback(node_id)` when a node that was gone holds a lease again."""
-        self._runtime.dispatcher.on_node_back.append(checked(callback))
+        self._runtime.dispatcher.on_node_back.append(checked(callback, "on_node_back", "node_id"))
 
     def on_late_commit(self, callback: LateCommitCallback | None) -> None:
         """Call `callback(op_id, session)` when a session was bound after its caller had timed out or been cancelled.
@@ -680,11 +680,13 @@ class Node(Caller):
         If the callback returns True, the node acts for the session after all. Otherwise the node detaches it. An `async
         def` has three seconds to decide, and the node does not act for the session in the meantime.
         """
-        self._runtime.dispatcher.on_late_commit = None if callback is None else checked(callback)
+        if callback is not None:
+            checked(callback, "on_late_commit", "op_id", "session")
+        self._runtime.dispatcher.on_late_commit = callback
 
     def on_table_changed(self, callback: TableCallback) -> None:
         """Call `callback(table)` with the latest table when this node has caught up, and after each change."""
-        self._runtime.dispatcher.on_table_changed.append(checked(callback))
+        self._runtime.dispatcher.on_table_changed.append(checked(callback, "on_table_changed", "table"))
 
     # --- the gateway in this process ---------------------------------------------------------------------------------
     # Gateways set these through `raftstore/store/node/gateway_api.py`. Older programs may read and set them.

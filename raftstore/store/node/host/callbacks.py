@@ -43,9 +43,10 @@ class Options(NamedTuple):
         TTL_MS.validate(self.ttl_ms)
         KEEP_ALIVE.validate(self.keep_alive)
         RELEASE_VETO.validate(self.release_veto)
-        for callback in (self.on_arrival, self.on_release):
-            if callback is not None:
-                checked(callback)
+        if self.on_arrival is not None:
+            checked(self.on_arrival, "on_arrival", "handle")
+        if self.on_release is not None:
+            checked(self.on_release, "on_release", "handle")
 
 
 class Pacer:

@@ -10,9 +10,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import warnings
 from collections.abc import Awaitable, Callable
+from functools import partial
+from types import CodeType
 from typing import Any, TypeVar
 
+from raftstore.compat.notices import level_of_caller
 from raftstore.errors import InvalidArgument
 
 log = logging.getLogger("raftstore.callbacks")
@@ -21,15 +25,53 @@ Callback = TypeVar("Callback", bound=Callable[..., object])
 FAILED = "A callback in your program raised an exception. The node keeps running."
 
 
-def checked(callback: Callback) -> Callback:
-    """Return the callback. Raises InvalidArgument if calling it would not run it."""
+def checked(callback: Callback, name: str, *arguments: str) -> Callback:
+    """Return the callback. Raises InvalidArgument if calling it would not run it.
+
+    `name` is what the program registers it as, and `arguments` are the names of what it will get. A callback that
+    cannot take them only causes a warning, because a working program may have one that is never called.
+    """
     if not callable(callback):
         raise InvalidArgument(
             "callback", f"must be a function, not {type(callback).__name__}; pass it without calling it"
         )
-    if inspect.isgeneratorfunction(callback) or inspect.isasyncgenfunction(callback):
+    if _has_yield(callback):
         raise InvalidArgument("callback", "must not contain `yield`, because a call would not run its body")
+    if problem := _why_call_fails(callback, arguments):
+        notice = f"The callback will be called as {name}({', '.join(arguments)}), but {problem}."
+        warnings.warn(notice, RuntimeWarning, stacklevel=level_of_caller())
     return callback
+
+
+def _has_yield(callback: object) -> bool:
+    """Return whether this is a generator function. `inspect` takes a mock with a function's spec for one."""
+    if isinstance(callback, partial):
+        return _has_yield(callback.func)
+    code = getattr(callback, "__code__", None)
+    return type(code) is CodeType and bool(code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR))
+
+
+def _why_call_fails(callback: Callable[..., object], arguments: tuple[str, ...]) -> str | None:
+    """Return why the callback cannot take these arguments, or None if it can or if that is unknown."""
+    if _is_decorated(callback):
+        return None
+    try:
+        signature = inspect.signature(callback, follow_wrapped=False)
+    except (TypeError, ValueError):  # Many builtins have no signature.
+        return None
+    try:
+        signature.bind(*arguments)
+    except TypeError as mismatch:
+        name = getattr(callback, "__qualname__", type(callback).__name__)
+        return f"{name}({', '.join(signature.parameters)}) cannot be called that way: {mismatch}"
+    return None
+
+
+def _is_decorated(callback: object) -> bool:
+    """Return whether the callback may show another function's signature. A decorator can add or drop arguments."""
+    if hasattr(callback, "__wrapped__") or hasattr(callback, "__signature__"):
+        return True
+    return isinstance(callback, partial) and _is_decorated(callback.func)
 
 
 class Calls:
