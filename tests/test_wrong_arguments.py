@@ -5,12 +5,19 @@ import time
 
 import pytest
 
-from raftstore import BlockingNode, InvalidArgument, Node
+from raftstore import BlockingNode, BlockingSessionHost, ClusterConfig, InvalidArgument, Node, SessionHost
 from raftstore.client import Client
+from raftstore.gateway import Gateway, UserSpaceGate
 from raftstore.protocol import ops
 from raftstore.system.wording import counted
+from raftstore.wireguard.gateway import WireguardGateway
 
 BINDING = ("t1", "udp", "h:1")
+CONFIG = ClusterConfig.from_dict({"cluster": "test", "node": [{"id": "vpn-1", "peer": "127.0.0.1:7400"}]})
+
+
+class OwnGateway(Gateway):
+    carry = release = endpoints = None
 
 
 @pytest.mark.parametrize(
@@ -48,6 +55,24 @@ async def test_a_table_value_that_is_not_bytes_is_reported_with_its_type():
 def test_a_node_that_is_given_a_path_points_to_load(kind):
     with pytest.raises(InvalidArgument, match=r"config: must be a ClusterConfig, not str.*ClusterConfig\.load"):
         kind("cluster.conf", "vpn-1")
+
+
+@pytest.mark.parametrize(
+    "create", [SessionHost, BlockingSessionHost, OwnGateway, UserSpaceGate, lambda node: WireguardGateway(node, None)]
+)
+def test_an_id_in_place_of_a_node_is_reported_with_its_type(create):
+    """A loop over the result of `local_cluster` yields ids."""
+    with pytest.raises(InvalidArgument, match=r"node: must be a (Blocking)?Node, not str$"):
+        create("vpn-1")
+
+
+@pytest.mark.parametrize(
+    ("host", "node", "advice"),
+    [(SessionHost, BlockingNode, "needs a BlockingSessionHost"), (BlockingSessionHost, Node, "needs a SessionHost")],
+)
+def test_the_other_kind_of_node_points_to_its_host(host, node, advice):
+    with pytest.raises(InvalidArgument, match=advice):
+        host(node(CONFIG, "vpn-1"))
 
 
 def test_one_is_singular():

@@ -19,7 +19,7 @@ expired. It sends that one packet late. The receiver can reject it by its epoch.
 from __future__ import annotations
 
 from raftstore.gate import Gate, GateError
-from raftstore.store.node.gateway_api import Node
+from raftstore.store.node.gateway_api import Node, check_node
 from raftstore.system.bpf import NO_MAP
 from raftstore.system.clock import SystemClock
 
@@ -37,6 +37,7 @@ class UserSpaceGate(Gate):
     """
 
     def __init__(self, node: Node) -> None:
+        check_node(node)
         super().__init__(node.node_id, NO_MAP)  # Its deadline ends with the process, as the data path does.
         self.node = node
 

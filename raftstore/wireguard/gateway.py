@@ -30,7 +30,7 @@ from raftstore.gateway.loops import COMPARE_S, Work
 from raftstore.gateway.standby import WarmPath
 from raftstore.gateway.traffic import Traffic
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import DataPathInfo, Fitness, Node
+from raftstore.store.node.gateway_api import DataPathInfo, Fitness, Node, check_node
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.types import Session, Table
@@ -88,6 +88,7 @@ class WireguardGateway(Gateway, DataPath):
         gate: Callable[[str], Gate] | None = Gate.open,
         announce: str | None = None,
     ) -> None:
+        check_node(node)
         side = side_of(settings, node.node_id, announce)
         super().__init__(node, gate=gate, _mode=side.make_rules)
         self._engine = engine_of(self)

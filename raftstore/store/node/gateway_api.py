@@ -65,6 +65,7 @@ __all__ = [
     "Node",
     "Reporter",
     "Steering",
+    "check_node",
     "entries_without_gate",
     "take_up",
     "with_changes",
@@ -103,10 +104,17 @@ class DataPathInfo(NamedTuple):
 NO_PEER_INFO = DataPathInfo()
 
 
+def check_node(node: object) -> None:
+    """Raise InvalidArgument unless a gateway can use this as its node. A stand-in in a program's tests passes."""
+    if not hasattr(node, "_runtime"):
+        raise InvalidArgument("node", f"must be a Node, not {type(node).__name__}")
+
+
 class GatewayApi:
     """A node as its gateway sees it. Methods that read cluster state raise Unavailable if the node is not running."""
 
     def __init__(self, node: Node) -> None:
+        check_node(node)
         self.node = node
         self.report = Reporter(node)
         self._runtime = node._runtime

@@ -112,7 +112,8 @@ class SessionHost(HostMethods):
         release_veto: bool = True,
     ) -> None:
         if not isinstance(node, Node):
-            raise InvalidArgument("node", "must be a Node; a BlockingNode needs a BlockingSessionHost")
+            advice = "; a BlockingNode needs a BlockingSessionHost" if isinstance(node, BlockingNode) else ""
+            raise InvalidArgument("node", f"must be a Node, not {type(node).__name__}{advice}")
         self._host = _Host(node, SessionHandle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))
 
 
@@ -130,7 +131,8 @@ class BlockingSessionHost(BlockingHostMethods):
         release_veto: bool = True,
     ) -> None:
         if not isinstance(node, BlockingNode):
-            raise InvalidArgument("node", "must be a BlockingNode; a Node needs a SessionHost")
+            advice = "; a Node needs a SessionHost" if isinstance(node, Node) else ""
+            raise InvalidArgument("node", f"must be a BlockingNode, not {type(node).__name__}{advice}")
         self._node = node
         make_handle = partial(BlockingSessionHandle, node._run)
         self._host = _Host(node._node, make_handle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))
