@@ -47,7 +47,7 @@ async def serve(host: SessionHost, reader: asyncio.StreamReader, writer: asyncio
         request = await asyncio.wait_for(reader.readline(), IDLE_S)
         async with await bind(host, request.decode().split(), writer) as handle:
             state = states[handle] = json.loads(handle.value or b"")  # Continue from `handle.value`: it may be newer.
-            while (line := await asyncio.wait_for(reader.readline(), IDLE_S)) and handle:
+            while (line := await asyncio.wait_for(reader.readline(), IDLE_S)) and handle.is_live:
                 state["lines"] += 1
                 writer.write(b"%d %s" % (state["lines"], line))
                 await asyncio.wait_for(writer.drain(), IDLE_S)

@@ -10,7 +10,7 @@ MOBILE = Binding("tunnel-2", "udp", "203.0.113.9:4500")
 
 def handle_packet(handle: BlockingSessionHandle) -> str:
     """Decide what to do with one packet. Any thread may check a handle, and the check never blocks."""
-    verdict = f"forwards it under epoch {handle.epoch}" if handle else f"drops it ({handle.reason})"
+    verdict = f"forwards it under epoch {handle.epoch}" if handle.is_live else f"drops it ({handle.reason})"
     return f"{handle.binding.transport_id} {verdict}"
 
 

@@ -71,7 +71,7 @@ def binding_of(scope: Message) -> Binding:
 async def stream(handle: SessionHandle, receive: Receive, send: Send) -> None:
     """Send a line each second, until the handle ends or the client disconnects."""
     line = f"process {os.getpid()} serves {handle.session_id}\n".encode()
-    while handle:
+    while handle.is_live:
         await send({"type": "http.response.body", "body": line, "more_body": True})
         with suppress(TimeoutError):
             async with asyncio.timeout(1):

@@ -44,7 +44,8 @@ class Connection(QuicConnectionProtocol):
             # A replayed ClientHello never gets this far.
             case HandshakeCompleted(session_resumed=resumed):
                 self.task = asyncio.create_task(self.hold_session(self.tickets.presented if resumed else None))
-            case StreamDataReceived() if not self.handle:  # After a pause, data arrives before `wait_ended` returns.
+            # After a pause, data arrives before `wait_ended` returns.
+            case StreamDataReceived() if self.handle is None or not self.handle.is_live:
                 self.close(NO_SESSION, "NOT_BOUND")
             case StreamDataReceived() if self.quic_connection.can_send_stream_data(event.stream_id):
                 self.quic_connection.send_stream_data(event.stream_id, event.data, event.end_stream)

@@ -286,7 +286,7 @@ class Server(asyncio.DatagramProtocol):
     # --- opening and closing tunnels ----------------------------------------------------------------------------------
     def serve(self, handle: SessionHandle) -> None:
         """Open a tunnel with new traffic keys, and tell the client. Its address was validated when it was bound."""
-        if not handle:
+        if not handle.is_live:
             return
         session_id, (user, session_key) = handle.session_id, self._opened(handle)
         version, salt = handle.session.state_version, secrets.token_bytes(SALT_BYTES)
