@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from raftstore.errors import ConfigError
-from raftstore.system.text_files import expanded
+from raftstore.system.text_files import absolute, expanded
 
 LOCAL_CONFIG = Path("cluster.conf")
 SYSTEM_CONFIG = Path("/etc/raftstore/cluster.conf")
@@ -32,8 +32,9 @@ def check_was_found(config_path: Path) -> None:
     """Raise ConfigError, which explains how to name the file, if `default_config` found none."""
     if config_path == LOCAL_CONFIG and _is_missing(LOCAL_CONFIG) and _is_missing(SYSTEM_CONFIG):
         raise ConfigError(
-            f"{LOCAL_CONFIG}: no such file here or in {SYSTEM_CONFIG.parent}. Name it with --config FILE or "
-            "RAFTSTORE_CONFIG. To create one, run: raftstore init DIR"
+            f"{LOCAL_CONFIG}: no such file in {absolute(LOCAL_CONFIG).parent} or in {SYSTEM_CONFIG.parent}. Change to "
+            "its directory, or name it with --config FILE or RAFTSTORE_CONFIG. Only a new cluster needs "
+            "`raftstore init`."
         )
 
 

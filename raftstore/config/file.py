@@ -17,7 +17,7 @@ from raftstore.system.file_kinds import CLUSTER_CONF, other_kind
 from raftstore.system.file_owners import why_unreadable
 from raftstore.system.foreign_links import open_input
 from raftstore.system.saved_text import SavedText
-from raftstore.system.text_files import character_name, decode, expanded, read_bytes
+from raftstore.system.text_files import absolute, character_name, decode, expanded, read_bytes
 
 CONFIG_BYTES_MAX = 1 << 20  # A larger `cluster.conf` was named by mistake, and raises ConfigError.
 
@@ -53,7 +53,8 @@ class ConfigFile:
             with open_input(expanded(path)) as file:
                 data = read_bytes(file, str(path), CONFIG_BYTES_MAX)
         except FileNotFoundError:
-            raise ConfigError(f"{path}: no such file. To create one, run: raftstore init DIR") from None
+            advice = "Check the path and the working directory. Only a new cluster needs `raftstore init`."
+            raise ConfigError(f"{absolute(path)}: no such file. {advice}") from None
         except OSError as error:
             problem = f"the file cannot be read: {why_unreadable(expanded(path), error)}"
             raise ConfigError(f"{path}: {problem}. Check the path and the permissions.") from None

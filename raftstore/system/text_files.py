@@ -39,6 +39,14 @@ def expanded(path: str | Path) -> Path:
     return Path(os.path.expanduser(path))
 
 
+def absolute(path: str | Path) -> Path:
+    """Return the path as a message about a missing file should name it, which reveals a wrong working directory."""
+    try:
+        return expanded(path).absolute()
+    except OSError:  # The working directory was deleted.
+        return expanded(path)
+
+
 def read_file(path: str | Path, bytes_max: int) -> str:
     """Return the text of a file that a person may have edited, as `decode` does.
 

@@ -46,14 +46,16 @@ def test_the_nearest_file_wins(places, monkeypatch):
 def test_without_a_file_the_message_says_how_to_specify_one(places):
     result = cli("status")
     assert result.exit_code == 2
-    assert f"no such file here or in {places / 'etc'}. Name it with --config FILE or RAFTSTORE_CONFIG" in result.stderr
+    assert f"no such file in {places / 'here'} or in {places / 'etc'}." in result.stderr
+    assert "name it with --config FILE or RAFTSTORE_CONFIG. Only a new cluster needs" in result.stderr
 
 
 def test_an_explicit_file_never_falls_back_to_the_system_file(places):
     write(places / "etc" / "cluster.conf", "machine")
-    assert "raftstore: cluster.conf: no such file." in cli("status", "-c", "cluster.conf").stderr
+    missing = f"raftstore: {places / 'here' / 'cluster.conf'}: no such file."
+    assert missing in cli("status", "-c", "cluster.conf").stderr
     (places / "here" / "cluster.conf").symlink_to("gone")
-    assert "raftstore: cluster.conf: no such file." in cli("status").stderr
+    assert missing in cli("status").stderr
 
 
 def test_a_file_in_an_inaccessible_directory_is_reported_as_unreadable(places, monkeypatch):

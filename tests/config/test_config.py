@@ -480,7 +480,7 @@ def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        (None, "no such file. To create one, run: raftstore init DIR"),
+        (None, "no such file. Check the path and the working directory. Only a new cluster needs `raftstore init`."),
         (b"cluster = \n", "line 1: this is not valid TOML: Invalid value (column 11). Put strings in quotes"),
         (b'a = 1\nb = "\xff"\n', "line 2: a string is not UTF-8"),
         (b"#" * (1 << 20) + b"\n", "the file is larger than 1,048,576 bytes"),
@@ -497,6 +497,22 @@ def test_an_unreadable_file_is_reported(tmp_path: Path, content: bytes | None, e
         ClusterConfig.load(path)
     assert str(caught.value).startswith(f"{path}: {expected}"), str(caught.value)
     assert "\n" not in str(caught.value)
+
+
+def test_a_missing_file_is_reported_with_its_absolute_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The usual cause is a wrong working directory."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError) as caught:
+        ClusterConfig.load("cluster.conf")
+    assert str(caught.value).startswith(f"{tmp_path}/cluster.conf: no such file.")
+
+
+def test_a_deleted_working_directory_is_a_config_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has no absolute path."""
+    monkeypatch.chdir(tmp_path)
+    tmp_path.rmdir()
+    with pytest.raises(ConfigError, match=r"^cluster\.conf: no such file"):
+        ClusterConfig.load("cluster.conf")
 
 
 def test_a_directory_in_place_of_the_file_is_reported(tmp_path: Path) -> None:

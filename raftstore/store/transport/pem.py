@@ -23,7 +23,7 @@ from raftstore.system.file_kinds import PEM, other_kind, refuse_binary
 from raftstore.system.file_owners import why_unreadable
 from raftstore.system.foreign_links import open_input
 from raftstore.system.reprs import repr_without
-from raftstore.system.text_files import decode, expanded, with_plain_spaces
+from raftstore.system.text_files import absolute, decode, expanded, with_plain_spaces
 
 # A larger file of certificates or keys is refused. A running node keeps the files that it had.
 PEM_BYTES_MAX = 1024 * 1024
@@ -231,7 +231,8 @@ def _text_of(path: str | Path) -> str:
         with open_input(expanded(path)) as file:
             data = file.read(PEM_BYTES_MAX + 1)
     except FileNotFoundError:
-        raise TransportError(f"{path}: no such file ('raftstore init' creates them for a new cluster)") from None
+        advice = "check the path; only a new cluster needs 'raftstore init'"
+        raise TransportError(f"{absolute(path)}: no such file ({advice})") from None
     except OSError as problem:
         raise TransportError(f"{path}: this file cannot be read: {why_unreadable(expanded(path), problem)}") from None
     refuse_binary(data, str(path))

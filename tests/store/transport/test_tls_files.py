@@ -82,6 +82,14 @@ def test_contexts_speak_tls_1_3_only_and_ask_for_a_certificate(pki: Pki) -> None
         assert len(context.get_ca_certs()) == 1
 
 
+def test_a_missing_file_is_named_with_its_absolute_path(
+    pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    good = pki.node("vpn-1")
+    monkeypatch.chdir(tmp_path)
+    assert f"{tmp_path}/none.pem: no such file" in problem(TlsFiles(Path("none.pem"), good.cert, good.key))
+
+
 def test_each_unusable_file_is_named_with_its_remedy(pki: Pki, tmp_path: Path) -> None:
     """Each error is one line that names the file and says what is wrong with it."""
     good = pki.node("vpn-1")
