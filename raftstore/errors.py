@@ -42,8 +42,11 @@ class StorageError(RaftstoreError):
 class DirectoryInUseError(StorageError):
     """Another process or node holds the lock of the data directory. `holder` says which one."""
 
-    def __init__(self, directory: str, holder: str) -> None:
-        super().__init__(f"{directory}: the directory is in use ({holder}); stop that process")
+    def __init__(self, directory: str, holder: str, *, is_this_process: bool = False) -> None:
+        advice = "stop that process"
+        if is_this_process:
+            advice = "call stop() on the earlier node, or restart the process (in a notebook, the kernel)"
+        super().__init__(f"{directory}: the directory is in use ({holder}); {advice}")
         self.holder = holder
 
 

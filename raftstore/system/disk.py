@@ -20,9 +20,17 @@ from typing import Any, Protocol
 from raftstore.system.descriptors import RESERVE, keep_from_children
 from raftstore.system.platform import allocate, sync_data, sync_file
 
+# The device and inode of each file that this process has locked. The process id in the file is not enough to tell,
+# because processes in different containers often have the same one.
+_locked_here: set[tuple[int, int]] = set()
+
 
 class DanglingLinkError(FileExistsError):
     """A directory cannot be created, because a symbolic link to nowhere has its name."""
+
+
+class LockedHereError(BlockingIOError):
+    """A file cannot be locked, because this process already holds its lock."""
 
 
 class SyncError(OSError):
@@ -115,7 +123,7 @@ class Disk(Protocol):
         """Lock a file exclusively, and return the function that unlocks it.
 
         The lock is also released when the process exits. Raises BlockingIOError if another process holds it, and the
-        message names that process if it is known.
+        message names that process if it is known. If this process holds it, the error may be a LockedHereError.
         """
 
 
@@ -233,18 +241,24 @@ class OsDisk:
         # in the kernel, so a file that a dead process left behind locks nothing.
         file = self.open(path, create=True)
         try:
+            found = os.fstat(file.fileno())
+            identity = (found.st_dev, found.st_ino)
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
             file.truncate(0)
             file.pwrite(f"{os.getpid()}\n".encode("ascii"), 0)
         except BlockingIOError as error:
             holder = file.pread(32, 0).decode("ascii", "replace").strip()
             file.close()
+            if identity in _locked_here and holder == str(os.getpid()):  # A forked child inherits the set.
+                raise LockedHereError(error.errno, f"held by process {holder}, which is this one") from None
             raise BlockingIOError(error.errno, f"held by process {holder or '(unknown)'}") from None
         except OSError:
             file.close()
             raise
+        _locked_here.add(identity)
 
         def release() -> None:
+            _locked_here.discard(identity)
             # A child that was forked a moment ago may still have the file open. Then closing alone would not unlock it.
             fcntl.flock(file.fileno(), fcntl.LOCK_UN)
             file.close()

@@ -243,6 +243,10 @@ class Node(Caller):
         """Return the error for a call that is made while the node is not running in this process."""
         if self._is_forked():
             detail = "runs in the parent process, from which this one was forked; call it there"
+        elif self._runtime.is_stop_wanted:
+            detail = "has stopped, and cannot be started again; create a new node"
+        elif self._runtime.dispatcher.loop is not None:
+            detail = "is still starting; wait until start returns"
         else:
             detail = "is not running; start it first"
         return Unavailable(Reason.NODE_STOPPING, f"{self.node_id} {detail}")

@@ -63,7 +63,7 @@ from raftstore.store.storage.wal_reading import (
     read_file,
     read_log,
 )
-from raftstore.system.disk import Disk
+from raftstore.system.disk import Disk, LockedHereError
 
 DEFAULT_LIMITS = Limits()
 
@@ -131,7 +131,8 @@ class Store:
         try:
             self._unlock = disk.lock(f"{directory}/lock")
         except BlockingIOError as error:
-            raise DirectoryInUseError(directory, str(error.strerror)) from None
+            is_here = isinstance(error, LockedHereError)
+            raise DirectoryInUseError(directory, str(error.strerror), is_this_process=is_here) from None
         identity = identities.read_identity(disk, directory)
         check_formats(disk, directory)
         if identity is None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import fcntl
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -66,6 +68,15 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
             open_store(disk, directory)
         store.close()
         open_store(disk, directory)[0].close()
+
+
+def test_a_holder_with_the_same_process_id_is_not_taken_for_this_process(tmp_path: Path) -> None:
+    """Processes in different containers often have the same id."""
+    open_store(OsDisk(), str(tmp_path))[0].close()
+    with (tmp_path / "lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(StorageError, match=rf"\(held by process {os.getpid()}\); stop that process"):
+            open_store(OsDisk(), str(tmp_path))
 
 
 @pytest.mark.parametrize(("cluster", "node_id"), [("c", "n2"), ("d", "n1")])
