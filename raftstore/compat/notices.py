@@ -8,7 +8,8 @@ from __future__ import annotations
 import logging
 import sys
 import warnings
-from types import FrameType
+
+from raftstore.system.stack import level_of_caller
 
 log = logging.getLogger("raftstore.compat")
 
@@ -38,13 +39,3 @@ def log_once(name: str, advice: str) -> None:
 
 def _notice(name: str, advice: str) -> str:
     return f"{name} is deprecated. {advice}"
-
-
-def level_of_caller() -> int:
-    """Return the `stacklevel` of the first frame outside raftstore, so that the warning points to the user's line."""
-    level = 1
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "raftstore":
-        level += 1
-        frame = frame.f_back
-    return level

@@ -16,8 +16,8 @@ from functools import partial
 from types import CodeType
 from typing import Any, TypeVar
 
-from raftstore.compat.notices import level_of_caller
 from raftstore.errors import InvalidArgument
+from raftstore.system.stack import level_of_caller
 
 log = logging.getLogger("raftstore.callbacks")
 
