@@ -44,6 +44,7 @@ Confirm = Callable[[bytes | None, str | None], object]  # receives the last valu
 class _Release(NamedTuple):
     handle: BaseHandle
     confirm: Confirm
+    repeat: Callable[[], object]
 
     def __str__(self) -> str:
         return self.handle.session_id
@@ -60,6 +61,7 @@ class Application:
     ) -> None:
         assert dispatcher.loop is not None
         self.loop = dispatcher.loop
+        self._dispatcher = dispatcher
         self._inbox = Inbox(self.loop, lambda: None)
         self._now_ns = clock.now_ns
         self._has_on_release = options.on_release is not None
@@ -82,6 +84,10 @@ class Application:
             return False
         return self._now_ns() - pinged_ns >= WORKER_STUCK_MS * 1_000_000
 
+    def why_stuck(self) -> str:
+        """Return why the loop does not run."""
+        return self._dispatcher.why_undeliverable("worker", "BlockingWorkerHost") or "this host's event loop is blocked"
+
     def note_running(self) -> None:
         """Record that the loop runs. Call this on the application's loop."""
         self._pinged_ns = None
@@ -90,13 +96,17 @@ class Application:
         """Give the program the handle of a session that has arrived."""
         self._post(partial(self._callbacks.announce, handle, vetoed))
 
-    def release(self, handle: BaseHandle, confirm: Confirm, context: Context | None) -> None:
+    def release(
+        self, handle: BaseHandle, confirm: Confirm, repeat: Callable[[], object], context: Context | None
+    ) -> None:
         """Release a handle that has ended, and then call `confirm` on the application's loop.
+
+        `repeat` is called on any thread if a blocking callback succeeds after its timeout was confirmed.
 
         `context` is that of a blocking call that waits for this release. It may come from a callback, so the release
         must not wait behind other callbacks.
         """
-        release = _Release(handle, confirm)
+        release = _Release(handle, confirm, repeat)
         if not self._has_on_release:
             self._post(partial(confirm, None, None))
         elif context is None:
@@ -122,5 +132,6 @@ class Application:
         except Exception as problem:
             log.exception("on_release failed or timed out for session %s. The worker continues.", release)
             release.confirm(None, ascii(problem)[:_PROBLEM_CHARS_MAX])
+            self._callbacks.on_late_success(release.handle, release.repeat)
         else:
             release.confirm(last_value_from(result, release.handle.session_id, log), None)

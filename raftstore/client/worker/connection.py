@@ -184,7 +184,7 @@ class Connection:
         if call.handle is None and self._is_stopping:
             return stopped()
         if call.request["op"] in BINDS and self._application.is_stuck():
-            return Unavailable(Reason.OVERLOADED, "this host's event loop is blocked or has stopped")
+            return Unavailable(Reason.OVERLOADED, self._application.why_stuck())
         return None
 
     def _takes_turns(self, call: Call) -> bool:

@@ -223,11 +223,20 @@ class HeldHandles:
             with suppress(RuntimeError):  # The host has stopped.
                 self._bridge.inbox.post(partial(self._end_release, held, value, problem))
 
+        def repeat() -> None:
+            with suppress(RuntimeError):
+                self._bridge.inbox.post(partial(self._repeat_release, held))
+
         session_id = held.handle.session_id
         held.move_to(State.RELEASING)
         self._releasing.setdefault(session_id, [])
         self._bridge.send_answers()  # The caller must get its handle before `on_release` does.
-        self._application.release(held.handle, confirm, self.contexts.get(session_id))
+        self._application.release(held.handle, confirm, repeat, self.contexts.get(session_id))
+
+    def _repeat_release(self, held: Held) -> None:
+        """Lift a veto without being asked, because its callback has succeeded after all."""
+        if self._failed.get(held.handle.session_id) is held and held.remote.state is State.ANSWERED:
+            self._begin_release(held)
 
     def _end_release(self, held: Held, value: bytes | None, problem: str | None) -> None:
         held.move_to(State.ANSWERED)

@@ -24,7 +24,7 @@ from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavaila
 from raftstore.protocol import ops
 from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, REPLACE, TTL_MS, Verified, checked_proof
 from raftstore.store.node.host.callbacks import Options
-from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle, MakeHandle
+from raftstore.store.node.host.handles import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle, MakeHandle
 from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving import dispatch
@@ -293,7 +293,7 @@ class WorkerClient:
         remote = self._held.remotes[handle]
         is_repeated = handle._is_logout_called and not remote.is_logged_out and remote.link.is_connected
         if not handle and not is_repeated:
-            raise await self._has_ended(handle, timeout_ms)
+            raise await self._has_ended(handle, timeout_ms, AFTER_CLOSE if handle.reason == DETACHED else "")
         if is_repeated:
             await refuse_inside_release(self.dispatcher, handle.session_id, Reason.OWNERSHIP_CONFLICT)
         handle._is_logout_called = True
@@ -323,14 +323,14 @@ class WorkerClient:
         if self.is_forked:
             raise _forked()
 
-    async def _has_ended(self, handle: BaseHandle, timeout_ms: int | None) -> Rejected:
+    async def _has_ended(self, handle: BaseHandle, timeout_ms: int | None, advice: str = "") -> Rejected:
         """Return the error for a write by an ended handle. It says SESSION_TERMINATED only if that is certain."""
         remote = self._held.remotes[handle]
         is_over = remote.is_logged_out
         if not is_over and handle.reason in _MAY_END_A_LIFE and remote.link.is_connected:
             is_over = await self._is_life_over(handle, timeout_ms)
         reason = Reason.SESSION_TERMINATED if is_over else Reason.OWNERSHIP_CONFLICT
-        detail = f"the handle has ended ({handle.reason or 'the deadline has passed'})"
+        detail = f"the handle has ended ({handle.reason or 'the deadline has passed'}){advice}"
         return Rejected(reason, detail=detail, session_id=handle.session_id)
 
     async def _is_life_over(self, handle: BaseHandle, timeout_ms: int | None) -> bool:

@@ -119,6 +119,7 @@ class Request:
         "deadline_ms",
         "fields",
         "gives_up",
+        "is_callers",
         "is_in_release",
         "is_own_version",
         "is_upkeep",
@@ -144,6 +145,7 @@ class Request:
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
         self.is_upkeep = False  # whether it is for a gateway, drain or takeover (raftstore/store/node/intake/upkeep.py)
+        self.is_callers = False  # whether it comes from the low-level or HTTP API, whose caller serves the binding
         # These two are for raftstore/store/node/serving/releases.py.
         self.is_in_release = False  # whether the program asks from inside `on_release` for the same session
         self.is_own_version = False  # whether the node, rather than a caller, chose the expected version

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from raftstore.protocol import ops
@@ -56,8 +56,7 @@ LATE_COMMIT = "LATE_COMMIT"  # The binding was committed after its caller had gi
 SNAPSHOT_INSTALLED = "SNAPSHOT_INSTALLED"  # A snapshot shows that the session was lost, but not why.
 
 LATE_BINDINGS_MAX = 65_536  # Beyond this, the oldest one is never detached. No node acts for its session either way.
-# How many unserved bindings one tick detaches, so that callers' operations still have room. The others are queued, and
-# `on_arrival` gets such a session only after its turn.
+# How many late bindings one tick detaches, so that callers' operations still have room. The others are queued.
 TRIES_AT_ONCE_MAX = 256
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
@@ -118,8 +117,9 @@ class Replica:
         self._agreement = core.agreement
         self._agreement.loaded(machine)
         self._lease_terms = NO_LEASE  # (length in ms, drift in ppm) of a lease that the current entry grants
-        # The bindings that `detach_again` retries, each with the reason for the audit trail.
-        self.late: deque[tuple[SessionRecord, str]] = deque(maxlen=LATE_BINDINGS_MAX)
+        self.late: deque[SessionRecord] = deque(maxlen=LATE_BINDINGS_MAX)  # the bindings that `detach_again` retries
+        # Gets each binding that this process commits, and whether its caller still waits, before anyone is notified.
+        self.on_binding: Callable[[Request, SessionRecord, bool], None] = _ignore_binding
         self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is notified
         self.last_fence_ms = _last_fence_ms(machine)  # No tombstone of this node has a later fence.
 
@@ -223,6 +223,7 @@ class Replica:
             self._take_binding(ticket, record, waits, now_ns)
 
     def _take_binding(self, ticket: Ticket, record: SessionRecord, waits: bool, now_ns: int) -> None:
+        self.on_binding(ticket.request, record, waits)
         if waits:
             self._grant(record, now_ns)
         else:
@@ -257,7 +258,7 @@ class Replica:
     def finish(self, ticket: Ticket, answer: Answer, now_ns: int, waits: bool = True) -> None:
         """Answer the caller of an operation, because the outcome is known or the caller has timed out.
 
-        `waits` is false if the caller was already told that the outcome is unknown. It is not notified again.
+        `waits` is false if the caller has left, or was already told that the outcome is unknown. It is not notified.
         """
         request = ticket.request
         if answer.decided:
@@ -267,6 +268,9 @@ class Replica:
         self.outcomes[name, outcome] = self.outcomes.get((name, outcome), 0) + 1
         if waits:
             self.commit_latency.observe_ns(now_ns - ticket.begun_ns)
+            ticket.answered(answer)
+        elif ticket.answer is None:  # Its caller was canceled, but a release may be waiting for this write.
+            ticket.deliver = None
             ticket.answered(answer)
 
     def _end_proposal(self, request: Request) -> None:
@@ -317,20 +321,16 @@ class Replica:
         expires_ns = self._expires_ns(record, self._local_clock.now_ns())
         return self._owned.grant(record.session_id, record.epoch, expires_ns)
 
-    def detach(self, record: SessionRecord, reason: str = LATE_COMMIT) -> None:
-        """Detach a session whose binding is not being served, unless the session has changed since.
+    def detach(self, record: SessionRecord) -> None:
+        """Detach a session whose late binding nobody wants, unless the session has changed since.
 
         No guarantee depends on this, because this node does not act for the session in any case.
         """
         if record.session_id in self._owned:
             return  # The call that made this binding had not finished yet, and the binding is being served after all.
         if self.machine.sessions.get(record.session_id) == record:
-            request = Request(ops.detach, (record.session_id, record.state_version, reason), OWN_TIMEOUT_MS)
-            self._core.submit(Ticket(request, lambda _: self.detach_later(record, reason)))
-
-    def detach_later(self, record: SessionRecord, reason: str) -> None:
-        """Do the same in the background, as soon as this node can propose."""
-        self.late.append((record, reason))
+            request = Request(ops.detach, (record.session_id, record.state_version, LATE_COMMIT), OWN_TIMEOUT_MS)
+            self._core.submit(Ticket(request, lambda _: self.late.append(record)))
 
     def detach_again(self) -> None:
         """Retry the detaches that may have failed. Call this periodically while this node can propose.
@@ -339,7 +339,7 @@ class Replica:
         expired.
         """
         for _ in range(min(len(self.late), TRIES_AT_ONCE_MAX)):
-            self.detach(*self.late.popleft())
+            self.detach(self.late.popleft())
 
     # --- ownership -----------------------------------------------------------------------------------------
     def _note_change(self, record: SessionRecord, assigned: list[SessionRecord]) -> None:
@@ -514,6 +514,10 @@ class Replica:
             return machine.remembered[self.node_id].low_seq
         # If this process had joined and is gone from the state, another one has taken its place.
         return self._proposals.next_seq if self.is_joined else 0
+
+
+def _ignore_binding(_request: Request, _record: SessionRecord, _waits: bool) -> None:
+    pass
 
 
 def _last_fence_ms(machine: StateMachine) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TypeVar
@@ -17,6 +18,8 @@ from raftstore.types import Session
 
 T = TypeVar("T")
 
+log = logging.getLogger("raftstore.callbacks")
+
 
 class _Host(HandleHolder):
     """The handle holder in the node's own process, shared by the async and the blocking host."""
@@ -26,7 +29,9 @@ class _Host(HandleHolder):
         super().__init__(node, node._runtime.bindings, options.ttl_ms, options.keep_alive)
         self._make_handle = make_handle
         self._callbacks = HostCallbacks(self._runtime.dispatcher, options, self._drop)
-        self.bindings.serve_host(node, None if options.on_release is None else self._callbacks.release)
+        self._has_callbacks = options.on_arrival is not None or options.on_release is not None
+        self._has_warned = False
+        self.bindings.serve_host(node, self, None if options.on_release is None else self._release)
         if options.on_arrival is not None:
             self.bindings.arrivals.add_taker(self)
 
@@ -35,6 +40,33 @@ class _Host(HandleHolder):
 
     def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         self._callbacks.announce(handle, vetoed)
+
+    @property
+    def is_ready(self) -> bool:
+        return super().is_ready and not self._has_lost_its_loop()
+
+    def tick(self) -> None:
+        if not self._has_lost_its_loop():
+            return
+        if not self._has_warned:
+            self._has_warned = True
+            why = self._runtime.dispatcher.why_undeliverable()
+            log.error("The SessionHost of %s is not ready and takes no arrivals, because %s.", self.node.node_id, why)
+        self.bindings.arrivals.remove_taker(self)
+        self._callbacks.drop_undelivered()
+
+    def _has_lost_its_loop(self) -> bool:
+        """A host without callbacks needs no loop, because any other one can await its calls."""
+        loop = self._runtime.dispatcher.loop
+        return self._has_callbacks and loop is not None and loop.is_closed()
+
+    async def _release(self, handle: BaseHandle) -> object:
+        try:
+            return await self._callbacks.release(handle)
+        except TimeoutError:
+            repeat = partial(self.bindings.unreleased.repeat, handle.session_id)
+            self._callbacks.on_late_success(handle, partial(self._runtime.post, repeat))
+            raise
 
     def _drop(self, handle: BaseHandle) -> None:
         if entry := self.bindings.index.entry_of(handle):
@@ -71,7 +103,8 @@ class SessionHost(HostMethods):
     raises or takes longer than three seconds, the session stays here, and `raftstore status` names it. The next attempt
     calls the callback again, so it must be idempotent. If this node loses its lease, however, other nodes take over
     without waiting for the callback. A session that stays attached gets a new handle if you have `on_arrival`.
-    Otherwise the node repeats the callback every five seconds, and detaches the session once it has succeeded.
+    Otherwise the node repeats the callback after five seconds, backs off to a minute, and detaches the session once it
+    has succeeded. An `async def` that times out is canceled. A plain function runs on, and its late success counts.
 
     If all your traffic checks its handle, pass `release_veto=False`. A failure or a timeout of `on_release` is then
     logged, and counts as a release. A callback that has timed out may still be running when the session moves on.

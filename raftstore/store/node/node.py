@@ -320,6 +320,7 @@ class Node(Caller):
             runtime.count_refusal(refusal[0])
             await asyncio.sleep(0)
             raise Unavailable(*refusal)
+        request.is_callers = True
         ticket = Ticket(request)
         try:
             answer = await self._bridge.ask(functools.partial(runtime.submit_for_caller, ticket), STOPPED_BEFORE_ANSWER)

@@ -147,6 +147,7 @@ class Runtime(ServingNode):
         self.core.membership.certificate_start = self.links.certificate_start
         self.core.exchange.on_hand_over = self._hand_over
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
+        self.core.replica.on_binding = self.bindings.note_binding
         self.owned = self.core.owned
         self.core.why_storage_refuses = persistence.watch.why_refused
         self.core.lease.on_extended = self._follow_lease
@@ -182,6 +183,7 @@ class Runtime(ServingNode):
                 self.takeovers.tick()
                 self.comeback.tick()
                 self.bindings.tick()
+                self.dispatcher.warn_if_undelivered()
             # This is a bug. Without snapshots, the node would eventually run out of memory.
             except Exception as problem:
                 log.exception("%s: housekeeping failed", self.node_id)

@@ -16,7 +16,7 @@ def resume_arrivals_with(node: Node, resume: Callable[[Session], None]) -> None:
     server = node._runtime.server
 
     def resume_unless_taken(session: Session) -> None:
-        if not server.handles.takes_back():
+        if not server.handles.takes_arrivals():
             resume(session)
 
     node.on_assigned(resume_unless_taken)

@@ -13,8 +13,9 @@
 | `handles.py` | The handle. **Explains why a session has one live handle.** |
 | `bindings.py` | Opens and ends the handles of a node. It holds the parts below. |
 | `entries.py`, `states.py` | What the node knows about each handle, and the table of the states in which it ends. |
-| `arrivals.py` | Finds a holder for each session that is here without a handle. |
-| `review.py` | Decides periodically about each such session, so that no failure needs its own retry. |
+| `review.py` | Decides about each session that is here without a handle. **Nothing else does.** |
+| `origins.py`, `arrivals.py` | Which bindings it must leave to low-level callers, and which holder gets an offer. |
+| `refusals.py` | Logs replays and conflicts. |
 | `unreleased.py` | Calls `on_release` for each handle that has ended, and saves its last value. |
 | `writes.py` | The writes that a handle makes to its session: save, close and logout. |
 | `write_queue.py` | Keeps a handle's writes in order, and merges the saves that wait. |

@@ -44,8 +44,9 @@ def run_in_slices(handles: Iterable[T], step: Callable[[T], object], then: Calla
 class Backlog(Generic[T]):
     """Calls `work(session)` for each session that is added, in order. Only one event loop uses it."""
 
-    def __init__(self, work: Callable[[T], Awaitable[object]]) -> None:
+    def __init__(self, work: Callable[[T], Awaitable[object]], workers_max: int | None = None) -> None:
         self._work = work
+        self._workers_max = workers_max
         self._waiting: OrderedDict[T, None] = OrderedDict()
         self._workers: dict[asyncio.Task[None] | None, None] = {}  # A dict keeps their order, for the simulator.
 
@@ -61,7 +62,7 @@ class Backlog(Generic[T]):
     def add(self, session: T) -> None:
         """Queue a session, unless it is already queued."""
         self._waiting[session] = None
-        if len(self._workers) < BACKLOG_WORKERS_MAX:
+        if len(self._workers) < (self._workers_max or BACKLOG_WORKERS_MAX):
             self._workers[asyncio.get_running_loop().create_task(self._run())] = None
 
     def cancel(self) -> None:

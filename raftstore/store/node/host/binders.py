@@ -11,6 +11,8 @@ that binds the session, or whose outcome is unknown.
 by the machine in the transition that spends it. Calls and hand-overs take turns, so no check goes stale before its
 release.
 
+**A race between nodes has one winner.** `../intake/races.py` explains how the others learn that they have lost.
+
 **A refusal has ended no handle,** unless a release has failed. An owner ends its handle before it freezes the session,
 so the log cannot rule that out. A call is therefore refused only if each owner that it has asked has declined in time.
 """
@@ -29,8 +31,10 @@ from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
 from raftstore.store.node.host.arguments import Verified
 from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import REPLACED
+from raftstore.store.node.host.review import Step
 from raftstore.store.node.host.slots import Rank, Slot, may_queue_ms
 from raftstore.store.node.host.writes import extends, is_same_binding, is_transient
+from raftstore.store.node.intake.races import Rivals
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.moves.claim import Claim
 from raftstore.store.node.moves.fetch import lease_left_ms
@@ -81,7 +85,9 @@ class Binder(Claim[HandleEntry]):
         while (entry := await self._attempt()) is None:
             assert self._obstacle is not None
             self._obstacle.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
-            await self._sleep(attempts)
+            if not self._fetch.must_read_again:
+                await self._sleep(attempts)
+            self._fetch.must_read_again = False
             if self._is_late():
                 raise self._obstacle
             attempts += 1
@@ -254,8 +260,6 @@ class Binder(Claim[HandleEntry]):
                 await self._bindings.undecided.wait(self._session_id, self._left_ms())
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
-        finally:
-            self._bindings.arrivals.offer(self._session_id)  # It gets a new handle unless this call binds it.
         if self._bindings.undecided.in_flight(self._session_id):
             raise self._still_writing()
         return True
@@ -268,7 +272,6 @@ class Binder(Claim[HandleEntry]):
         """Open a live handle. The node may have lost its lease while the binding was in flight."""
         core = self._runtime.core
         while not core.is_stopping and (record := self._record()) is not None and is_same_binding(record, bound):
-            self._bindings.review.adopt(self._session_id)
             if (
                 self._session_id not in core.owned
                 and core.lease.may_act
@@ -414,7 +417,8 @@ class Reconnect(Binder):
         self._binding = binding
         self._asked_ttl_ms = ttl_ms
         self._value = value
-        self._was_fresh = False  # whether an earlier read found the proof unspent
+        self._rivals: Rivals | None = None  # watched from the first read on, if that has found the proof unspent
+        self._rivals_before = 0
 
     def _check(self, record: SessionRecord | None) -> None:
         if record is None or record.created_at_ms != self._created_at_ms:
@@ -425,7 +429,13 @@ class Reconnect(Binder):
             raise Rejected(Reason.SESSION_TERMINATED, to_session(swept))
         if (stale := why_stale(record, self._nonce, self._token)) is not None:
             raise self._refusal_of_proof(stale, swept)
-        self._was_fresh = True
+        if self._rivals is None:
+            self._rivals = self._runtime.races.watch(self._session_id)
+            self._rivals_before = self._rivals.reconnects
+        elif self._rivals.reconnects != self._rivals_before:
+            raise _lost_race(to_session(swept))
+        if self._nonce is not None:
+            self._fetch.name_counter(record.nonce + 1)
         if self._expected_value not in (None, record.value or b""):
             detail = "the session's value is not the one that you verified; get the session, and verify it again"
             raise Rejected(Reason.VERSION_MISMATCH, to_session(swept), detail=detail)
@@ -434,8 +444,8 @@ class Reconnect(Binder):
         session = to_session(record)
         if stale is Reason.TOKENS_EXHAUSTED:
             return Rejected(stale, session, detail=TOKENS_EXHAUSTED)
-        if self._was_fresh:
-            return Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="another request from the client came first")
+        if self._rivals is not None:
+            return _lost_race(session)
         detail = "the token is spent" if self._nonce is None else f"the last counter was {record.nonce}"
         return Rejected(stale, session, detail=detail)
 
@@ -484,6 +494,10 @@ class Reconnect(Binder):
         return ttl_ms if ttl_ms is not None and extends(self._runtime, record, ttl_ms) else None
 
 
+def _lost_race(session: Session) -> Rejected:
+    return Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="another request from the client came first")
+
+
 class TakeUp(Binder):
     """Binds a session that has arrived, or has come back, to its client's last address."""
 
@@ -497,7 +511,7 @@ class TakeUp(Binder):
         self._check(self._record())
 
     def _check(self, record: SessionRecord | None) -> None:
-        if record is None or not self._bindings.arrivals.is_waiting(record):
+        if self._bindings.review.step_in_turn(self._session_id) is not Step.OFFER:
             raise NothingToTakeUp
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
@@ -522,7 +536,7 @@ class TakeUp(Binder):
 
         The previous handle may have had a logout, a last value or a release while the binding was in flight.
         """
-        if self._bindings.index.has_open_logout(self._session_id):
+        if self._bindings.index.why_closed(self._session_id) is not None:
             raise NothingToTakeUp
         if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
             detail = "its previous handle is being released"

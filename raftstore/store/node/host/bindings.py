@@ -7,13 +7,17 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
+from raftstore.store.core.proposals import Request
+from raftstore.store.core.replica import LATE_COMMIT
 from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
 from raftstore.store.node.host.expiries import Expiries
 from raftstore.store.node.host.handles import REPLACED, WORKER_LOST
 from raftstore.store.node.host.keep_alive import KeepAlive
+from raftstore.store.node.host.origins import Origins
 from raftstore.store.node.host.recent_connects import RecentConnects
+from raftstore.store.node.host.refusals import RefusalLog
 from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
@@ -23,9 +27,11 @@ from raftstore.store.node.host.writes import HandleWrites, is_same_binding
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import SessionRecord, to_session
-from raftstore.store.ownership.events import Event
+from raftstore.store.ownership.events import FIELDS, Event
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
+
+_SESSION_AT = FIELDS.index("session_id")
 
 
 class Bindings:
@@ -42,10 +48,13 @@ class Bindings:
         self.unreleased = Unreleased(runtime, index, writes)
         self.keep_alive = KeepAlive(runtime, index, writes)
         self._expiries = Expiries(runtime, index, self.end)
-        self.arrivals = Arrivals(runtime, index, writes)
-        self.review = Review(runtime, index, self.arrivals, self.unreleased, writes, self.undecided)
-        self.arrivals.on_offer = self.review.adopt
-        self.writes.on_unwanted = self.review.note_unwanted
+        self.origins = Origins(runtime)
+        self.arrivals = Arrivals(runtime, index)
+        self.review = Review(runtime, index, self.origins, self.arrivals, self.unreleased, writes, self.undecided)
+        self.arrivals.on_first_taker = self.review.look_at_all
+        self.writes.on_dropped = self.unreleased.on_settled = self.review.look
+        self.refusals = RefusalLog(runtime)
+        self._host: Holder | None = None
         self.slots = Slots()
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots)  # for the hand-overs that this node requests
         self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
@@ -56,10 +65,15 @@ class Bindings:
         self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions
         self._fences: list[str] = []  # the reason of each fence whose handles have not all been ended yet
 
-    def serve_host(self, node: Caller, release: Release | None) -> None:
+    def serve_host(self, node: Caller, host: Holder, release: Release | None) -> None:
         """Serve an embedded host from now on. Any thread may call this, before or after the node starts."""
         self.runtime.server.admit("host")
+        self._host = host
         self._serve(node, release)
+        if self.runtime.is_open:
+            self.runtime.post(self._begin_review)
+        else:
+            self.origins.begin_with_host()
 
     def serve_worker(self, node: Caller, worker: Holder, release: Release) -> None:
         """Serve one more worker."""
@@ -68,11 +82,38 @@ class Bindings:
         self.workers[worker] = None
         self.review.unserved_reason = WORKER_LOST
         self._serve(node, release)
+        if not self.origins.has_host:
+            self._begin_review()
 
     def _serve(self, node: Caller, release: Release | None) -> None:
         self.writes.node = node
         self.unreleased.on_release = release
         self.is_used = True
+
+    def _begin_review(self) -> None:
+        self.origins.begin_with_host()
+        self.review.look_at_all()
+
+    def note_binding(self, request: Request, record: SessionRecord, is_awaited: bool) -> None:
+        """Record whose binding this process has just committed. `is_awaited` is false if its caller has given up."""
+        session_id = record.session_id
+        is_callers = request.is_callers or self._is_claimed(request, is_awaited)
+        self.origins.note(session_id, is_callers=is_callers)
+        if not self.is_used:
+            return
+        self.index.closed.remove(session_id)
+        if not is_awaited and not is_callers:
+            if not request.is_upkeep:  # A login's client was told to retry. Nobody retries the node's own work.
+                self.index.close(record, LATE_COMMIT)
+            self.review.look(session_id)
+
+    def _is_claimed(self, request: Request, is_awaited: bool) -> bool:
+        """Return whether a low-level callback gets this binding, although the node or the host has made it."""
+        runtime = self.runtime
+        if not request.is_upkeep:
+            return not is_awaited and runtime.dispatcher.on_late_commit is not None
+        has_callback = runtime.server.follows_gaps() or runtime.server.kind == "gateway"
+        return has_callback and not self.arrivals.has_takers
 
     def open(self, record: SessionRecord, holder: Holder, ttl_ms: int | None = None) -> HandleEntry:
         """Make a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""
@@ -167,13 +208,17 @@ class Bindings:
             self.keep_alive.cancel(session_id)
             self._expiries.cancel(session_id)
             self.unreleased.add(entry)
-            self.review.adopt(session_id)
+            self.review.note_ended(entry)
 
     def note_events(self, events: Sequence[Event]) -> None:
         """Take the events of an entry that was just applied."""
         self.sleepers.note(events)
-        if self.is_used:
+        if self.origins.has_host:
+            self.runtime.races.note(events)
             self.review.note_events(events)
+        for notes in (self.origins.notes, self.index.closed):
+            for event in events if notes else ():
+                notes.review(event[_SESSION_AT])
         if self.has_workers:
             self.recent_connects.note(events)
 
@@ -182,15 +227,21 @@ class Bindings:
         self.unreleased.tick()
         self.undecided.tick()
         self.index.logouts.prune()
+        self.index.closed.prune()
+        self.origins.notes.prune()
+        if self._host is not None:
+            self._host.tick()
 
     async def stop(self, within_ms: int) -> bool:
         """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished."""
         if not self.is_used:
             return True
+        self.review.stop()
         self.arrivals.stop()
         async for session_id in backlog.in_slices(list(self.index.live)):
             self.end(session_id, Reason.NODE_STOPPING)
         self.keep_alive.stop()
+        self.refusals.end_period()
         for worker in list(self.workers):
             await worker.wait_stopped()
         return await self.unreleased.stop(within_ms)

@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -27,6 +28,8 @@ from raftstore.store.node.serving.callbacks import checked
 log = logging.getLogger("raftstore.callbacks")
 
 CALLBACKS_AT_ONCE_MAX = 64  # How many arrivals, or releases, a host starts before it lets the application catch up.
+
+_NOT_RELEASED = object()  # stands for the result of a call that has raised, or has returned an awaitable
 
 
 class Options(NamedTuple):
@@ -92,6 +95,7 @@ class HostCallbacks:
         self._pacer = Pacer(dispatcher)
         # The arrivals that the program has not been given, each with the handle whose veto it inherits.
         self._unseen: WeakKeyDictionary[BaseHandle, BaseHandle | None] = WeakKeyDictionary()
+        self._posted: dict[BaseHandle, BaseHandle | None] = {}  # the same, for those that wait for the program's loop
 
     def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         """Call `on_arrival` soon. If the handle ends first, neither callback is called for it."""
@@ -102,16 +106,24 @@ class HostCallbacks:
         """Drop the arrivals that are still waiting."""
         self._arrivals.cancel()
 
+    def drop_undelivered(self) -> None:
+        """Close the arrivals that wait for the program's loop, because it is closed."""
+        posted, self._posted = self._posted, {}
+        self._unseen.update(posted)
+        for handle in posted:
+            self._drop(handle)
+
     async def _announce_in_turn(self, handle: BaseHandle) -> None:
         if handle.reason is None:
             await self._pacer.wait()
         if handle.reason is None:
-            del self._unseen[handle]
+            self._posted[handle] = self._unseen.pop(handle)
             self._dispatcher.notify(self._call_on_arrival, handle)
 
     async def _call_on_arrival(self, handle: BaseHandle) -> None:
         """Drop the handle if the callback fails. Otherwise the node would keep a session alive that no one serves."""
         assert self._options.on_arrival is not None
+        self._posted.pop(handle, None)
         try:
             result = self._options.on_arrival(handle)
             if inspect.isawaitable(result):
@@ -130,11 +142,42 @@ class HostCallbacks:
         served = self._unseen.get(handle, handle)
         if self._options.on_release is None or served is None:
             return None
-        on_release = partial(call_marked, self._dispatcher, self._options.on_release)
+        if (result := _result_so_far(served)) is not _NOT_RELEASED:
+            return result
+        on_release = partial(call_marked, self._dispatcher, self._call_on_release)
         try:
-            return await self._dispatcher.run_release([on_release], served)
+            return await self._dispatcher.run_release([on_release], served, is_repeat=served._release_call is not None)
         except Exception:
             if self._options.release_veto:
                 raise
             log.exception("on_release failed or timed out for session %s, which counts as released.", handle.session_id)
             return None
+
+    def on_late_success(self, handle: BaseHandle, then: Callable[[], object]) -> None:
+        """Call `then`, on any thread, if a blocking `on_release` that has timed out succeeds after all.
+
+        The next `release` of the handle then returns that result at once.
+        """
+        served = self._unseen.get(handle, handle)
+        if served is not None and (call := served._release_call) is not None:
+            call.add_done_callback(lambda ended: ended.result() is _NOT_RELEASED or then())
+
+    def _call_on_release(self, handle: BaseHandle) -> object:
+        """Call `on_release`, unless an earlier call is still running or has succeeded. This runs where callbacks do."""
+        assert self._options.on_release is not None
+        if handle._release_call is not None and not handle._release_call.done():
+            raise TimeoutError
+        if (result := _result_so_far(handle)) is not _NOT_RELEASED:
+            return result
+        call = handle._release_call = Future()
+        try:
+            result = self._options.on_release(handle)
+            return result
+        finally:
+            call.set_result(_NOT_RELEASED if inspect.isawaitable(result) else result)
+
+
+def _result_so_far(handle: BaseHandle) -> object:
+    """Return what a plain `on_release` has returned for this handle, or _NOT_RELEASED."""
+    call = handle._release_call
+    return call.result() if call is not None and call.done() else _NOT_RELEASED

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from raftstore.store.core.proposals import Requests
-from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.handles import DETACHED, BaseHandle
 from raftstore.store.node.host.notes import Notes
 from raftstore.store.node.host.states import SETTLED, TRANSITIONS, UNCONFIRMED, Event, Logout, State
 from raftstore.store.node.host.write_queue import WriteQueue
@@ -36,6 +36,8 @@ class Holder(Protocol):
     async def take_up(self, session_id: str) -> None: ...
 
     async def wait_stopped(self) -> None: ...
+
+    def tick(self) -> None: ...
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)
@@ -79,6 +81,11 @@ class HandleEntry:
         return self.is_in_callback or self.state is State.UNSAVED
 
 
+class _Closed(NamedTuple):
+    epoch: int
+    reason: str
+
+
 class HandleIndex:
     """The entries of one node, by session. Only the node's event loop changes it."""
 
@@ -89,6 +96,8 @@ class HandleIndex:
         # The last retired entry, until the session is bound again, and while a call, a worker or `logouts` keeps it.
         self.remembered: WeakValueDictionary[str, HandleEntry] = WeakValueDictionary()
         self.logouts: Notes[HandleEntry] = Notes(lambda _, entry: self.can_log_out(entry))
+        # The bindings that the program does not want, until the session is bound again, leaves or ends.
+        self.closed: Notes[_Closed] = Notes(self._has_stayed)
 
     def advance(self, entry: HandleEntry, event: Event) -> None:
         """Make a transition, and file the entry under its new state. Raises KeyError if the table forbids it."""
@@ -132,7 +141,20 @@ class HandleIndex:
         is_newest = self.newest(entry.session_id) is entry
         return entry.handle._is_logout_called and is_newest and self.own_record_of(entry) is not None
 
-    def has_open_logout(self, session_id: str) -> bool:
-        """Return whether the program wants to end this session, and has not succeeded yet."""
+    def close(self, record: SessionRecord, reason: str) -> None:
+        """Record that the program does not want the session's current binding."""
+        self.closed.put(record.session_id, _Closed(record.epoch, reason))
+
+    def why_closed(self, session_id: str) -> str | None:
+        """Return the reason to detach a session whose last binding the program does not want, or else None.
+
+        A logout that has not succeeded yet counts too. Saves, renewals and failed moves do not change the answer.
+        """
+        if (closed := self.closed.get(session_id)) is not None:
+            return closed.reason
         entry = self.newest(session_id)
-        return entry is not None and self.can_log_out(entry)
+        return DETACHED if entry is not None and self.can_log_out(entry) else None
+
+    def _has_stayed(self, session_id: str, closed: _Closed) -> bool:
+        record = living(self._runtime, session_id, self._runtime.node_id)
+        return record is not None and record.epoch == closed.epoch

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Protocol, Self
@@ -26,6 +27,8 @@ REPLACED = "REPLACED"  # the end reason when the session was bound again on the 
 DETACHED = "DETACHED"  # the end reason when the program closed the handle
 LOGOUT = "LOGOUT"  # the end reason when the program logged it out, whether or not that succeeded
 WORKER_LOST = "WORKER_LOST"  # the end reason when the worker disconnected, died or missed its deadline
+
+AFTER_CLOSE = "; a closed handle cannot log out, so log out instead of closing, or end the session with Node.terminate"
 
 Run = Callable[[Coroutine[object, None, None]], None]  # runs a coroutine, and blocks until it finishes
 Owns = Callable[[str, int], bool]  # whether this process may act now for a session under an epoch
@@ -57,6 +60,7 @@ class BaseHandle:
     reason: str | None
 
     _is_logout_called = False  # whether `logout` was called while the handle was live
+    _release_call: Future[object] | None = None  # the last call of its `on_release`, for callbacks.py
 
     def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:
         assert session.binding is not None
@@ -148,6 +152,8 @@ class SessionHandle(BaseHandle):
     async def close(self) -> None:
         """End the handle when its connection is gone. The client can reconnect within `reattach_window_ms`.
 
+        With `keep_alive`, the session lasts for that whole window. Without it, its TTL may end it earlier.
+
         This never fails, and does nothing if the handle has already ended. If the cluster cannot record the change now,
         the node retries in the background.
         """
@@ -155,6 +161,8 @@ class SessionHandle(BaseHandle):
 
     async def logout(self, *, timeout_ms: int | None = None) -> None:
         """End the session, so that its client must log in again. Raises Rejected if the handle has already ended.
+
+        That includes a handle that you have closed. `Node.terminate` ends its session.
 
         The handle has ended afterwards, even if the call fails. The client can then still reconnect, so call this
         again: it retries the logout, unless the session has been bound or moved since, the node has restarted, or a

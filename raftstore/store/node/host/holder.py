@@ -70,6 +70,9 @@ class HandleHolder(ABC):
     async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle checks the node directly
         """Return when none of this holder's handles can still be live. The node has already ended them all."""
 
+    def tick(self) -> None:  # noqa: B027 - a worker's deadline has a timer of its own
+        """Do the periodic work."""
+
     async def queue_for(self, slot: Slot, left_ms: int, rank: Rank) -> None:
         """Let one of this holder's calls wait for a slot. Raises Unavailable if that takes too long."""
         self.calls_in_line += 1
@@ -112,7 +115,7 @@ class HandleHolder(ABC):
         REPLACE.validate(replace)
         time = self._time(timeout_ms)
         kind = Login if replace else FirstLogin
-        return await self._bind(kind(self, session_id, binding, ttl_ms, policy, value), session_id, time)
+        return await self._bind(kind(self, session_id, binding, ttl_ms, policy, value), session_id, binding, time)
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the session if it has not ended."""
@@ -166,17 +169,17 @@ class HandleHolder(ABC):
         self.requests.make(ops.reconnect, (session_id, 0, binding, counter, digest, ttl_ms, value))
         request = HandOverRequest(session_id, counter, token=digest)
         binder = Reconnect(self, request, verified, binding, ttl_ms, value)
-        return await self._bind(binder, session_id, time)
+        return await self._bind(binder, session_id, binding, time)
 
-    async def _bind(self, binder: Binder, session_id: str, time: CallTime) -> BaseHandle:
+    async def _bind(self, binder: Binder, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
         await refuse_inside_release(self._runtime.dispatcher, session_id)
         try:
-            return await time.write(self._run(binder, session_id, time), session_id)
+            return await time.write(self._run(binder, session_id, binding, time), session_id)
         except (asyncio.CancelledError, OutcomeUnknown):
             self._runtime.post(binder.abandon)
             raise
 
-    async def _run(self, binder: Binder, session_id: str, time: CallTime) -> BaseHandle:
+    async def _run(self, binder: Binder, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
         bindings = self.bindings
         calls = bindings.claims_by_session if isinstance(binder, FirstLogin) else bindings.calls_by_session
         if (detail := self._why_too_many(session_id, calls[session_id])) is not None:
@@ -186,6 +189,9 @@ class HandleHolder(ABC):
         calls[session_id] += 1
         try:
             return (await binder.run(time.left_ms)).handle
+        except (Rejected, OutcomeUnknown) as refusal:
+            bindings.refusals.note(session_id, binding, refusal.reason)
+            raise
         finally:
             self._calls -= 1
             calls[session_id] -= 1

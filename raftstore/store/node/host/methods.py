@@ -154,8 +154,12 @@ class HostMethods:
         most 53 bits, which is enough for a timestamp in microseconds.
 
         A spent proof is rejected with REPLAY_DETECTED and does not disturb the current connection, so a client that
-        retries a request needs a new proof. The loser of a race gets OWNERSHIP_CONFLICT. After 128 tokens you get
-        TOKENS_EXHAUSTED, and the client must log in again.
+        retries a request needs a new proof. After 128 tokens you get TOKENS_EXHAUSTED, and the client must log in
+        again.
+
+        If another node reconnects the session during this call, you get OWNERSHIP_CONFLICT with that node's address,
+        and the proof is not spent. That may be the client's own earlier request, so let it send one more. Calls at one
+        node take turns instead.
 
         If you pass `value` or `ttl_ms`, they are set atomically with the new binding. **By default, that `value`
         overwrites whatever was stored since your `get`:** an acknowledged `save`, the `value` of another reconnect, or

@@ -25,6 +25,17 @@ class Notes(Generic[T]):
         """Replace the session's note."""
         self._by_session[session_id] = note
 
+    def __bool__(self) -> bool:
+        return bool(self._by_session)
+
+    def __contains__(self, session_id: str) -> bool:
+        self.review(session_id)
+        return session_id in self._by_session
+
+    def remove(self, session_id: str) -> None:
+        """Remove the session's note, if it has one."""
+        self._by_session.pop(session_id, None)
+
     def get(self, session_id: str) -> T | None:
         """Return the session's note, or None if it has none that is still needed."""
         self.review(session_id)

@@ -8,7 +8,6 @@ from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.serving.server import Server
-from raftstore.store.ownership import SessionRecord
 from raftstore.types import Reason, Session
 
 SERVED_BY_A_WORKER = Answer(
@@ -24,12 +23,9 @@ class HandleServer(Server):
     def __init__(self, bindings: Bindings) -> None:
         self._bindings = bindings
         self._unreleased = bindings.unreleased
-        self._arrivals = bindings.arrivals
 
     def needs_release(self) -> bool:
         return self._bindings.is_used
-
-    follows_gaps = needs_release
 
     def has_release_callback(self) -> bool:
         return self._unreleased.on_release is not None
@@ -67,18 +63,14 @@ class HandleServer(Server):
         return self._bindings.has_workers
 
     def accept(self, sessions: Sequence[Session]) -> None:
-        if self._arrivals.has_takers:
-            for session in sessions:
-                self._arrivals.offer(session.session_id)
+        for session in sessions:
+            self._bindings.review.look(session.session_id)
 
-    def accepts_unbound(self) -> bool:
-        return self._arrivals.has_takers
+    def takes_arrivals(self) -> bool:
+        return self._bindings.arrivals.has_takers
 
-    takes_back = accepts_unbound
+    def is_hosts(self, session_id: str) -> bool:
+        return not self._bindings.origins.is_callers(session_id)
 
-    def offer_again(self, record: SessionRecord) -> None:
-        if self._arrivals.has_takers and self._arrivals.is_waiting(record):
-            self._arrivals.offer(record.session_id)
-
-    def offer_all(self) -> None:
-        self._arrivals.offer_all()
+    def look_at_all(self) -> None:
+        self._bindings.review.look_at_all()

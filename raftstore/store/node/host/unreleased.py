@@ -39,11 +39,15 @@ from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.callbacks")
 
+REPEATS_AT_ONCE_MAX = 64  # How many failed releases a node repeats concurrently, so that new ones still have room.
+
 Release = Callable[[Any], Awaitable[object]]  # releases a handle, and returns its last value
 
 
 class Unreleased:
     """Takes each ended handle of one node through its states. Only the node's event loop uses it."""
+
+    on_settled: Callable[[str], None]  # gets the id of each session whose handle is no longer in the way
 
     def __init__(self, runtime: ServingNode, index: HandleIndex, writes: HandleWrites) -> None:
         self._runtime = runtime
@@ -52,6 +56,7 @@ class Unreleased:
         self._writes = writes
         self.on_release: Release | None = None
         self._backlog = Backlog(self._release_in_background)
+        self._repeats = Backlog(self._release_in_background, REPEATS_AT_ONCE_MAX)
         self._pacer = Pacer(runtime.dispatcher)
         self._unsaved = Backlog(self._save_in_background)
         self._review: asyncio.Task[None] | None = None
@@ -74,6 +79,7 @@ class Unreleased:
             self._runtime.releases.forget_problem(entry.session_id)
             if event is not Event.SUPERSEDED:  # The holder needs that handle to announce its successor.
                 entry.holder.forget(entry.handle)
+                self.on_settled(entry.session_id)
 
     # --- what happens to a handle ----------------------------------------------------------------------------------
     def add(self, entry: HandleEntry) -> None:
@@ -151,6 +157,7 @@ class Unreleased:
                     await asyncio.sleep(waiting.POLL_S)
         has_ended = self._backlog.is_idle
         self._backlog.cancel()
+        self._repeats.cancel()
         self._unsaved.cancel()
         if self._review is not None:
             self._review.cancel()
@@ -206,9 +213,9 @@ class Unreleased:
             log.warning("session %s gets a new handle, although its release failed: %r", session_id, problem)
             entry.may_pass_veto = True
 
-    def retry(self, session_id: str) -> None:
+    def repeat(self, session_id: str) -> None:
         """Ask for a release that has failed again, in the background."""
-        self._backlog.add(session_id)
+        self._repeats.add(session_id)
 
     async def _release_in_background(self, session_id: str) -> None:
         entry = self._entries.get(session_id)

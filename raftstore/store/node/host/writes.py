@@ -25,7 +25,7 @@ from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailab
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex
-from raftstore.store.node.host.handles import DETACHED, LOGOUT, BaseHandle
+from raftstore.store.node.host.handles import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle
 from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.host.sleepers import Sleepers, may_recover
 from raftstore.store.node.host.states import Logout, State
@@ -42,6 +42,9 @@ from raftstore.store.ownership.records import RECOVERING, lease_length_ms
 from raftstore.types import Reason
 
 HANDLE_SAVES_MAX = 4_096  # How many saves of one handle may be in progress. The next one is refused with OVERLOADED.
+
+# The TTL of a closed session exceeds its reattach window by this much, because the detach comes after the renewal.
+WINDOW_MARGIN_MS = 10_000
 
 _VALUE = ops.Value()
 _CHANGED_BY_WRITES = ("state_version", "expires_at_ms", "value")
@@ -86,7 +89,7 @@ class HandleWrites:
     """
 
     node: Caller  # set with the first holder
-    on_unwanted: Callable[[str, str], None]  # gets the id and the reason of each `detach_later`
+    on_dropped: Callable[[str], None]  # gets the id of each session whose binding `drop` has closed
 
     def __init__(
         self,
@@ -122,7 +125,7 @@ class HandleWrites:
         time = self._time(timeout_ms)
         entry = self._index.entry_of(handle)  # This comes first, and keeps the entry of a handle that is about to end.
         if entry is None:
-            return await time.write(self._refuse(handle), handle.session_id)
+            return await time.write(self._refuse_logout(handle), handle.session_id)
         if handle:
             handle._is_logout_called = True
         elif handle._is_logout_called:
@@ -171,6 +174,7 @@ class HandleWrites:
     async def _close(self, entry: HandleEntry, time: CallTime) -> None:
         if entry.handle:
             self._end(entry.session_id, DETACHED)
+            self._index.close(entry.bound, DETACHED)
             entry.is_closing = True
             try:
                 await self._leave(entry, ops.detach, (DETACHED,), time, self._record_of)
@@ -180,7 +184,7 @@ class HandleWrites:
     async def _logout(self, entry: HandleEntry, time: CallTime) -> None:
         async with _queue_of(entry).logouts.take(time):
             if not self._index.can_log_out(entry):
-                raise self._has_ended(entry.handle)
+                await self._refuse_logout(entry.handle)
             self._end(entry.session_id, LOGOUT)
             entry.logout = Logout.RUNNING
             try:
@@ -207,29 +211,43 @@ class HandleWrites:
             if entry.queue is not None:
                 async with entry.queue.turns.take(time):
                     pass  # The earlier saves are done. Keeping the turn would block those of `on_release`.
+            if op is ops.detach and entry.holder.keep_alive_ms is not None:
+                await self._renew_for_window(entry, time)
             await self._write(entry, op, fields, time, find)
         except BaseException:
             self.drop(entry)
             raise
+
+    async def _renew_for_window(self, entry: HandleEntry, time: CallTime) -> None:
+        record = self._record_of(entry)
+        if record is not None and (ttl_ms := self._ttl_for_window_ms(record)) is not None:
+            await self._write(entry, ops.renew, (ttl_ms,), time, self._record_of)
+
+    def _ttl_for_window_ms(self, record: SessionRecord) -> int | None:
+        """Return the TTL with which the session outlasts a reattach window that begins now, or None if it has that."""
+        params = self._runtime.machine.params
+        ttl_ms = min(int(params["reattach_window_ms"]) + WINDOW_MARGIN_MS, int(params["ttl_max_ms"]))
+        is_needed = extends(self._runtime, record, ttl_ms) and not self._runtime.is_draining
+        return ttl_ms if is_needed else None
 
     def _abandon(self, entry: HandleEntry) -> None:
         """Clean up after a close or a logout whose caller has given up before the node began it."""
         if entry.logout is Logout.NONE and self._index.can_log_out(entry):
             self._keep_logout(entry)
             self.drop(entry)
-        elif entry.state is State.LIVE:
+        elif entry.state is State.LIVE or entry.handle.reason == DETACHED:
             self.drop(entry)
 
-    async def _refuse(self, handle: BaseHandle) -> None:
-        raise self._has_ended(handle)
+    async def _refuse_logout(self, handle: BaseHandle) -> None:
+        raise self._has_ended(handle, AFTER_CLOSE if handle.reason == DETACHED else "")
 
-    def _has_ended(self, handle: BaseHandle) -> Rejected:
+    def _has_ended(self, handle: BaseHandle, advice: str = "") -> Rejected:
         record = self._runtime.machine.sessions.get(handle.session_id)
         lives = record is not None and record.created_at_ms == handle.session.created_at_ms
         session = to_session(record) if record is not None and lives else None
         has_ended = session is None or session.state == TERMINATED
         reason = Reason.SESSION_TERMINATED if has_ended else Reason.OWNERSHIP_CONFLICT
-        detail = f"the handle has ended ({handle.reason or 'the node may not act for the session'})"
+        detail = f"the handle has ended ({handle.reason or 'the node may not act for the session'}){advice}"
         return Rejected(reason, session, detail=detail, session_id=handle.session_id)
 
     # --- the node's own writes -------------------------------------------------------------------------------------
@@ -245,24 +263,36 @@ class HandleWrites:
         async with _queue_of(entry).turns.take(time):
             await self._write(entry, ops.set_value, (entry.last_value,), time, self._record_for_last_value)
 
-    async def detach(self, entry: HandleEntry, reason: str) -> None:
-        """Detach the session of a handle that has ended."""
-        await self._write(entry, ops.detach, (reason,), self._time(), self._record_of)
+    async def outlast_window(self, session_id: str) -> None:
+        """Renew a session without a handle if its TTL would cut short the reattach window that is about to begin."""
+        record = self._runtime.machine.sessions[session_id]
+        if (ttl_ms := self._ttl_for_window_ms(record)) is not None:
+            await self._propose(self._own_request(ops.renew, record, ttl_ms))
 
-    def drop(self, entry: HandleEntry, reason: str = DETACHED) -> None:
-        """End a handle that the program does not want, and detach its session in the background."""
+    async def detach(self, session_id: str, reason: str) -> None:
+        """Detach a session without a handle. That needs no release, because the session stays at this node."""
+        record = self._runtime.machine.sessions[session_id]
+        self.stop_acting(record, reason)
+        await self._runtime.execute(self._own_request(ops.detach, record, reason))
+
+    def _own_request(self, op: ops.Operation, record: SessionRecord, *fields: Any) -> Request:
+        request = self._runtime.requests.make(op, (record.session_id, record.state_version, *fields))
+        request.is_upkeep = request.is_own_version = True
+        return request
+
+    def drop(self, entry: HandleEntry) -> None:
+        """End a handle that the program does not want. The review then detaches its session."""
         record = self._record_of(entry)
         if record is not None:
-            self._end(entry.session_id, reason)
-            self.detach_later(record, reason)
+            self._end(entry.session_id, DETACHED)
+            self._index.close(record, DETACHED)
+            self.stop_acting(record, DETACHED)
+            self.on_dropped(entry.session_id)
 
-    def detach_later(self, record: SessionRecord, reason: str) -> None:
-        """Stop acting for a binding that has no live handle, and detach its session in the background."""
+    def stop_acting(self, record: SessionRecord, reason: str) -> None:
+        """Take a session that has no live handle off the node's list."""
         if self._runtime.owned.strike(record.session_id, reason):
             self._runtime.fenced([(record.session_id, record.epoch)], reason)
-        self._runtime.comeback.note_late(record)
-        self.on_unwanted(record.session_id, reason)
-        self._runtime.core.replica.detach_later(record, reason)
 
     # --- which state of the session a write may change -------------------------------------------------------------
     def _record_of(self, entry: HandleEntry) -> SessionRecord | None:
@@ -314,7 +344,8 @@ class HandleWrites:
         record = self._index.own_record_of(entry)
         if record is None or not entry.is_in_release:
             return False
-        return record.state == ATTACHED and self._runtime.comeback.is_late(record)
+        is_unwanted = record.session_id in self._index.closed or self._runtime.comeback.is_late(record)
+        return record.state == ATTACHED and is_unwanted
 
     # --- one write -------------------------------------------------------------------------------------------------
     async def _write(

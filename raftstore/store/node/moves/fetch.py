@@ -74,6 +74,7 @@ class Fetch:
         self._runtime = runtime = node._runtime
         self._wanted = wanted
         self._is_in_doubt = False  # whether an owner may have frozen the session without confirming it
+        self.must_read_again = False  # whether the last answer said only that the session has just changed
         self._open: list[HandOverRequest] = []  # requests that an owner may still act on
         self._tally = runtime.freezes.watch(wanted.session_id)
         self._freezes_before = self._tally.freezes
@@ -83,6 +84,10 @@ class Fetch:
     def is_in_doubt(self) -> bool:
         """Whether some request may have had an effect that its owner did not rule out."""
         return self._is_in_doubt
+
+    def name_counter(self, counter: int) -> None:
+        """Let further requests name this counter. An owner honors them only while it is unspent."""
+        self._wanted = self._wanted._replace(nonce=counter)
 
     async def ask(self, session: Session, left_ms: int) -> None:
         """Return when the owner has handed the session over. After a TRANSIENT rejection, read the session again."""
@@ -103,6 +108,7 @@ class Fetch:
             detail = f"{session.owner} did not hand the session over in time, and its lease has not expired"
             raise Rejected(Reason.OWNER_STILL_LIVE, session, detail=detail)
         self._is_in_doubt |= answer.may_have_frozen
+        self.must_read_again = answer.reason == Reason.VERSION_MISMATCH and not answer.may_have_frozen
         raise _refusal_for(answer, session)
 
     async def _answer_to(self, request: HandOverRequest, owner: str, left_ms: int) -> HandOverAnswer | None:

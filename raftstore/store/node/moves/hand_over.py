@@ -14,6 +14,7 @@ from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Answer, Request, Re
 from raftstore.store.node.intake.session_lists import usable
 from raftstore.store.node.moves.migration import finish_move, resume_unclaimed, unclaimed_session
 from raftstore.store.node.serving.serving_node import ServingNode
+from raftstore.store.ownership import SessionRecord
 from raftstore.store.ownership.records import why_stale
 from raftstore.types import Reason
 
@@ -43,6 +44,8 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
         return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} does not have the session, or is moving it")
     if stale := why_stale(record, asked.nonce, asked.token):
         return HandOverAnswer(stale, TOKENS_EXHAUSTED if stale is Reason.TOKENS_EXHAUSTED else "")
+    if _involves_token(asked, record) and node.races.must_read_again(asked.session_id, (to, asked.nonce, asked.token)):
+        return HandOverAnswer(Reason.VERSION_MISMATCH, f"{node.node_id} has just reconnected the session")
     is_proven = asked.nonce is not None or asked.token is not None or asked.is_certain
     stays_ms = 0 if is_proven or unclaimed else node.core.stays_ms(record)
     if stays_ms:
@@ -52,6 +55,11 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
     if asked.deadline_ms is not None and asked.deadline_ms < node.core.cluster_clock.now_ms():
         return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
     return None
+
+
+def _involves_token(asked: HandOverRequest, record: SessionRecord) -> bool:
+    """Return whether the request or its rival may have a token. Then no counter shows that it has lost a race."""
+    return asked.token is not None or (asked.nonce is not None and record.tokens is not None)
 
 
 async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:

@@ -9,6 +9,8 @@ rules keep the notifications for one session in order:
 - A lane starts a job only while all deeper lanes are idle and it has no timed-out task left. An `on_release` that has
   timed out therefore either never starts, or finishes before the `on_assigned` that follows it.
 
+A release that has failed before is a *repeat*. It starts only when no other job waits, because it may be slow again.
+
 The caller's thread does not run these callbacks itself, because its call could then not return while one of them hangs.
 """
 
@@ -48,6 +50,7 @@ class _Lane(LoopThread):
         super().__init__(name)
         self.depth = depth
         self.jobs: deque[_Job] = deque()
+        self.repeats: deque[tuple[_Job, Future[object]]] = deque()  # each with the future that the node waits for
         self.is_awake = False  # whether it is running a job, or about to check for one
         self.awaited: dict[asyncio.Task[object], Future[object]] = {}  # tasks, with the futures that the node waits for
 
@@ -58,6 +61,12 @@ class _Lane(LoopThread):
     @property
     def is_idle(self) -> bool:
         return not (self.is_awake or self.jobs or self.awaited)
+
+    def next_job(self) -> _Job | None:
+        """Remove and return the job that should start next, if any."""
+        if self.jobs:
+            return self.jobs.popleft()
+        return self.repeats.popleft()[0] if self.repeats else None
 
     def take(self, session_id: str | None) -> list[_Job]:
         """Remove and return the jobs for this session, or all jobs for None."""
@@ -143,7 +152,7 @@ class CallbackThreads:
             lane.jobs.append(_Job(session_id, begin, copy_context()))
             self._wake(lane)
 
-    def run(self, session_id: str | None, work: Work, done: Future[object]) -> None:
+    def run(self, session_id: str | None, work: Work, done: Future[object], *, is_repeat: bool = False) -> None:
         """Run `work()` as a task, and pass its outcome to `done`. Cancel `done` to cancel or skip the task."""
 
         def begin() -> None:
@@ -157,7 +166,15 @@ class CallbackThreads:
             task.add_done_callback(lambda _: self._finish(lane, task))
             done.add_done_callback(lambda _: _call_soon(lane, task.cancel))
 
-        self.submit(session_id, begin, is_awaited=True)
+        with self._lock:
+            lane = self._lane_for_current_call()
+            if not is_repeat or lane.depth:  # On a deeper lane, a callback is waiting for it.
+                self.submit(session_id, begin, is_awaited=True)
+                return
+            while lane.repeats and lane.repeats[0][1].cancelled():
+                lane.repeats.popleft()
+            lane.repeats.append((_Job(session_id, begin, copy_context()), done))
+            self._wake(lane)
 
     def _finish(self, lane: _Lane, task: asyncio.Task[object]) -> None:
         with self._lock:
@@ -201,12 +218,12 @@ class CallbackThreads:
         """Start one job. The next one waits for one loop iteration, so that a task created by this one starts first."""
         with self._lock:
             is_held = lane.has_overdue_task or not all(deeper.is_idle for deeper in self._lanes[lane.depth + 1 :])
-            if is_held or not lane.jobs:
+            job = None if is_held else lane.next_job()
+            if job is None:
                 lane.is_awake = False
                 if lane.depth:
                     self._wake(self._lanes[lane.depth - 1])
                 return
-            job = lane.jobs.popleft()
         try:
             job.context.run(job.begin)
         finally:

@@ -1,8 +1,8 @@
-"""Returns the program's sessions to it when the node regains its lease.
+"""Returns a low-level program's sessions to `on_assigned` when the node regains its lease.
 
 A node that loses its lease stops acting for all sessions, and notifies the program through `on_fenced`. If no other
 node takes them over, they are still bound here afterwards. The other nodes see a live owner, so without this module no
-node would serve them.
+node would serve them. For a host's sessions, it only tells `../host/review.py` to look.
 
 **Why no other node acts for a session that comes back.** The node holds a lease again, so its replica has applied the
 renewal, and with it every earlier takeover. That state names this same process as the one that bound the session. From
@@ -18,7 +18,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
-from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
+from raftstore.store.core.lease import LOOP_STALLED
 from raftstore.store.core.replica import LATE_BINDINGS_MAX
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.intake.session_lists import living, living_sessions
@@ -51,9 +51,8 @@ class Comeback:
             return
         is_back = self._gaps_seen is not None
         self._gaps_seen = gaps
-        if not is_back:
-            self._server.offer_all()  # Only now is this node's copy of the sessions up to date.
-        elif self._server.follows_gaps():
+        self._server.look_at_all()  # Only now is this node's copy of the sessions up to date.
+        if is_back and self._server.follows_gaps():
             self.cancel()
             self._task = asyncio.get_running_loop().create_task(self._decide_all())
 
@@ -67,7 +66,7 @@ class Comeback:
                     self.reconsider(record)
 
     def reconsider(self, record: SessionRecord) -> None:
-        """Decide again about a session that is not being served, as when a write has voided its queued detach.
+        """Decide again about a session that is not being served, as when its renewal was applied late.
 
         The decision waits while the node is giving the session up, because that may fail, and while it has no quorum.
         """
@@ -130,20 +129,12 @@ class Comeback:
             return True  # It has expired.
         if core.replica.waits_here(record):
             self._assigned(record)  # The program may have tried to resume it and failed.
-        elif self._is_left_bound(record):
-            self._bring_back(record)
-        else:
-            self._server.offer_again(record)  # An earlier offer may have timed out without a lease.
+        elif self._is_left_bound(record) and core.replica.confirm(record):
+            self._server.accept([to_session(record)])
         return True
 
-    def _bring_back(self, record: SessionRecord) -> None:
-        node = self._node
-        if not self._server.takes_back():
-            node.core.replica.detach_later(record, LEASE_LAPSED)  # Its handle has ended, so its client must reconnect.
-        elif node.core.replica.confirm(record):
-            self._server.accept([to_session(record)])
-
     def _is_left_bound(self, record: SessionRecord) -> bool:
-        """Return whether this process bound the session but is not acting for it."""
+        """Return whether this process bound the session for a low-level caller, but is not acting for it."""
         is_ours = record.state == ATTACHED and record.owner_inc == self._node.incarnation
-        return is_ours and not self.is_late(record) and record.session_id not in self._node.owned
+        is_callers = is_ours and not self._server.is_hosts(record.session_id)
+        return is_callers and not self.is_late(record) and record.session_id not in self._node.owned

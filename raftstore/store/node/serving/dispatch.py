@@ -37,6 +37,10 @@ RELEASE_MAX_S = 3.0  # how long the application may take to release a session
 LATE_ANSWER_MAX_S = 3.0  # how long an async `on_late_commit` may take before it counts as False
 
 
+class LoopNotRunningError(RuntimeError):
+    """A callback cannot run, because its event loop is idle or closed."""
+
+
 class Dispatcher:
     """Holds the application's callbacks and calls them on the loop that started the node. Any thread may use it."""
 
@@ -55,6 +59,26 @@ class Dispatcher:
         self.threads: CallbackThreads | None = None  # If set, callbacks run on these threads instead.
         self._calls = Calls()
         self._fenced_calls = Calls()
+        self._is_waiting = False  # whether a notification was posted since the loop last delivered one
+        self._warned: set[str] = set()
+
+    def why_undeliverable(self, started: str = "node", blocking: str = "BlockingNode") -> str | None:
+        """Return why no callback can run now, or None if their loop is running."""
+        loop = self.loop
+        if loop is None or loop.is_running():
+            return None
+        return (
+            f"the event loop that runs the callbacks is {'closed' if loop.is_closed() else 'idle'}; keep the loop that "
+            f"started the {started} running (with pytest-asyncio, give the fixture and its tests the same "
+            f"loop_scope), or use {blocking}"
+        )
+
+    def warn_if_undelivered(self) -> None:
+        """Log it once if a notification waits for a loop that is not running. Call this periodically."""
+        why = self.why_undeliverable() if self._is_waiting else None
+        if why is not None and why not in self._warned:
+            self._warned.add(why)
+            log.warning("A callback cannot be delivered, because %s.", why)
 
     def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Notify the application that this node may no longer act for these (session id, epoch) pairs."""
@@ -92,12 +116,14 @@ class Dispatcher:
         """Call every callback once for each argument tuple in `news`."""
 
         def deliver(is_async: bool) -> None:
+            self._is_waiting = False
             chosen = [callback for callback in callbacks if self._makes_task(callback) == is_async]
             for arguments in news():
                 for callback in chosen:
                     self._begin(_session_of(*arguments), partial(calls.call, callback, *arguments))
 
         for is_async in sorted({self._makes_task(callback) for callback in callbacks}):
+            self._is_waiting = True
             self._post(partial(deliver, is_async), makes_task=is_async)
 
     def _makes_task(self, callback: Callable[..., object]) -> bool:
@@ -119,12 +145,23 @@ class Dispatcher:
         """Run the `on_release` callbacks, as `run_release` does. With None there is nothing to release."""
         await self.run_release([] if session is None else list(self.on_release), session)
 
-    async def run_release(self, callbacks: Sequence[Callable[[Any], object]], argument: object) -> object:
+    async def run_release(
+        self, callbacks: Sequence[Callable[[Any], object]], argument: object, *, is_repeat: bool = False
+    ) -> object:
         """Run release callbacks to completion, after all pending callbacks. Returns the result of the last one.
 
-        Raises what a callback raises, or TimeoutError after RELEASE_MAX_S.
+        Raises what a callback raises, TimeoutError after RELEASE_MAX_S, or LoopNotRunningError. A repeat of a failed
+        release lets all other blocking callbacks go first.
         """
-        done = self._begin_release(partial(_call_in_order, callbacks, argument), _session_of(argument))
+        done = self._begin_release(partial(_call_in_order, callbacks, argument), _session_of(argument), is_repeat)
+        try:
+            return await self._result_of(done)
+        except TimeoutError:
+            if (why := self.why_undeliverable()) is not None:
+                raise LoopNotRunningError(why) from None
+            raise
+
+    async def _result_of(self, done: ThreadFuture[object]) -> object:
         async with asyncio.timeout(RELEASE_MAX_S):
             try:
                 return await asyncio.wrap_future(done)
@@ -136,12 +173,12 @@ class Dispatcher:
             except (SystemExit, KeyboardInterrupt) as problem:  # These would stop the node's loop.
                 raise RuntimeError(f"the callback raised {problem!r}") from None
 
-    def _begin_release(self, work: Work, session_id: str | None) -> ThreadFuture[object]:
+    def _begin_release(self, work: Work, session_id: str | None, is_repeat: bool) -> ThreadFuture[object]:
         """Raises RuntimeError if the application's loop is closed, because its data path's state is then unknown."""
         assert self.loop is not None
         if self.threads is not None:
             done: ThreadFuture[object] = ThreadFuture()
-            if not self.post(partial(self.threads.run, session_id, work, done)):
+            if not self.post(partial(self.threads.run, session_id, work, done, is_repeat=is_repeat)):
                 raise RuntimeError("the node has stopped")
             return done
         coroutine = work()
@@ -149,7 +186,7 @@ class Dispatcher:
             return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
         except RuntimeError:
             coroutine.close()
-            raise
+            raise LoopNotRunningError(self.why_undeliverable()) from None
 
     def committed_late(self, op_id: OpId, session: Session, decide: Callable[[bool], None]) -> None:
         """Ask the application whether it still wants a session that was bound too late.

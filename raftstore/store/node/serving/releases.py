@@ -248,6 +248,8 @@ class Releases:
             why = f"on_release did not finish within {dispatch.RELEASE_MAX_S:g} s"
         elif isinstance(problem, LastValueNotSavedError):
             why = str(problem)
+        elif isinstance(problem, dispatch.LoopNotRunningError):
+            why = f"on_release cannot run: {problem}"
         elif not self._server.logs_own_failures():
             raised = problem
         if not (isinstance(problem, LastValueNotSavedError) and node.core.is_stopping):  # The stop logs that loss.

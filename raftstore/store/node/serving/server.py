@@ -15,7 +15,7 @@ from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.serving.dispatch import Dispatcher
-from raftstore.store.ownership import SessionRecord, to_session
+from raftstore.store.ownership import to_session
 from raftstore.types import Session, SessionState
 
 Kind = Literal["callbacks", "host", "workers", "gateway"]
@@ -93,18 +93,19 @@ class Server:
         return False
 
     def follows_gaps(self) -> bool:
-        """Return whether the node must go through its sessions after a gap in its lease."""
+        """Return whether `on_assigned` gets the sessions that are still here after a gap in the lease."""
         return False
 
-    def takes_back(self) -> bool:
-        """Return whether the program serves a session again after such a gap. Otherwise its client must reconnect."""
+    def takes_arrivals(self) -> bool:
+        """Return whether a host or a worker has `on_arrival`. Any thread may call this."""
         return False
 
-    def offer_again(self, record: SessionRecord) -> None:
-        """Offer a session that an earlier `accept` may have failed to bring to the program."""
+    def is_hosts(self, session_id: str) -> bool:
+        """Return whether the host's review decides about the session's binding, instead of the low-level callbacks."""
+        return False
 
-    def offer_all(self) -> None:
-        """Offer the sessions that were waiting here before this process started."""
+    def look_at_all(self) -> None:
+        """Tell the host that sessions may have changed unnoticed: before a start, or during a gap in the lease."""
 
 
 class CallbackServer(Server):
@@ -132,7 +133,7 @@ class CallbackServer(Server):
     def resumes_every_arrival(self) -> bool:
         return bool(self._dispatcher.on_assigned)
 
-    follows_gaps = takes_back = resumes_every_arrival
+    follows_gaps = resumes_every_arrival
 
 
 class RebindingServer(CallbackServer):
@@ -143,8 +144,6 @@ class RebindingServer(CallbackServer):
 
     def follows_gaps(self) -> bool:
         return False
-
-    takes_back = follows_gaps
 
 
 class Servers(Server):
@@ -170,8 +169,9 @@ class Servers(Server):
 
     def assigned(self, session: Session, *, taken_over: bool = False) -> None:
         """Tell the program that a session is waiting here, unless it has no interest in one that lost its binding."""
-        if taken_over or session.state is not SessionState.RECOVERING or self.accepts_unbound():
-            self.accept([session])
+        if taken_over or session.state is not SessionState.RECOVERING or self._callbacks.accepts_unbound():
+            self._callbacks.accept([session])
+        self.handles.accept([session])
 
     def needs_release(self) -> bool:
         return self._callbacks.needs_release() or self.handles.needs_release()
@@ -205,23 +205,17 @@ class Servers(Server):
         self._callbacks.accept(sessions)
         self.handles.accept(sessions)
 
-    def accepts_unbound(self) -> bool:
-        return self._callbacks.accepts_unbound() or self.handles.accepts_unbound()
-
     def resumes_every_arrival(self) -> bool:
         return self._callbacks.resumes_every_arrival()
 
     def follows_gaps(self) -> bool:
-        return self._callbacks.follows_gaps() or self.handles.follows_gaps()
+        return self._callbacks.follows_gaps()
 
-    def takes_back(self) -> bool:
-        return self._callbacks.takes_back() or self.handles.takes_back()
+    def is_hosts(self, session_id: str) -> bool:
+        return self.handles.is_hosts(session_id)
 
-    def offer_again(self, record: SessionRecord) -> None:
-        self.handles.offer_again(record)
-
-    def offer_all(self) -> None:
-        self.handles.offer_all()
+    def look_at_all(self) -> None:
+        self.handles.look_at_all()
 
 
 def _conflict(current: Kind, new: Kind) -> str | None:

@@ -14,6 +14,7 @@ from raftstore.store.node.environment import Environment
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.intake.freezes import Freezes
 from raftstore.store.node.intake.holds import TAKES, why_held
+from raftstore.store.node.intake.races import Races
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.session_turns import SessionTurns
 from raftstore.store.node.intake.upkeep import why_not_taken
@@ -55,6 +56,7 @@ class ServingNode(Admission):
         self.comeback = Comeback(self, self.server, self.assigned)
         self.turns = SessionTurns()
         self.freezes = Freezes(node_id)
+        self.races = Races(node_id, clock)
 
     def submit(self, ticket: Ticket) -> None:
         """Propose a caller's operation, unless it would break a promise or take a client that is still being served.
@@ -127,6 +129,8 @@ class ServingNode(Admission):
         """Ask the application what to do with a session that was bound after its caller had given up."""
         op_id = self.op_id(seq)
         self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
+        if self.server.is_hosts(record.session_id):
+            return
         self.comeback.note_late(record)
 
         def decide(confirmed: bool) -> None:
@@ -152,6 +156,8 @@ class ServingNode(Admission):
             if self.core.owned.strike(record.session_id, LATE_COMMIT):
                 # Other callers may know that it was owned: they bound or renewed it since, or `attach` found it here.
                 self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
+            if not ticket.request.is_callers:  # A host's call has the session's turn, so its binding is the newest.
+                self.core.replica.on_binding(ticket.request, record, False)
             self.committed_late(ticket.seq, record)
 
     def _decide_late(self, record: SessionRecord, confirmed: bool) -> None:

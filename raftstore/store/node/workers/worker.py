@@ -254,17 +254,14 @@ class RemoteWorker(HandleHolder):
         """Record that the worker no longer serves a handle. It may report this without being asked."""
         entry = self._entry_of(self._handles.pop(handle.number))
         handle.is_released = True
-        was_live = self._end_here(entry)
+        self._end_here(entry)
         _answer(handle, None)
         self.bindings.unreleased.confirm(entry, handle.last_value_sent, event)
-        if was_live:
-            self.bindings.arrivals.orphan(entry)
 
     def fail_release(self, handle: RemoteHandle, problem: str) -> None:
         """Fail the call that waits for this release. The next one asks the worker again."""
         entry = self._entry_of(handle)
-        if self._end_here(entry):
-            self.bindings.arrivals.orphan(entry)
+        self._end_here(entry)
         self.bindings.unreleased.note_veto(entry)
         self._tell(handle)
         handle.is_asked = False
@@ -272,9 +269,10 @@ class RemoteWorker(HandleHolder):
             self._runtime.releases.note_problem(handle.session_id, ReleaseFailedError(problem))
         _answer(handle, problem)
 
-    def _end_here(self, entry: HandleEntry) -> bool:
-        """End the node's copy of a handle. Returns whether it was live."""
-        return entry.state is State.LIVE and self.bindings.end(entry.session_id, WORKER_LOST)
+    def _end_here(self, entry: HandleEntry) -> None:
+        """End the node's copy of a handle."""
+        if entry.state is State.LIVE:
+            self.bindings.end(entry.session_id, WORKER_LOST)
 
     def forget(self, handle: BaseHandle) -> None:
         number = cast("RemoteHandle", handle).number
@@ -330,13 +328,11 @@ class RemoteWorker(HandleHolder):
         if handle.number not in self._handles:
             return
         entry = self._entry_of(handle)
-        was_live = self._end_here(entry)
+        self._end_here(entry)
         self._ask_once(handle)
         if self._is_connected:  # It may wake up, and still send a last value.
             self._lost[handle.number] = entry
         self.confirm_release(handle, Event.DEADLINE_PASSED)
-        if was_live:
-            self.bindings.arrivals.orphan(entry)
 
     async def wait_stopped(self) -> None:
         """Wait until the worker can no longer serve any handle.

@@ -240,7 +240,7 @@ async def test_a_last_value_waits_until_a_late_binding_is_detached():
             request = runtime.requests.make(ops.reattach, ("alice", 1, address()), PATIENCE_MS)
             record = await runtime.bindings.writes.commit(request)
             runtime.owned.strike("alice")
-            runtime.comeback.note_late(record)
+            runtime.bindings.note_binding(request, record, False)
             asyncio.get_running_loop().call_later(0.3, runtime.core.replica.detach, record)
 
         await server.login(value=b"quota")
@@ -351,7 +351,8 @@ async def test_on_release_is_called_for_a_lost_lease_too(is_worker):
 @pytest.mark.slow
 @both_hosts
 async def test_keep_alive_renews_only_while_the_handle_is_live(is_worker):
-    async with servers(1, ttl_ms=3_000, keep_alive=True, is_worker=is_worker) as (server,):
+    settings = {"sessions": {"reattach_window_ms": 1_000}}
+    async with servers(1, settings=settings, ttl_ms=3_000, keep_alive=True, is_worker=is_worker) as (server,):
         handle = await server.login()
         first_end_ms = handle.session.expires_at_ms
         await until(lambda: server.node._runtime.machine.clock_ms > first_end_ms)

@@ -7,10 +7,12 @@ import pytest
 
 from raftstore import InvalidArgument, SessionState, WorkerHost
 from raftstore.client.worker.held import HeldHandles
+from raftstore.protocol import ops
 from raftstore.store.node.host.handles import REPLACED
 from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import bare
+from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import (
     SHORT_DEADLINE,
     SHORT_LEASE,
@@ -56,17 +58,16 @@ async def test_a_detach_that_loses_its_race_with_the_last_value_is_repeated():
 
     async with servers(1, on_release=on_release) as (server,):
         await server.login(value=b"first")
-        runtime = server.node._runtime
-        replica = runtime.core.replica
-        replica.detach_again = lambda: None
-        server.node._call(lambda _: lose_all(server))
-        await until(lambda: bool(replica.late))
-        server.node._call(lambda _: runtime.owned.begin_giving_up("alice"))  # The detach is in flight.
-        may_release.set()
-        await has_value(server, b"last")
-        await until(lambda: not runtime.bindings.unreleased.must_release("alice"))
-        server.node._call(lambda _: runtime.owned.end_giving_up("alice"))  # It is rejected, and due for a retry.
-        del replica.detach_again
+        with held(server, ops.detach) as detaches:
+            server.node._call(lambda _: lose_all(server))
+            await detaches.wait()
+            turns = server.node._runtime.turns
+            server.node._call(lambda _: turns.give_back("alice"))  # as after a detach of unknown outcome
+            may_release.set()
+            await has_value(server, b"last")
+            await until(lambda: turns.take_if_free("alice"))
+            await detaches.let_through()
+            assert (await server.node.get("alice")).state is SessionState.ATTACHED
         await is_in_state(server, SessionState.RECOVERING)
 
 
@@ -210,10 +211,9 @@ async def test_an_empty_problem_is_a_veto_and_the_log_says_to_omit_it(caplog):
 async def test_sessions_that_found_no_worker_after_a_stall_are_offered_to_the_next(is_detached):
     async with servers(1, is_worker=True) as (server,):
         await server.login()
-        replica = server.node._runtime.core.replica
         server.node._call(lambda _: lose_all(server))
         await (is_in_state(server, SessionState.RECOVERING) if is_detached else asyncio.sleep(0))
         late = Server(server.node, is_worker=True, reaches_clients=True)
         async with late.host:
             await late.arrival()
-            await until(lambda: not replica.late and any(late.arrived))
+            await until(lambda: not late.node._runtime.bindings.review._notes and any(late.arrived))

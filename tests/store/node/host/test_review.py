@@ -22,12 +22,13 @@ def steps_if(**given):
 def test_the_rules_keep_their_promises_for_all_facts():
     assert steps_if(is_busy=True) == {Step.WAIT}
     assert Step.WAIT not in steps_if(is_busy=False)
-    assert steps_if(is_owned=True, is_hosts=False) == {Step.WAIT, Step.FORGET}
-    assert Step.FORGET not in steps_if(is_attached=True, is_hosts=True) | steps_if(is_attached=True, is_owned=False)
-    assert steps_if(is_unwanted=True) == {Step.WAIT, Step.FORGET, Step.DETACH}
+    assert steps_if(is_callers=True) == {Step.WAIT, Step.FORGET}
+    assert Step.FORGET not in steps_if(is_attached=True, is_callers=False)
+    assert steps_if(is_closed=True) == {Step.WAIT, Step.FORGET, Step.DETACH}
     assert steps_if(is_attached=False) == {Step.WAIT, Step.FORGET, Step.OFFER}
-    assert Step.OFFER not in steps_if(is_awaited=False)
-    assert Step.DETACH not in steps_if(is_unwanted=False, is_unreleased=True)
+    assert not {Step.OFFER, Step.RESTORE} & steps_if(is_awaited=False)
+    assert Step.OFFER not in steps_if(is_attached=True, is_owned=False)
+    assert Step.DETACH not in steps_if(is_closed=False, is_owned=True, is_unreleased=True)
 
 
 async def until_nothing_is_left(server):

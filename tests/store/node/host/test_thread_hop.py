@@ -67,7 +67,6 @@ async def test_a_caller_gets_its_handle_before_a_callback_reports_its_end(callba
                 lose_all(server)
             else:
                 bindings.end("alice", "REPLACED")
-                bindings.arrivals.offer("alice")
 
         if callback == "on_fenced":
             server.node.on_fenced(note)

@@ -1,0 +1,46 @@
+"""Tells the bindings of low-level callers from those of the host, which are all others."""
+
+from __future__ import annotations
+
+from raftstore.store.node.host.notes import Notes
+from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.intake.session_lists import living
+from raftstore.store.ownership import ATTACHED
+
+
+class Origins:
+    """Only the node's event loop uses it.
+
+    It notes only the rare kind of binding. With a host those are the callers'. Before that they are the takeovers,
+    which a host or a worker that comes later must get.
+    """
+
+    def __init__(self, runtime: Admission) -> None:
+        self._runtime = runtime
+        self.has_host = False
+        self.notes: Notes[None] = Notes(self._is_still_bound)
+
+    def begin_with_host(self) -> None:
+        """Leave the bindings so far to their callers, except for the takeovers."""
+        if self.has_host:
+            return
+        self.has_host = True
+        taken_over, self.notes = self.notes, Notes(self._is_still_bound)
+        for session_id, _ in self._runtime.owned.held() if self._runtime.is_open else ():
+            if session_id not in taken_over:
+                self.notes.put(session_id, None)
+
+    def note(self, session_id: str, *, is_callers: bool) -> None:
+        """Record a binding that this process has just committed."""
+        if is_callers == self.has_host:
+            self.notes.put(session_id, None)
+        else:
+            self.notes.remove(session_id)
+
+    def is_callers(self, session_id: str) -> bool:
+        """Return whether the host must leave the session's binding alone."""
+        return not self.has_host or session_id in self.notes
+
+    def _is_still_bound(self, session_id: str, _: None) -> bool:
+        record = living(self._runtime, session_id, self._runtime.node_id)
+        return record is not None and record.state == ATTACHED
