@@ -34,7 +34,7 @@ TIME_WIDTH = len("2026-12-17T03:12:00.000Z")  # for lines without a time
 
 @click.group(commands=[owner, head, verify])
 def audit() -> None:
-    """Read or verify the audit trail, which records every ownership change and every refusal."""
+    """Read or verify the audit trail, which records every ownership change, and each one that was refused."""
 
 
 @audit.command()

@@ -381,7 +381,7 @@ class SharedDemo(Demo):
         """Compare the audit files of all nodes, as an operator would."""
         self.title("All nodes have written the same audit trail")
         result = (await self.operate("audit", "verify")).splitlines()[-1]
-        promise = "Every change and every refusal has one audit event, which is the same on all nodes."
+        promise = "Every change, and every one that the cluster refused, has the same audit event on all nodes."
         self.note(promise, "agree on all events" in result, result)
 
 

@@ -8,7 +8,7 @@ from functools import partial
 
 from raftstore.config import ClusterConfig
 from raftstore.store.core.lease import GIVEN_UP, LOOP_STALLED
-from raftstore.store.core.proposals import Ticket
+from raftstore.store.core.proposals import Answer, Ticket
 from raftstore.store.core.replica import LATE_COMMIT
 from raftstore.store.node.environment import Environment
 from raftstore.store.node.intake.admission import Admission
@@ -30,6 +30,7 @@ from raftstore.store.ownership.records import FROZEN
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.system.clock import Clock
 from raftstore.system.wording import counted
+from raftstore.types import Reason
 
 # Any other loss is a requested move, end or stop, or a node failure, which is logged separately.
 _UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
@@ -151,6 +152,8 @@ class ServingNode(Admission):
             self.fenced([(session_id, ticket.epoch)], GIVEN_UP)
         if ticket.answer is None:
             self.core.proposals.give_up(ticket.seq)
+            if ticket.seq and not ticket.proposed:  # It will never be sent, and a release may be waiting for it.
+                ticket.answered(Answer(True, Reason.REQUEST_EXPIRED))
         elif ticket.request.binds and ticket.answer.decided and ticket.answer.reason is None:
             record = ticket.answer.record
             if self.core.owned.strike(record.session_id, LATE_COMMIT):

@@ -45,6 +45,21 @@ class HeldCommits:
         ticket = self.tickets[-1]
         self._node._call(lambda _: ticket.answered(Answer(False, Reason.DEADLINE_PASSED)))
 
+    async def commit_late(self):
+        """Tell the caller that the outcome is unknown, and commit the operation afterwards."""
+        await self.time_out()
+        ticket = self.tickets.pop()
+
+        def submit(runtime):
+            settle = runtime.core.replica._take_effect
+            runtime.core.replica._take_effect = lambda one, answer, waits, now_ns: settle(
+                one, answer, waits and one is not ticket, now_ns
+            )
+            ticket.deliver = None
+            self._submit(ticket)
+
+        self._node._call(submit)
+
 
 @contextmanager
 def held(server, *kinds):

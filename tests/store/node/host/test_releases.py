@@ -60,12 +60,9 @@ async def test_a_detach_that_loses_its_race_with_the_last_value_is_repeated():
         await server.login(value=b"first")
         with held(server, ops.detach) as detaches:
             server.node._call(lambda _: lose_all(server))
-            await detaches.wait()
-            turns = server.node._runtime.turns
-            server.node._call(lambda _: turns.give_back("alice"))  # as after a detach of unknown outcome
+            await detaches.time_out()
             may_release.set()
             await has_value(server, b"last")
-            await until(lambda: turns.take_if_free("alice"))
             await detaches.let_through()
             assert (await server.node.get("alice")).state is SessionState.ATTACHED
         await is_in_state(server, SessionState.RECOVERING)

@@ -1,17 +1,32 @@
 """The review gets each attached session of a host a handle or detaches it, and leaves all others alone."""
 
 import asyncio
+from contextlib import contextmanager
 from itertools import product
 
 import pytest
 
-from raftstore import OutcomeUnknown, SessionState
+from raftstore import OutcomeUnknown, Reason, SessionState, local_cluster
+from raftstore.protocol import ops
+from raftstore.store.core.proposals import Answer
 from raftstore.store.node.host.review import REVIEW_BACK_OFF_MS, Facts, Step, next_step
 from raftstore.testing.waiting import until
-from tests.store.node.host.rig import address, both_hosts, is_in_state, servers
+from tests.store.node.host.held_commits import held
+from tests.store.node.host.rig import (
+    PATIENCE_MS,
+    SHORT_LEASE,
+    Server,
+    address,
+    both_hosts,
+    cut_off,
+    is_in_state,
+    lose_all,
+    servers,
+)
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
+AUTO = {"takeover": "auto", "timing": SHORT_LEASE}
 ALL_FACTS = [Facts(*values) for values in product((False, True), repeat=len(Facts._fields))]
 
 
@@ -97,3 +112,98 @@ async def test_a_failed_reconnect_offers_the_session_without_waiting_for_the_rev
         with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
             await server.reconnect(counter=1)
         assert (await server.arrival()).binding == first.binding
+
+
+@both_hosts
+async def test_a_session_that_is_taken_over_without_a_taker_is_detached(is_worker):
+    async with servers(settings=AUTO, is_worker=is_worker) as (lost, other, _):
+        await lost.login()
+        async with cut_off(lost, other):
+            await is_in_state(other, SessionState.RECOVERING)
+            assert (await other.node.get("alice")).owner != lost.id
+
+
+async def test_on_assigned_claims_the_sessions_that_are_taken_over():
+    async with servers(settings=AUTO) as (lost, *others):
+        heirs = []
+        for other in others:
+            other.node.on_assigned(lambda _, other=other: heirs.append(other))
+        await lost.login()
+        async with cut_off(lost, others[0]):
+            await until(lambda: heirs)
+            await until_nothing_is_left(heirs[0])
+            assert heirs[0].node.owns("alice")
+
+
+async def test_a_host_that_comes_late_gets_the_takeovers_but_no_low_level_binding():
+    async with local_cluster(3, **AUTO) as nodes:
+        lost, *others = sorted(nodes.values(), key=lambda node: node.status()["role"] == "leader")
+        await lost.create("alice", binding=address())
+        for node in others:
+            await node.create(node.node_id, binding=address())
+        lost.isolate(set(nodes))
+        await until(lambda: any(node.owns("alice") for node in others))
+        late = [Server(node, reaches_clients=True) for node in others]
+        await until(lambda: any(server.arrived for server in late))
+        for server in late:
+            await until_nothing_is_left(server)
+        assert [handle.session_id for server in late for handle in server.arrived] == ["alice"]
+        assert all(node.owns(node.node_id) for node in others)
+
+
+async def test_a_low_level_binding_stays_its_callers_after_a_gap_in_the_lease():
+    async with servers(1, reaches_clients=True) as (server,):
+        bob = await server.node.create("bob", binding=address())
+        await server.login()
+        server.node._call(lambda _: lose_all(server))
+        await server.arrival()
+        await until_nothing_is_left(server)
+        assert [handle.session_id for handle in server.arrived] == ["alice"] and await server.node.get("bob") == bob
+
+
+async def test_a_closed_session_stays_closed_although_a_save_commits_afterwards():
+    async with servers(1, reaches_clients=True) as (server,):
+        handle = await server.login()
+        with held(server, ops.set_value) as saves:
+            save = asyncio.create_task(handle.save(b"quota", timeout_ms=PATIENCE_MS))
+            await saves.wait()
+            with without_detaches(server):
+                await handle.close()
+                await saves.let_through()
+                server.node._call(lambda _: lose_all(server))
+                await asyncio.sleep(1)
+        await save
+        await is_in_state(server, SessionState.RECOVERING)
+        assert not server.arrived
+
+
+@contextmanager
+def without_detaches(server):
+    """No detach gets through during the block."""
+    core = server.node._runtime.core
+    submit, refusal = core.submit, Answer(True, Reason.OVERLOADED)
+    core.submit = lambda ticket: ticket.answered(refusal) if ticket.request.op is ops.detach else submit(ticket)
+    yield
+    del core.submit
+
+
+@both_hosts
+async def test_a_late_commit_of_a_take_up_is_offered_again(is_worker):
+    async with servers(reaches_clients=True, is_worker=is_worker) as (owner, target, _):
+        handle = await owner.login()
+        with held(target, ops.resume) as resumes:
+            await owner.node.migrate("alice", to=target.id, expected_version=handle.session.state_version)
+            await resumes.commit_late()
+            assert (await target.arrival()).binding == handle.binding
+
+
+async def test_a_late_commit_of_a_login_is_detached():
+    async with servers(1, reaches_clients=True) as (server,):
+        with held(server, ops.create) as logins:
+            login = asyncio.create_task(server.login())
+            await logins.commit_late()
+        with pytest.raises(OutcomeUnknown):
+            await login
+        await until(lambda: "alice" in server.node._runtime.machine.sessions)
+        await is_in_state(server, SessionState.RECOVERING)
+        assert (await server.node.get("alice")).reason == "LATE_COMMIT" and not server.arrived

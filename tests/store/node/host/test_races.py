@@ -1,0 +1,197 @@
+"""Of two nodes that race to reconnect a session, one wins. Nothing else makes a reconnect lose."""
+
+import asyncio
+from contextlib import contextmanager
+
+import pytest
+
+from raftstore import OutcomeUnknown, Reason, Rejected, SessionState
+from raftstore.protocol import ops
+from raftstore.store.node.host.binders import Reconnect
+from raftstore.store.node.intake import races
+from raftstore.testing.waiting import until
+from tests.store.node.host.held_commits import held
+from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, is_in_state, servers
+
+pytestmark = pytest.mark.usefixtures("without_tls")
+
+PROOFS = {
+    "tokens": ({"token": b"first"}, {"token": b"second"}),
+    "counters": ({"counter": 1}, {"counter": 2}),
+    "a token, then a counter": ({"token": b"first"}, {"counter": 2}),
+    "a counter, then a token": ({"counter": 1}, {"token": b"second"}),
+}
+all_proofs = pytest.mark.parametrize("proofs", PROOFS.values(), ids=PROOFS)
+
+
+@pytest.fixture
+def waiting_after_read(monkeypatch):
+    """Each reconnect waits after its first read, until its node is no longer in `nodes`."""
+    first_read = Reconnect._first_read
+
+    class Waiting:
+        nodes = frozenset()
+        readers = ()
+
+        async def have_read(self, *servers):
+            await until(lambda: all(server.id in self.readers for server in servers))
+
+    async def read_and_wait(self):
+        await first_read(self)
+        waiting.readers += (self._node.node_id,)
+        await until(lambda: self._node.node_id not in waiting.nodes)
+
+    waiting = Waiting()
+    monkeypatch.setattr(Reconnect, "_first_read", read_and_wait)
+    return waiting
+
+
+@contextmanager
+def slow_requests(server):
+    """The server's requests for a hand-over are sent at the end of the block."""
+    exchange, requests = server.node._runtime.core.exchange, []
+    exchange.ask_hand_over = lambda *arguments: requests.append(arguments)
+    yield requests
+    del exchange.ask_hand_over
+    for arguments in requests:
+        server.node._call(lambda runtime, its=arguments: runtime.core.speak_soon(lambda: exchange.ask_hand_over(*its)))
+
+
+async def race(waiting, rivals, proofs):
+    """Return the winner's handle, and the loser's error."""
+    waiting.nodes = {rival.id for rival in rivals}
+    calls = [asyncio.create_task(rival.reconnect(**proof)) for rival, proof in zip(rivals, proofs, strict=True)]
+    await waiting.have_read(*rivals)
+    waiting.nodes = frozenset()
+    handle, error = sorted(await asyncio.gather(*calls, return_exceptions=True), key=lambda x: isinstance(x, Exception))
+    assert isinstance(error, Rejected | OutcomeUnknown) and error.reason is Reason.OWNERSHIP_CONFLICT
+    assert handle.is_live
+    return handle, error
+
+
+@both_hosts
+@all_proofs
+@pytest.mark.parametrize("has_owner", [False, True], ids=["two others", "with the owner"])
+async def test_exactly_one_node_wins(waiting_after_read, is_worker, proofs, has_owner):
+    async with servers(is_worker=is_worker) as (first, second, third):
+        await (first if has_owner else third).login()
+        handle, error = await race(waiting_after_read, (first, second), proofs)
+        assert isinstance(error, Rejected) and error.owner == handle.session.owner
+
+
+@all_proofs
+async def test_exactly_one_node_takes_over_from_a_dead_owner(waiting_after_read, proofs):
+    async with servers(settings={"timing": SHORT_LEASE}) as (owner, first, second):
+        await owner.login()
+        async with cut_off(owner, first):
+            await until(lambda: second.node._runtime.takeovers.is_gone(owner.id))
+            await race(waiting_after_read, (first, second), proofs)
+
+
+@all_proofs
+async def test_a_request_that_reaches_the_owner_after_its_binding_loses(proofs):
+    async with servers() as (winner, loser, _):
+        await winner.login()
+        with slow_requests(loser) as requests:
+            call = asyncio.create_task(loser.reconnect(**proofs[1]))
+            await until(lambda: requests)
+            handle = await winner.reconnect(**proofs[0])
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+            await call
+        assert handle.is_live
+        assert await loser.reconnect(**proofs[1]), "the loser's proof was spent"
+
+
+async def test_a_counter_shows_the_loser_however_late_its_request_is(monkeypatch):
+    monkeypatch.setattr(races, "RACE_WINDOW_MS", 1)
+    async with servers() as (winner, loser, _):
+        await winner.login()
+        with slow_requests(loser) as requests:
+            call = asyncio.create_task(loser.reconnect(counter=9))
+            await until(lambda: requests)
+            handle = await winner.reconnect(counter=1)
+            await asyncio.sleep(0.1)
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+            await call
+        assert handle.is_live
+
+
+@all_proofs
+async def test_a_client_that_loses_to_its_own_earlier_request_needs_one_more(waiting_after_read, proofs):
+    async with servers() as (earlier, later, owner):
+        await owner.login()
+        waiting_after_read.nodes = {later.id}
+        retry = asyncio.create_task(later.reconnect(**proofs[1]))
+        await waiting_after_read.have_read(later)
+        abandoned = await earlier.reconnect(**proofs[0])
+        await later.host.get("alice")
+        waiting_after_read.nodes = frozenset()
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+            await retry
+        assert await later.reconnect(counter=3) and not abandoned
+
+
+@all_proofs
+async def test_a_call_that_begins_after_the_binding_is_a_move_even_with_an_old_session(proofs):
+    async with servers() as (first, second, owner):
+        old = (await owner.login()).session
+        handles = [
+            await server.host.reconnect(old, binding=address(), timeout_ms=PATIENCE_MS, **proof)
+            for server, proof in zip((first, second), proofs, strict=True)
+        ]
+        assert [handle.is_live for handle in handles] == [False, True]
+
+
+@all_proofs
+async def test_two_requests_at_one_node_take_turns(waiting_after_read, proofs):
+    async with servers() as (server, owner, _):
+        await owner.login()
+        with held(server, ops.reconnect) as bindings:
+            first = asyncio.create_task(server.reconnect(**proofs[0]))
+            await bindings.wait()
+            second = asyncio.create_task(server.reconnect(**proofs[1]))
+            await until(lambda: len(waiting_after_read.readers) == 2)
+        assert (await second).is_live and (await first).reason == "REPLACED"
+
+
+@pytest.mark.parametrize("proof", PROOFS["a token, then a counter"], ids=["token", "counter"])
+@pytest.mark.parametrize("change", ["save", "renewal", "migration", "drain", "takeover"])
+async def test_no_other_change_during_a_call_is_a_conflict(waiting_after_read, change, proof):
+    async with servers(settings={"timing": SHORT_LEASE}, reaches_clients=True) as (owner, caller, third):
+        handle = await owner.login()
+        version = handle.session.state_version
+        waiting_after_read.nodes = {caller.id}
+        call = asyncio.create_task(caller.reconnect(**proof))
+        await waiting_after_read.have_read(caller)
+        match change:
+            case "save":
+                await handle.save(b"quota")
+            case "renewal":
+                await owner.node.renew("alice", expected_version=version)
+            case "migration":
+                await owner.node.migrate("alice", to=third.id, expected_version=version)
+                await third.arrival()
+            case "drain":
+                await owner.node.drain()
+            case "takeover":
+                async with cut_off(owner, third):
+                    await third.node.failover_all(owner.id)
+        await caller.host.get("alice")
+        waiting_after_read.nodes = frozenset()
+        assert (await call).is_live
+
+
+@all_proofs
+async def test_a_winner_that_fails_before_it_binds_does_not_lock_the_client_out(proofs):
+    async with servers() as (winner, other, owner):
+        await owner.login()
+        with held(winner, ops.resume, ops.reconnect) as steps:
+            call = asyncio.create_task(winner.reconnect(**proofs[0]))
+            await steps.wait()
+            await is_in_state(other, SessionState.FROZEN)
+            rival = asyncio.create_task(other.reconnect(**proofs[1]))
+            await steps.refuse()
+            await steps.refuse()
+        with pytest.raises(OutcomeUnknown):
+            await call
+        assert (await rival).is_live
