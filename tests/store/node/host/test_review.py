@@ -161,7 +161,8 @@ async def test_a_low_level_binding_stays_its_callers_after_a_gap_in_the_lease():
         assert [handle.session_id for handle in server.arrived] == ["alice"] and await server.node.get("bob") == bob
 
 
-async def test_a_closed_session_stays_closed_although_a_save_commits_afterwards():
+async def test_a_closed_session_stays_closed_although_a_save_commits_afterwards(monkeypatch):
+    monkeypatch.setattr("raftstore.store.node.host.review.REVIEW_INTERVAL_S", 20)  # The gap comes before a round.
     async with servers(1, reaches_clients=True) as (server,):
         handle = await server.login()
         with held(server, ops.set_value) as saves:
