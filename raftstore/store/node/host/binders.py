@@ -432,13 +432,17 @@ class Reconnect(Binder):
         if self._rivals is None:
             self._rivals = self._runtime.races.watch(self._session_id)
             self._rivals_before = self._rivals.reconnects
-        elif self._rivals.reconnects != self._rivals_before:
+        elif self._rivals.reconnects != self._rivals_before and not self._has_moved_here(record):
             raise _lost_race(to_session(swept))
         if self._nonce is not None:
             self._fetch.name_counter(record.nonce + 1)
         if self._expected_value not in (None, record.value or b""):
             detail = "the session's value is not the one that you verified; get the session, and verify it again"
             raise Rejected(Reason.VERSION_MISMATCH, to_session(swept), detail=detail)
+
+    def _has_moved_here(self, record: SessionRecord) -> bool:
+        """Return whether this call has taken the session from its rival. Refusing now would leave the client nothing."""
+        return record.owner == self._node.node_id and self._may_have_begun()
 
     def _refusal_of_proof(self, stale: Reason, record: SessionRecord) -> Rejected:
         session = to_session(record)

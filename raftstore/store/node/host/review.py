@@ -41,6 +41,9 @@ from raftstore.store.ownership.transitions import standing
 REVIEW_INTERVAL_S = 0.25  # how often a host's node looks at its sessions that have no handle
 REVIEW_BACK_OFF_MS = 5_000  # how long it leaves a session alone after a veto or a refusal, unless something changes
 REVIEW_BACK_OFF_MAX_MS = 60_000  # That time doubles with each further veto, up to this.
+# How long a session that was taken over stays attached without a handle, at most a quarter of the reattach window.
+# Most clients reconnect meanwhile, and detaching their sessions first would only slow them down.
+TAKEOVER_GRACE_MS = 10_000
 
 # A session this close to its end gets no handle. The local clock may end its TTL a moment before the cluster's does.
 _LAST_MOMENT_MS = 250
@@ -73,6 +76,7 @@ class Facts(NamedTuple):
     is_closed: bool  # The program has closed its binding, has given up waiting for it, or has an open logout.
     is_awaited: bool  # Its client may still be there, and a holder takes arrivals.
     is_unreleased: bool
+    is_just_taken_over: bool
 
 
 def next_step(facts: Facts) -> Step:
@@ -87,6 +91,8 @@ def next_step(facts: Facts) -> Step:
         return Step.RESTORE if facts.is_attached and not facts.is_owned else Step.OFFER
     if not facts.is_attached:
         return Step.FORGET
+    if facts.is_just_taken_over:
+        return Step.WAIT
     return Step.RELEASE if facts.is_owned and facts.is_unreleased else Step.DETACH
 
 
@@ -95,6 +101,7 @@ class _Note:
     """What the session itself does not show. A new binding starts with a new note."""
 
     was_kept_alive: bool = False  # If so, it must outlast the reattach window.
+    grace_until_ns: int = 0
     rests_until_ns: int = 0
     rests_for_veto: bool = False  # If so, a release ends the rest early.
     vetoes: int = 0
@@ -159,7 +166,13 @@ class Review:
             if event[_KIND_AT] not in _KEEP_THE_BINDING:
                 self._notes.pop(session_id, None)
             if event[_OWNER_AT] == node_id and session_id is not None and session_id not in live:
-                self._note(session_id)
+                note = self._note(session_id)
+                if event[_KIND_AT] == EVENT_CODES["OwnerChanged"]:
+                    note.grace_until_ns = self._end_of_grace_ns()
+
+    def _end_of_grace_ns(self) -> int:
+        grace_ms = min(TAKEOVER_GRACE_MS, int(self._runtime.machine.params["reattach_window_ms"]) // 4)
+        return self._runtime.clock.now_ns() + grace_ms * 1_000_000
 
     def back_off(self, session_id: str) -> None:
         """Leave a session alone for a while, because another attempt would most likely fail too."""
@@ -226,6 +239,7 @@ class Review:
 
     def _facts(self, record: SessionRecord, is_busy: bool) -> Facts:
         session_id = record.session_id
+        note = self._notes.get(session_id)
         return Facts(
             is_busy=is_busy,
             is_attached=self._is_attached(record),
@@ -234,6 +248,7 @@ class Review:
             is_closed=self._index.why_closed(session_id) is not None,
             is_awaited=self._arrivals.has_takers and self._may_have_client(record),
             is_unreleased=self._unreleased.must_release(session_id),
+            is_just_taken_over=note is not None and self._runtime.clock.now_ns() < note.grace_until_ns,
         )
 
     def _is_attached(self, record: SessionRecord) -> bool:

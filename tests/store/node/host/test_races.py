@@ -116,6 +116,18 @@ async def test_a_counter_shows_the_loser_however_late_its_request_is(monkeypatch
         assert handle.is_live
 
 
+async def test_a_token_that_is_too_late_to_lose_still_gets_the_client_a_handle(monkeypatch):
+    monkeypatch.setattr(races, "RACE_WINDOW_MS", 1)
+    async with servers() as (winner, late, _):
+        await winner.login()
+        with slow_requests(late) as requests:
+            call = asyncio.create_task(late.reconnect(token=b"second"))
+            await until(lambda: requests)
+            handle = await winner.reconnect(token=b"first")
+            await asyncio.sleep(0.1)
+        assert (await call).is_live and handle.reason == "MOVED"
+
+
 @all_proofs
 async def test_a_client_that_loses_to_its_own_earlier_request_needs_one_more(waiting_after_read, proofs):
     async with servers() as (earlier, later, owner):

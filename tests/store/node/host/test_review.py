@@ -36,7 +36,8 @@ def steps_if(**given):
 
 def test_the_rules_keep_their_promises_for_all_facts():
     assert steps_if(is_busy=True) == {Step.WAIT}
-    assert Step.WAIT not in steps_if(is_busy=False)
+    assert Step.WAIT not in steps_if(is_busy=False, is_just_taken_over=False)
+    assert Step.WAIT not in steps_if(is_busy=False, is_awaited=True) | steps_if(is_busy=False, is_closed=True)
     assert steps_if(is_callers=True) == {Step.WAIT, Step.FORGET}
     assert Step.FORGET not in steps_if(is_attached=True, is_callers=False)
     assert steps_if(is_closed=True) == {Step.WAIT, Step.FORGET, Step.DETACH}
@@ -121,6 +122,15 @@ async def test_a_session_that_is_taken_over_without_a_taker_is_detached(is_worke
         async with cut_off(lost, other):
             await is_in_state(other, SessionState.RECOVERING)
             assert (await other.node.get("alice")).owner != lost.id
+
+
+async def test_a_client_that_returns_soon_after_a_takeover_costs_no_detach():
+    async with servers(settings=AUTO) as (lost, *others):
+        await lost.login()
+        async with cut_off(lost, others[0]):
+            heir = await until(lambda: next((one for one in others if one.node.owns("alice")), None))
+            await asyncio.sleep(2)
+            assert (await heir.reconnect(counter=1)).session.state_version == 3
 
 
 async def test_on_assigned_claims_the_sessions_that_are_taken_over():
