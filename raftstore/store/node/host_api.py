@@ -31,9 +31,8 @@ class _Host(HandleHolder):
         self._callbacks = HostCallbacks(self._runtime.dispatcher, options, self._drop)
         self._has_callbacks = options.on_arrival is not None or options.on_release is not None
         self._has_warned = False
-        self.bindings.serve_host(node, self, None if options.on_release is None else self._release)
-        if options.on_arrival is not None:
-            self.bindings.arrivals.add_taker(self)
+        release = None if options.on_release is None else self._release
+        self.bindings.serve_host(node, self, release, takes_arrivals=options.on_arrival is not None)
 
     def make_handle(self, session: Session) -> BaseHandle:
         return self._make_handle(session, self._runtime.owned.owns, self.bindings.writes)

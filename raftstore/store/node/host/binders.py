@@ -441,7 +441,7 @@ class Reconnect(Binder):
             raise Rejected(Reason.VERSION_MISMATCH, to_session(swept), detail=detail)
 
     def _has_moved_here(self, record: SessionRecord) -> bool:
-        """Return whether this call has taken the session from its rival. Refusing now would leave the client nothing."""
+        """Return whether this call has taken the session from its rival, so that a refusal would leave no winner."""
         return record.owner == self._node.node_id and self._may_have_begun()
 
     def _refusal_of_proof(self, stale: Reason, record: SessionRecord) -> Rejected:

@@ -65,11 +65,13 @@ class Bindings:
         self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions
         self._fences: list[str] = []  # the reason of each fence whose handles have not all been ended yet
 
-    def serve_host(self, node: Caller, host: Holder, release: Release | None) -> None:
+    def serve_host(self, node: Caller, host: Holder, release: Release | None, takes_arrivals: bool) -> None:
         """Serve an embedded host from now on. Any thread may call this, before or after the node starts."""
         self.runtime.server.admit("host")
         self._host = host
         self._serve(node, release)
+        if takes_arrivals:  # before the review begins, which would otherwise detach what it should offer
+            self.arrivals.add_taker(host)
         if self.runtime.is_open:
             self.runtime.post(self._begin_review)
         else:
