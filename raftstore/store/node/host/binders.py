@@ -419,6 +419,28 @@ class Reconnect(Binder):
         self._value = value
         self._rivals: Rivals | None = None  # watched from the first read on, if that has found the proof unspent
         self._rivals_before = 0
+        self._requests_before = 0  # how many requests for a hand-over had ended here when its last read began
+
+    async def _first_read(self) -> None:
+        rivals = self._runtime.races.watch(self._session_id)
+        self._requests_before = rivals.requests
+        await super()._first_read()
+
+    async def _step(self, record: SessionRecord | None) -> SessionRecord | None:
+        """Read again if another call has asked the owner since this one read. It may have been told to, for both."""
+        assert record is not None
+        assert self._rivals is not None
+        if record.owner != self._node.node_id and self._rivals.requests != self._requests_before:
+            await self._first_read()
+            return None
+        return await super()._step(record)
+
+    async def _ask_owner(self, session: Session) -> None:
+        assert self._rivals is not None
+        try:
+            await super()._ask_owner(session)
+        finally:
+            self._rivals.requests += 1
 
     def _check(self, record: SessionRecord | None) -> None:
         if record is None or record.created_at_ms != self._created_at_ms:

@@ -223,7 +223,7 @@ class Review:
             asyncio.get_running_loop().call_later(REVIEW_INTERVAL_S, self._begin_round)
 
     def _begin_round(self) -> None:
-        run_in_slices(list(self._notes) if self._can_act() else (), self._review, self._end_round)
+        run_in_slices(list(self._notes) if self._has_lease() else (), self._review, self._end_round)
 
     def _end_round(self) -> None:
         self._is_planned = False
@@ -283,9 +283,12 @@ class Review:
             return False
         return self._runtime.clock.now_ns() < note.rests_until_ns
 
-    def _can_act(self) -> bool:
+    def _has_lease(self) -> bool:
         runtime = self._runtime
-        return runtime.clock.now_ns() < runtime.owned.own_until_ns and why_not_taken(runtime.core) is None
+        return runtime.clock.now_ns() < runtime.owned.own_until_ns and not runtime.core.is_stopping
+
+    def _can_act(self) -> bool:
+        return self._has_lease() and why_not_taken(self._runtime.core) is None
 
     # --- the steps ----------------------------------------------------------------------------------------------------
     def _review(self, session_id: str) -> None:
@@ -293,8 +296,12 @@ class Review:
         record = None if note is None else living(self._runtime, session_id, self._runtime.node_id)
         if note is None or record is None or session_id in self._index.live:
             self.forget(session_id)
-        elif self._can_act():
-            self._take(next_step(self._facts(record, self._is_busy(record, note))), record, note)
+        elif self._has_lease():
+            facts = self._facts(record, self._is_busy(record, note))
+            step = next_step(facts)
+            needs_no_commit = step is Step.OFFER and facts.is_owned  # So a lost worker's clients wait for no election.
+            if needs_no_commit or self._can_act():
+                self._take(step, record, note)
 
     def _take(self, step: Step, record: SessionRecord, note: _Note) -> None:
         session_id = record.session_id

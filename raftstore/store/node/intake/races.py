@@ -8,6 +8,7 @@ and names no version. With counters it names the next counter instead, which the
 
 **The winner's node** cannot tell from a token whether a request is older than its own binding. For a short time it
 therefore asks each caller to read the session again, once. The caller then either sees its rival, or began after it.
+Two calls at one node can look alike to the winner, so a call also reads again after another one's request.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ _REATTACHED = EVENT_CODES["Reattached"]
 
 @dataclass
 class Rivals:
-    """How many times other nodes have reconnected a session while it was being watched."""
+    """What has happened to a session while it was being watched."""
 
-    reconnects: int = 0
+    reconnects: int = 0  # by other nodes
+    requests: int = 0  # for a hand-over, by this node's reconnects
 
 
 class Races:

@@ -44,8 +44,6 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
         return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} does not have the session, or is moving it")
     if stale := why_stale(record, asked.nonce, asked.token):
         return HandOverAnswer(stale, TOKENS_EXHAUSTED if stale is Reason.TOKENS_EXHAUSTED else "")
-    if _involves_token(asked, record) and node.races.must_read_again(asked.session_id, (to, asked.nonce, asked.token)):
-        return HandOverAnswer(Reason.VERSION_MISMATCH, f"{node.node_id} has just reconnected the session")
     is_proven = asked.nonce is not None or asked.token is not None or asked.is_certain
     stays_ms = 0 if is_proven or unclaimed else node.core.stays_ms(record)
     if stays_ms:
@@ -54,6 +52,9 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
         return HandOverAnswer(Reason.NODE_NOT_LIVE, f"{to} is not accepting sessions", HAND_OVER_AGAIN_MS)
     if asked.deadline_ms is not None and asked.deadline_ms < node.core.cluster_clock.now_ms():
         return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
+    # This comes last, because a caller is told only once, and that of a late request has left.
+    if _involves_token(asked, record) and node.races.must_read_again(asked.session_id, (to, asked.nonce, asked.token)):
+        return HandOverAnswer(Reason.VERSION_MISMATCH, f"{node.node_id} has just reconnected the session")
     return None
 
 
