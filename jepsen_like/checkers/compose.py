@@ -31,6 +31,7 @@ from jepsen_like.checkers import (
     linearizable,
     lost_owners,
     quorumless,
+    races,
     shared_table,
     unconfirmed,
     versions,
@@ -57,6 +58,7 @@ CHECKERS: dict[str, Checker] = {
     lost_owners.NAME: lost_owners.check,
     handles.NAME: handles.check,
     host_rules.NAME: host_rules.check,
+    races.NAME: races.check,
     handle_values.NAME: handle_values.check,
     handle_writes.NAME: handle_writes.check,
 }

@@ -132,7 +132,7 @@ def _is_claim(call: Event) -> bool:
     return not call["value"].get("replace", True)
 
 
-def _spends(earlier: Event, later: Event) -> bool:
+def spends(earlier: Event, later: Event) -> bool:
     """Whether the proof of the later call is spent once that of the earlier one has counted."""
     first, second = earlier["value"], later["value"]
     if second["token"] is not None:
@@ -146,7 +146,7 @@ def _proofs(story: SessionHistory) -> Iterator[Finding]:
     for transition, life, calls in story.reconnects:
         what = f"{_words(calls[-1])} made version {transition['value']['state_version']}"
         for earlier_life, earlier in counted:
-            if earlier_life == life and _spends(earlier, calls[0]):
+            if earlier_life == life and spends(earlier, calls[0]):
                 yield PROOF_TWICE, f"{what}, although {_words(earlier)} had spent its proof"
         if all(story.verified_life(call) != life for call in calls):
             yield OTHER_LIFE, f"{what} in the life that began at version {life}"
@@ -239,7 +239,7 @@ def _is_stale(story: SessionHistory, call: Event) -> bool:
     if any(fields["to_state"] == "TERMINATED" and fields["state_version"] > version for fields in before):
         return True
     return any(
-        transition["index"] < call["index"] and its_life == life and _spends(calls[0], call)
+        transition["index"] < call["index"] and its_life == life and spends(calls[0], call)
         for transition, its_life, calls in story.reconnects
     )
 

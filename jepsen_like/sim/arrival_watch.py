@@ -1,6 +1,7 @@
 """Checks during the run that `on_arrival` gets each session that is at its node without a handle.
 
-A session may have begun to wait while no server with that callback was there. Each exemption quotes the manual.
+A session may have begun to wait while no server with that callback was there. A binding that the program has closed
+must not come back. Each exemption quotes the manual.
 """
 
 from __future__ import annotations
@@ -8,19 +9,21 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Any
 
 from jepsen_like.checkers.handles import handles_of
+from jepsen_like.checkers.host_rules import BIRTHS
 from jepsen_like.history import Event
 from jepsen_like.sim.host_program import Server
 from jepsen_like.sim.host_watch import POLL_NS, HostWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
-from raftstore import SessionState
+from raftstore import Session, SessionState
 from raftstore.protocol.ops import HANDLES_LEVEL
-from raftstore.store.core import replica
 from raftstore.store.node.host import backlog
-from raftstore.store.ownership import SessionRecord
+from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.store.ownership.transitions import standing
 
 OFFER_MAX_NS = 1_000 * MS
@@ -54,15 +57,41 @@ class NodeArrivals:
         offered = self._arrivals._offered
         if session_id in offered._waiting and len(offered._workers) >= backlog.BACKLOG_WORKERS_MAX:
             return True
-        # Allowed by `TRIES_AT_ONCE_MAX`: "The others are queued, and `on_arrival` gets such a session only after its
-        # turn."
-        late = self._process.core.replica.late
-        if len(late) > replica.TRIES_AT_ONCE_MAX and any(record.session_id == session_id for record, _ in late):
-            return True
         # Allowed by docs/reference/reasons.md, "Reason codes": "The node refused before proposing anything, so the
         # operation has no effect and never will."
         is_to_be_retried = session_id in self._tried_until and session_id in self._review._notes
         return is_to_be_retried and self._process.core.why_refused() is not None
+
+
+class ClosedBindings:
+    """Checks that one process makes no handle for a binding that its program has closed."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._closed: set[tuple[object, ...]] = set()
+        bindings: Any = process.node._runtime.bindings
+        self._close, bindings.writes.close = bindings.writes.close, self._noted_close
+        self._open, bindings.open = bindings.open, self._checked_open
+
+    def __contains__(self, record: SessionRecord) -> bool:
+        return _binding_of(to_session(record)) in self._closed
+
+    def _noted_close(self, handle: BaseHandle) -> Any:
+        # Allowed by `SessionHandle.close`: "This never fails, and does nothing if the handle has already ended."
+        if handle.reason is None:
+            self._closed.add(_binding_of(handle.session))
+        return self._close(handle)
+
+    def _checked_open(self, record: SessionRecord, *more: Any) -> Any:
+        if record in self:
+            what = f"{record.session_id} gets a handle at {self._process.name}"
+            self._process.world.violation("arrivals", f"{what} for a binding that the program has closed")
+        return self._open(record, *more)
+
+
+def _binding_of(session: Session) -> tuple[object, ...]:
+    """Return what identifies a binding at one owner. Each login and reconnect of a life has its own transport id."""
+    return session.session_id, session.created_at_ms, session.epoch, session.binding
 
 
 class ArrivalWatch:
@@ -76,12 +105,14 @@ class ArrivalWatch:
         self._servers = servers
         self._session_ids = session_ids
         self._arrivals: dict[Process, NodeArrivals] = {}
+        self._closed: dict[Process, ClosedBindings] = {}
         self._waiting_since: dict[tuple[str, str, int], int] = {}  # by process, session and version
         nodes.on_started.append(self._started)
         world.later(POLL_NS, self._poll)
 
     def _started(self, process: Process) -> None:
         self._arrivals[process] = NodeArrivals(process)
+        self._closed[process] = ClosedBindings(process)
 
     def _poll(self) -> None:
         now = self._world.scheduler.now
@@ -160,9 +191,15 @@ class ArrivalWatch:
         cannot_record = not process.core.raft.has_quorum or bindings.undecided.in_flight(record.session_id)
         if bindings.index.is_taken(record.session_id) and cannot_record:
             return True
+        events = [event for event in self._world.history if event.get("key") == record.session_id]
         # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "The caller had given up, so the
         # node does not act for the session, unless `on_late_commit` accepts it."
-        if record.reason == "LATE_COMMIT" or process.runtime.comeback.is_late(record):
+        is_given_up = record.reason == "LATE_COMMIT" or record.session_id in bindings.index.closed
+        if is_given_up and _was_bound_by_a_call(events):
+            return True
+        # Allowed by `SessionHandle.close`: "If the cluster cannot record the change now, the node retries in the
+        # background."
+        if is_given_up and record in self._closed[process]:
             return True
         # Allowed by docs/reference/never-two.md, "Restored clusters": "No binding and no move survives. Each client may
         # reattach for one window."
@@ -173,7 +210,6 @@ class ArrivalWatch:
         # owner's lease, within `timeout_ms`, about seven seconds by default."
         if record.session_id in bindings.calls_by_session and bindings.undecided.in_flight(record.session_id):
             return True
-        events = [event for event in self._world.history if event.get("key") == record.session_id]
         # Allowed by docs/reference/worker-protocol.md, "Requests": "If it fails, the session is only detached, and
         # causes no `arrival`."
         if _is_logging_out(events, record.owner):
@@ -203,6 +239,19 @@ def _is_logging_out(events: Sequence[Event], node_id: str) -> bool:
     """Whether a session's last handle belongs to this node, and its server has called `logout`."""
     handles = list(handles_of(events).values())
     return bool(handles) and handles[-1].opened["node"] == node_id and bool(handles[-1].logouts)
+
+
+def _was_bound_by_a_call(events: Sequence[Event]) -> bool:
+    """Whether a login or a reconnect has last bound the session. The node's own work keeps the client's binding."""
+    transitions = (one["value"] for one in events if one["f"] == "transition")
+    bindings = [one for one in transitions if one["to_state"] == "ATTACHED" and one["op"] not in ("renew", "set_value")]
+    if not bindings:
+        return False
+    *earlier, last = bindings
+    if last["event"] in BIRTHS or last["op"] == "reconnect":
+        return True
+    # A login binds a previous process's session before it ends that life.
+    return last["op"] in ("resume", "reattach") and all(one["detail"] != last["detail"] for one in earlier)
 
 
 def _is_halfway(record: SessionRecord) -> bool:

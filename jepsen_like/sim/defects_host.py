@@ -11,9 +11,12 @@ from raftstore.store.node.host import binders
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconnect
 from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.entries import HandleIndex
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.intake.races import Races
 from raftstore.store.node.moves import hand_over
 from raftstore.store.node.serving.releases import Releases
 from raftstore.store.ownership import transitions
@@ -193,6 +196,51 @@ HOST_MUTANTS: dict[str, Defect] = {
         "`on_arrival` gets no handle for a session that has arrived or returned.",
         "arrivals",
         attribute(Arrivals, "offer", lambda _: lambda self, session_id: None),
+    ),
+    "race-loser-binds": Defect(
+        "A reconnect goes on although another node's reconnect has bound the session since its first read.",
+        "races",
+        edit(Reconnect._check, "self._rivals.reconnects != self._rivals_before", "False"),
+    ),
+    "race-loser-names-its-own-counter": Defect(
+        "A request for a hand-over names the call's counter, so a loser with a higher one evicts the winner.",
+        "races",
+        edit(Reconnect._check, "record.nonce + 1", "self._nonce"),
+    ),
+    "race-winner-trusts-a-token": Defect(
+        "A node that has just won a race hands the session over for a loser's token.",
+        "races",
+        attribute(Races, "must_read_again", lambda _: lambda self, session_id, call: False),
+    ),
+    "second-loser-skips-the-read": Defect(
+        "A winner tells one of two like calls at a node to read again, and the other one asks without a read.",
+        "races",
+        edit(Reconnect._step, "self._rivals.requests != self._requests_before", "False"),
+    ),
+    "move-taken-for-a-rival": Defect(
+        "A reconnect gets OWNERSHIP_CONFLICT because another node has saved or moved the session.",
+        "races",
+        edit(Races.note, "event[_OP_AT] == ops.reconnect.number and event[_KIND_AT] == _REATTACHED", "True"),
+    ),
+    "takeover-forgotten": Defect(
+        "A session that the node has taken over counts as a low-level caller's, and stays attached without a handle.",
+        "arrivals",
+        edit(Bindings._is_claimed, "has_callback and not", "not"),
+    ),
+    "closed-binding-comes-back": Defect(
+        "A node forgets that the program has closed a binding, and offers it to `on_arrival` after an outage.",
+        "arrivals",
+        attribute(HandleIndex, "close", lambda _: lambda self, record, reason: None),
+    ),
+    "late-take-up-abandoned": Defect(
+        "A node handles the late commit of its own take-up like that of a login, and detaches the session.",
+        "arrivals",
+        edit(Bindings.note_binding, "if not request.is_upkeep:", "if True:"),
+    ),
+    "release-repeated-steadily": Defect(
+        "A node repeats a failed `on_release` every five seconds, without backing off.",
+        "handles",
+        edit(Review.back_off, "note.vetoes += 1", "pass"),
     ),
 }
 

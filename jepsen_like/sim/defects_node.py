@@ -150,7 +150,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "regained-without-a-callback": Defect(
         "A node resumes acting for a session after a gap without calling `on_assigned`.",
         "fenced",
-        edit(Comeback._bring_back, "self._server.accept([to_session(record)])", "pass"),
+        edit(Comeback._decide, "self._server.accept([to_session(record)])", "pass"),
     ),
     "released-after-the-freeze": Defect(
         "A gateway stops a session's traffic only after the cluster has frozen the session.",

@@ -13,10 +13,7 @@ from jepsen_like.sim.virtual_time import MS
 from raftstore.client.worker.connection import Connection
 from raftstore.client.worker.link import NodeLink
 from raftstore.store.core.lease import GIVEN_UP, LEASE_LAPSED
-from raftstore.store.core.replica import LATE_COMMIT, Replica
-from raftstore.store.node.host import arrivals
-from raftstore.store.node.host.arrivals import Arrivals
-from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host import review
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import HostCallbacks
 from raftstore.store.node.host.handles import WORKER_LOST
@@ -64,38 +61,17 @@ def _loses_all(original: Any) -> Any:
     return lose
 
 
-def _detaches_without_a_taker(original: Any) -> Any:
-    """Unlike the review, this does not wait for a call that has just bound the session."""
-
-    async def take_up(self: Any, session_id: str) -> None:
-        record = self._runtime.machine.sessions.get(session_id)
-        if not self.has_takers and session_id in self._runtime.owned and self.is_waiting(record):
-            self._writes.detach_later(record, WORKER_LOST)
-        await original(self, session_id)
-
-    return take_up
+async def _detaches_later_regardless(self: Any, session_id: str) -> None:
+    await asyncio.sleep(LATE_S)
+    await self._writes.detach(session_id, WORKER_LOST)
 
 
-def _detaches_a_served_binding(original: Any) -> Any:
-    def detach(self: Any, record: Any, reason: str = LATE_COMMIT) -> None:
-        if reason != LEASE_LAPSED and self.machine.sessions.get(record.session_id) == record:
-            self._owned.strike(record.session_id)
-        original(self, record, reason)
+def _unless_detached(original: Any) -> Any:
+    def removed(self: Any, session_ids: Any, reason: str) -> None:
+        if reason not in (WORKER_LOST, GIVEN_UP):
+            original(self, session_ids, reason)
 
-    return detach
-
-
-async def _runs_without_a_pause(self: Any) -> None:
-    """Such a backlog gets to the next session before the other callers of the same log entry have their answers."""
-    try:
-        while self._waiting:
-            await self._work(self._waiting.popitem(last=False)[0])
-    finally:
-        self._workers.pop(asyncio.current_task(), None)
-
-
-def _unless_given_up(original: Any) -> Any:
-    return lambda self, session_ids, reason: None if reason == GIVEN_UP else original(self, session_ids, reason)
+    return removed
 
 
 def _announces_at_once(self: Any, handle: Any, vetoed: Any) -> None:
@@ -169,19 +145,14 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "dead-worker-keeps-its-sessions": Defect(
         "Rule 4: the sessions of a lost worker are neither detached nor reassigned.",
         "workers",
-        several(
-            attribute(Arrivals, "orphan", lambda _: lambda self, handle: None),
-            attribute(Review, "adopt", lambda _: lambda self, session_id: None),
-        ),
+        edit(review.next_step, "if facts.is_callers:", "if facts.is_callers or facts.is_owned:"),
     ),
     "detach-spares-the-handle": Defect(
         "Rule 2: a queued detach takes a session off the list that has got a handle since, and the handle stays live.",
         "workers",
         several(
-            attribute(Backlog, "_run", lambda _: _runs_without_a_pause),
-            attribute(Arrivals, "_take_up", _detaches_without_a_taker),
-            attribute(Replica, "detach", _detaches_a_served_binding),
-            attribute(Bindings, "_removed", _unless_given_up),
+            attribute(Review, "_detach", lambda _: _detaches_later_regardless),
+            attribute(Bindings, "_removed", _unless_detached),
         ),
     ),
     "saves-race-each-other": Defect(
@@ -202,7 +173,12 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "no-arrival-after-a-pause": Defect(
         "Sessions that came back with the lease while no worker was there are never offered to `on_arrival`.",
         "arrivals",
-        attribute(arrivals, "_CLIENT_MAY_STAY", lambda reasons: reasons - {LEASE_LAPSED}),
+        attribute(review, "_CLIENT_MAY_STAY", lambda reasons: reasons - {LEASE_LAPSED}),
+    ),
+    "arrival-waits-for-a-quorum": Defect(
+        "A node that has its lease but no quorum does not hand a stopped worker's sessions to the others.",
+        "arrivals",
+        edit(Review._review, "needs_no_commit or ", ""),
     ),
     "late-last-value-ignored": Defect(
         "A node ignores the last value from a worker that has missed its deadline.",

@@ -2,7 +2,7 @@
 
 Clients log in and reconnect at any node. They roam while a request is in flight, the network delivers one request to
 two nodes, and an attacker replays old requests. A server may verify a client long before it reconnects it. Once all
-faults are healed, every client must be served again.
+faults are healed, every client must be served again, unless it has left for good.
 """
 
 from __future__ import annotations
@@ -23,6 +23,9 @@ from jepsen_like.sim.host_watch import HostWatch
 from jepsen_like.sim.host_writes import HandleWriter, outcome_of, reason_of
 from jepsen_like.sim.load import Done, Known, SimLoad, Taken, observe
 from jepsen_like.sim.process import Process
+from jepsen_like.sim.race_steps import record_races, record_reconnects
+from jepsen_like.sim.race_traffic import RaceTraffic
+from jepsen_like.sim.repeat_watch import RepeatWatch
 from jepsen_like.sim.state_watch import StateWatch
 from jepsen_like.sim.value_traffic import ValueTraffic
 from jepsen_like.sim.virtual_time import MS
@@ -53,6 +56,9 @@ WAY_OF = {  # what a client or an operator does instead of each operation that `
     "migrate": "migrate",
     "terminate": "terminate",
 }
+# What a client no longer does once it has left.
+CLIENTS_WAYS = ("login", "two logins", "claim", "reconnect", "roam", "doubled", "stale")
+LEAVES_AFTER = 0.3  # the share of the run for which even a leaver stays
 APART_MS = (0, 0, 3, 30, 200)  # the delay between two racing requests
 VERIFY_S = (0, 0, 0, 0.005, 0.1)  # how long a server takes to verify a client
 TIMEOUTS_MS = (None, None, None, None, 30, 400)
@@ -88,6 +94,7 @@ class HostClient:
 
     key: str
     counter: int = 0  # Reset on each login.
+    has_left: bool = False  # If so, it sends no more requests. Its server may not know that.
     calls: int = 0  # the number of its requests in flight
     served: list[tuple[ReconnectRequest, Verified]] = field(default_factory=list)  # its most recent successful requests
 
@@ -117,17 +124,31 @@ class HostLoad(SimLoad):
             self.traffic.start()
         if self.plan.host.has_claims:
             ClaimTraffic(world, self._begin_anywhere).start()
+        if self.plan.host.has_races:
+            RaceTraffic(self, self._begin_anywhere, self.race).start()
+        self._plan_departures(self.plan.host.leavers)
+
+    def _plan_departures(self, share: float) -> None:
+        rng = Random(f"leavers:{self.plan.seed}")
+        for client in self.clients:
+            if rng.random() < share:
+                after_ns = int(rng.uniform(LEAVES_AFTER, 1) * self.plan.time_limit_ms * MS)
+                self.world.later(after_ns, setattr, client, "has_left", True)
 
     def started(self, process: Process) -> None:
         super().started(process)
         self.world.record("observer", "info", "drain", node=process.node_id)  # It may initiate handovers.
         record_operations(self, process)
+        record_races(process)
         StateWatch(process)
+        RepeatWatch(process)
         self.nodes.started(process)
         self._start_servers(process)
 
     def _start_servers(self, process: Process) -> None:
-        self._servers.append(HostProgram(self.world, process, self._poll))
+        server = HostProgram(self.world, process, self._poll)
+        record_reconnects(process, server.host._host)
+        self._servers.append(server)
 
     def servers_at(self, process: Process) -> Sequence[Server]:
         """Return the servers of this process that can accept a request."""
@@ -221,7 +242,9 @@ class HostLoad(SimLoad):
     ) -> None:
         """Have the client or an operator perform one of the `WAYS`, usually at this process."""
         rng = Random(rng.getrandbits(40))
-        if way in ("login", "two logins"):
+        if client.has_left and way in CLIENTS_WAYS:
+            then("fail", None)
+        elif way in ("login", "two logins"):
             self._send(process, client, lambda at: self._login(at, client, rng), rng, then)
             if way == "two logins":
                 self._send_soon(client, lambda at: self._login(at, client, rng), rng)
@@ -254,8 +277,18 @@ class HostLoad(SimLoad):
         else:
             self._take(server, client, lambda at: self._come_back(at, client, self._request(client, rng), rng), rng)
 
+    def race(self, process: Process, slot: int, has_token: bool, rng: Random) -> None:
+        """Have a client reconnect at this process, with this kind of proof."""
+        client = self.clients[slot]
+        if not client.has_left:
+            request = self._request_with(client, has_token, rng)
+            self._send(process, client, lambda at: self._come_back(at, client, request, rng), rng, _nothing)
+
     def _request(self, client: HostClient, rng: Random) -> ReconnectRequest:
-        if rng.random() < 0.5:
+        return self._request_with(client, rng.random() < 0.5, rng)
+
+    def _request_with(self, client: HostClient, has_token: bool, rng: Random) -> ReconnectRequest:
+        if has_token:
             return ReconnectRequest(self.new_binding(rng), None, f"{rng.getrandbits(64):016x}")
         client.counter += 1
         return ReconnectRequest(self.new_binding(rng), client.counter, None)
@@ -441,15 +474,18 @@ class HostLoad(SimLoad):
 
     # --- after the faults ------------------------------------------------------------------------------------
     def keep_one_client(self, process: Process) -> None:
-        """From now on, every unserved client retries, unless it is up to its server to reach it."""
+        """From now on, every unserved client that has not left retries, unless it is up to its server to reach it."""
         owning = [one for one in self.world.serving() if self.world.is_member(one.machine) and not one.core.is_witness]
         if owning:
             self._finish_upgrade(owning[0])
-        for client in self.clients:
+        for client in self._staying():
             if owning and not (client.calls or self._is_served(client) or self._will_be_reached(client, owning)):
                 self.begin("reconnect", self._rng.choice(owning), client, self._rng)
         if not self.world.is_over:
             self.world.later(RETRY_MS * MS, self.keep_one_client, process)
+
+    def _staying(self) -> list[HostClient]:
+        return [client for client in self.clients if not client.has_left]
 
     def _finish_upgrade(self, process: Process) -> None:
         """Raise the protocol level if it is still too low for hosts. All nodes have the new release by now."""
@@ -480,7 +516,7 @@ class HostLoad(SimLoad):
 
     def unserved(self, table: Table) -> list[str]:
         waiting = [f"a call for {client.key} has not returned" for client in self.clients if client.calls]
-        return waiting + [f"no server has {client.key}" for client in self.clients if not self._is_served(client)]
+        return waiting + [f"no server has {client.key}" for client in self._staying() if not self._is_served(client)]
 
 
 class _Lasting(Known):

@@ -25,6 +25,7 @@ from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
 POLL_MS = 1_000  # the interval between checks for false handles that have not ended
 RELEASE_S = (0, 0.001, 0.03)
+SLOW_RELEASE_S = (2, 6)  # for a client whose release is slow each time; the longer one always times out
 WITH_VETO = 0.6  # the share of varied servers whose failing `on_release` keeps the session
 LAST_VALUES = 0.7  # the share of releases that return a last value
 
@@ -55,6 +56,13 @@ def draw_options(plan: Plan, name: str) -> ServerOptions:
         has_on_arrival=rng.random() < (0.6 if planned.has_on_arrival else 0.3),
         has_on_release=rng.random() < (0.9 if planned.has_on_release else 0.3),
     )
+
+
+def slow_release_s(plan: Plan, session_id: str) -> int:
+    """Return how long each release of this session takes at any server, or 0 if it is not one of the slow ones."""
+    assert plan.host is not None
+    rng = Random(f"slow release:{plan.seed}:{session_id}")
+    return rng.choice(SLOW_RELEASE_S) if rng.random() < plan.host.slow_releases else 0
 
 
 def text_of(value: bytes | None) -> str | None:
@@ -226,8 +234,9 @@ class Server(ABC):
         if self.bad_releases and not self._world.is_ending:
             self.bad_releases -= 1
             chance = 0.0 if self.bad_releases % 2 else RELEASE_FAILS
+        slow_s = 0 if self._world.is_ending else slow_release_s(self._world.plan, handle.session_id)
         try:
-            await asyncio.sleep(10 if chance < RELEASE_FAILS else rng.choice(RELEASE_S))
+            await asyncio.sleep(10 if chance < RELEASE_FAILS else slow_s or rng.choice(RELEASE_S))
             if chance < 2 * RELEASE_FAILS:
                 raise OSError("the device is busy")
         except (OSError, asyncio.CancelledError):

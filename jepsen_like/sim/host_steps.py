@@ -38,7 +38,6 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime = node._runtime
     runtime.execute = partial(_recorded, load, process, runtime.execute)
     runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
-    runtime.bindings.writes.detach_later = partial(_detached_later, load, process, runtime.bindings.writes.detach_later)
     runtime.bindings.writes.renew = partial(_renewed, process, runtime.bindings.writes.renew)
     runtime.bindings.writes.save_last_value = partial(_saved_last, process, runtime.bindings.writes.save_last_value)
     _PairRecorder(load, process)
@@ -46,7 +45,8 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime.bindings.open = partial(_made, process, runtime.bindings.open)
 
 
-def _record(process: Process, f: str, session_id: str, **fields: Any) -> dict[str, Any]:
+def record_event(process: Process, f: str, session_id: str, **fields: Any) -> dict[str, Any]:
+    """Add an observation of this process to the history, and return the event."""
     value = {"cluster": process.core.raft.cluster_id, **fields}
     world = cast("World", process.world)
     return world.record("observer", "info", f, key=session_id, value=value, node=process.node_id)
@@ -54,7 +54,7 @@ def _record(process: Process, f: str, session_id: str, **fields: Any) -> dict[st
 
 def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRecord, *more: Any) -> HandleEntry:
     """Record a handle from the node's side, because its server may get it late or never."""
-    made = _record(process, "host_made", record.session_id, state_version=record.state_version)
+    made = record_event(process, "host_made", record.session_id, state_version=record.state_version)
     entry = make(record, *more)
     handle = entry.handle
     if isinstance(handle, RemoteHandle):
@@ -71,7 +71,7 @@ def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRec
         has_ended = True
         current = process.core.replica.machine.sessions.get(record.session_id) or record
         fields = {"made": made["index"], "state_version": current.state_version, "is_drained": process.is_drained}
-        _record(process, "host_ended", record.session_id, **fields)
+        record_event(process, "host_ended", record.session_id, **fields)
 
     handle._waiters.append(note_end)
     if handle.reason is not None:
@@ -80,7 +80,7 @@ def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRec
 
 
 def _vetoed(process: Process, failure: Callable[..., Exception], session_id: str, problem: Exception) -> Exception:
-    _record(process, "host_vetoed", session_id)
+    record_event(process, "host_vetoed", session_id)
     return failure(session_id, problem)
 
 
@@ -91,33 +91,23 @@ async def _saved_last(
         await save(entry, timeout_ms)
     except RaftstoreError as problem:
         if not isinstance(problem, Rejected) or may_succeed_later(process.runtime, problem):
-            _record(process, "host_unsaved", entry.session_id, value=text_of(entry.last_value))
+            record_event(process, "host_unsaved", entry.session_id, value=text_of(entry.last_value))
         raise
 
 
 async def _renewed(process: Process, renew: Callable[..., Awaitable[None]], entry: HandleEntry, ttl_ms: int) -> None:
-    renewal = _record(process, "host_renew", entry.session_id, state_version=entry.bound.state_version, until=None)
+    renewal = record_event(process, "host_renew", entry.session_id, state_version=entry.bound.state_version, until=None)
     try:
         await renew(entry, ttl_ms)
     finally:
         renewal["value"]["until"] = process.world.scheduler.now
 
 
-def _detached_later(
-    load: SimLoad, process: Process, detach: Callable[[SessionRecord, str], None], record: SessionRecord, reason: str
-) -> None:
-    """Record the background retry of a handle's refused detach as one more call, with an unknown outcome."""
-    asked = {"session_id": record.session_id, "expected_version": record.state_version, "reason": reason}
-    _, done = load.note_call(process, load.known_as(record.session_id), "detach", asked, process.rng)
-    done("info", "CALLER_LEFT", None)
-    detach(record, reason)
-
-
 def _note_request(load: SimLoad, process: Process, request: Request) -> tuple[Taken, Done] | None:
     """Record that an operation is about to be submitted. Returns None unless the history shows it as a call."""
     if request.op in (ops.freeze, ops.reconnect):
         session_id, version, *_ = request.fields
-        _record(process, "host_hands_on", session_id, state_version=version)
+        record_event(process, "host_hands_on", session_id, state_version=version)
     kind = kind_of(request.op)
     if kind not in RECORDED:
         return None

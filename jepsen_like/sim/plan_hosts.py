@@ -29,6 +29,9 @@ UPGRADED = 0.15  # the share that starts at the last protocol level without hand
 WRITE_HEAVY = 0.4  # the share in which servers save faster than the cluster commits
 SLOW_SYNC_MS = 40
 SHORT_TTL_MS = 3_000
+WITH_RACES = 0.6  # the share of seeds with hosts in which many reconnects race
+LEAVERS = (0.0, 0.3, 0.6)
+SLOW_RELEASES = (0.0, 0.0, 0.3)
 
 # A real overload takes tens of thousands of sessions. Here a few dozen stand in for them: each costs hundreds of times
 # as much, and the limits on the work in one step are as many times smaller.
@@ -122,6 +125,16 @@ def with_heavy_writes(plan: Plan) -> Plan:
     ttl_ms = CROWD_TTL_MS if plan.keys in CROWDS else SHORT_TTL_MS
     host = plan.host._replace(is_write_heavy=True, keep_alive=True, ttl_ms=ttl_ms)
     return replace(plan, host=host, sync_max_ms=max(plan.sync_max_ms, SLOW_SYNC_MS))
+
+
+def with_awkward_clients(plan: Plan) -> Plan:
+    """Let the clients of some seeds race, leave for good, or be slow to release."""
+    if plan.host is None or plan.host.costs:
+        return plan
+    rng = Random(f"hosts:with_awkward_clients:{plan.seed}")
+    has_races = rng.random() < WITH_RACES
+    host = plan.host._replace(has_races=has_races, leavers=rng.choice(LEAVERS), slow_releases=rng.choice(SLOW_RELEASES))
+    return replace(plan, host=host)
 
 
 def _with_small_bounds(plan: Plan, rng: Random) -> Plan:

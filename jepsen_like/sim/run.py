@@ -47,7 +47,7 @@ from jepsen_like.sim.overload import OverloadLoad
 from jepsen_like.sim.plan import Plan, draw
 from jepsen_like.sim.plan_extras import with_extras, with_short_lease
 from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
-from jepsen_like.sim.plan_hosts import with_heavy_writes, with_varied_hosts
+from jepsen_like.sim.plan_hosts import with_awkward_clients, with_heavy_writes, with_varied_hosts
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.programs import RecipeLoad
 from jepsen_like.sim.promises import RemoteDataPaths
@@ -312,6 +312,7 @@ def plan_of(seed: int, options: Options) -> Plan:
     plan = with_extras(plan, options.extras)
     plan = with_varied_hosts(plan)
     plan = with_heavy_writes(plan)
+    plan = with_awkward_clients(plan)
     if options.policy is not None and not plan.has_gateways:
         plan = replace(plan, policy=options.policy)  # An extra may have changed the policy.
     if plan.has_gateways:

@@ -67,6 +67,12 @@ def busy_claimants(seed: int) -> Plan:
     return replace(plan, ops=plan.ops[::10], host=HostSettings(keep_alive=True, has_claims=True))
 
 
+def busy_racers(seed: int) -> Plan:
+    """As `busy_servers`, but most calls are reconnects that race."""
+    plan = busy_servers(seed)
+    return replace(plan, ops=plan.ops[::10], host=HostSettings(keep_alive=True, has_races=True))
+
+
 def busy_workers(seed: int) -> Plan:
     """As `busy_servers`, but the servers are workers that send only one login or reconnect at a time."""
     bounds = {"raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": 1}

@@ -18,6 +18,7 @@ from jepsen_like.sim.kernel import Kernel, SimGateway
 from jepsen_like.sim.load import Known
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.run import Options, Result, run_plan
+from jepsen_like.sim.schedules_hosts import HOST_SCHEDULES
 from jepsen_like.sim.schedules_leadership import LEADERSHIP_SCHEDULES
 from jepsen_like.sim.schedules_losses import LOSS_SCHEDULES
 from jepsen_like.sim.schedules_members import MEMBER_SCHEDULES
@@ -372,6 +373,7 @@ def end_that_a_snapshot_hides(run: ScriptedRun) -> None:
 GATEWAYS = replace(quiet_plan(), workload="gateway", takeover="auto")
 SHORT_GATEWAYS = replace(GATEWAYS, timing=SHORT.timing)
 SCHEDULES: dict[str, Schedule] = {
+    **HOST_SCHEDULES,
     **LEADERSHIP_SCHEDULES,
     **LOSS_SCHEDULES,
     **MEMBER_SCHEDULES,

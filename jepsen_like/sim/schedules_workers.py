@@ -7,7 +7,6 @@ from random import Random
 
 from jepsen_like.checkers.handles import END_SLACK_MS
 from jepsen_like.sim.arrival_watch import OFFER_MAX_NS
-from jepsen_like.sim.bounds import BACKLOG_WORKERS
 from jepsen_like.sim.host_clients import HostLoad
 from jepsen_like.sim.host_program import POLL_MS
 from jepsen_like.sim.plan import HostSettings
@@ -135,21 +134,23 @@ def killed_worker(run: ScriptedRun) -> None:
     run.wait(stage.load.nodes.timeout_ns / MS + 1)
 
 
-def brief_taker_beside_reconnects(run: ScriptedRun) -> None:
-    """The only worker with `on_arrival` stops. One of its arrivals is still queued, and commits as a reconnect."""
+def reconnect_after_a_stop(run: ScriptedRun) -> None:
+    """A worker stops, and its client reconnects to another worker of the same node."""
     stage = Stage(run)
-    stage.serve(stage.worker, "login", slot=1)
     stage.worker.stop()
     run.wait(300)
-    for machine in run.world.machine_list:
-        machine.disk.stalls_until = run.world.scheduler.now + 300 * MS
-    stage.ask(stage.sibling, "login", slot=2)  # Its sync hangs, so the following operations share the next one.
-    taker = stage.load.start_worker(stage.node, stage.sibling.options._replace(has_on_arrival=True))
-    run.wait(50)
-    for slot in (0, 1):
-        stage.ask(stage.sibling, "reconnect", slot)
-    taker.stop()
-    run.wait(1_000)
+    stage.serve(stage.sibling, "reconnect")
+    run.wait(2 * LONG_NS / MS)
+
+
+def reload_without_a_quorum(run: ScriptedRun) -> None:
+    """A worker stops while its node is cut off, but still has its lease. Its sibling takes arrivals."""
+    stage = Stage(run)
+    heal = run.cut(stage.node)
+    run.until("the node has no quorum", lambda: stage.node.core.why_refused() is not None)
+    stage.worker.stop()
+    run.wait(2 * OFFER_MAX_NS / MS)
+    heal()
 
 
 def overlapping_saves(run: ScriptedRun) -> None:
@@ -213,8 +214,8 @@ def stalled_host(run: ScriptedRun) -> None:
 
 WORKERS = replace(quiet_plan(lease_ttl_ms=LEASE_MS), host=HostSettings(workers=2), keys=2, packets_per_s=0.1)
 DRIFTING = replace(WORKERS, timing=WORKERS.timing | {"max_clock_drift_ppm": DRIFT_PPM})
-ONE_AT_A_TIME = replace(WORKERS, keys=3, bounds={BACKLOG_WORKERS: 1})
 WITH_ARRIVALS = replace(WORKERS, host=HostSettings(has_on_arrival=True, workers=2))
+LONG_LEASE = replace(WITH_ARRIVALS, timing=WORKERS.timing | {"lease_ttl_ms": 8_000})
 NO_RELEASES = replace(WITH_ARRIVALS, releases=False)
 KEPT_ALIVE = replace(WORKERS, host=HostSettings(TTL_MS, keep_alive=True, workers=2), sync_max_ms=SLOW_SYNC_MS)
 EMBEDDED = replace(WORKERS, host=HostSettings(), keys=3)
@@ -230,12 +231,14 @@ WORKER_SCHEDULES: dict[str, Schedule] = {
     "failed-release-costs-all-sessions": Schedule(WORKERS, failed_release),
     "lost-worker-costs-the-others": Schedule(WORKERS, killed_worker),
     "dead-worker-keeps-its-sessions": Schedule(WORKERS, killed_worker),
-    "detach-spares-the-handle": Schedule(ONE_AT_A_TIME, brief_taker_beside_reconnects),
+    "detach-spares-the-handle": Schedule(WORKERS, reconnect_after_a_stop),
     "saves-race-each-other": Schedule(WORKERS, overlapping_saves),
     "arrival-misses-a-save": Schedule(NO_RELEASES, reload_during_a_save),
     "saves-starve-their-handle": Schedule(KEPT_ALIVE, steady_saves),
     "no-arrival-after-a-pause": Schedule(WITH_ARRIVALS, paused_machine),
+    "arrival-waits-for-a-quorum": Schedule(LONG_LEASE, reload_without_a_quorum),
     "late-last-value-ignored": Schedule(WORKERS, stalled_worker),
     "last-value-waits-for-a-move": Schedule(EMBEDDED, stalled_host),
+    "handle-comes-back": Schedule(replace(EMBEDDED, host=HostSettings(has_on_arrival=True)), stalled_host),
     "lost-handle-never-ends": Schedule(EMBEDDED, stalled_host),
 }

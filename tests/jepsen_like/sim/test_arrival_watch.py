@@ -14,7 +14,7 @@ from jepsen_like.sim.schedules_workers import LEASE_MS, WORKERS, Stage
 from jepsen_like.sim.script import Schedule, Usual
 from jepsen_like.sim.virtual_time import MS
 from raftstore import Reason, Unavailable
-from raftstore.store.node.host import arrivals, review
+from raftstore.store.node.host import review
 
 pytestmark = pytest.mark.plain
 
@@ -54,7 +54,7 @@ def test_a_session_that_an_operator_has_taken_over_must_be_offered():
         worker = stage.load.start_worker(taker, stage.distant.options._replace(has_on_arrival=True))
         run.until("it has arrived", lambda: worker.arrivals[key] > 0)
 
-    forgets_failovers = attribute(arrivals, "_CLIENT_MAY_STAY", lambda reasons: reasons - {"FAILOVER"})
+    forgets_failovers = attribute(review, "_CLIENT_MAY_STAY", lambda reasons: reasons - {"FAILOVER"})
     assert found_by(takeover, plan=WORKERS) == ()
     [(check, error)] = found_by(takeover, forgets_failovers, plan=WORKERS)
     assert check == "arrivals" and "(FAILOVER)" in error

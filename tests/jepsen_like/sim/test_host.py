@@ -6,7 +6,7 @@ import pytest
 
 from jepsen_like.sim.bounds import BACKLOG_WORKERS, HOST_BOUNDS
 from jepsen_like.sim.host_program import Server, draw_options
-from jepsen_like.sim.plan import UPGRADE, draw
+from jepsen_like.sim.plan import UPGRADE, HostSettings, draw
 from jepsen_like.sim.plan_extras import with_extras
 from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.scenes import busy_claimants, busy_servers
@@ -29,6 +29,12 @@ def test_claims_win_and_lose():
     assert result.stats["reached"].keys() >= {"claim ok", "claim SESSION_EXISTS"}
 
 
+def test_some_hosts_have_races_leavers_or_slow_releases():
+    hosts = [plan_of(seed, Options(10, extras=("host",))).host for seed in range(50)]
+    for name in ("has_races", "leavers", "slow_releases"):
+        assert {bool(getattr(host, name)) for host in hosts if host is not None} == {False, True}
+
+
 def test_some_hosts_and_workers_draw_claims_unless_the_extras_are_named():
     hosts = [plan_of(seed, Options(10)).host for seed in range(100)]
     assert {host.workers > 0 for host in hosts if host is not None and host.has_claims} == {False, True}
@@ -42,6 +48,8 @@ async def test_a_last_value_becomes_due_unless_its_release_has_timed_out(lasts_s
     server._world.scheduler.now = server.loop.time.return_value = server._rng.choice.return_value = 0
     server._rng.random.return_value = 0.5
     server._record.return_value = {}
+    server._world.is_ending = False
+    server._world.plan.host = HostSettings()
 
     def pause(_handle):
         server.loop.time.return_value = lasts_s

@@ -98,6 +98,7 @@ FALSE_ALARMS = {
 def run_pinned(kind, seed):
     """Run a seed without the extras and steps that would change its course."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("jepsen_like.sim.run.with_awkward_clients", lambda plan: plan)
         if kind in LEFT_OUT:
             patch.setattr(f"jepsen_like.sim.run.{LEFT_OUT[kind]}", lambda plan: plan)
         return run_seed(seed, OPTIONS[kind]._replace(extras=OPTIONS[kind].extras or ()))

@@ -1,0 +1,178 @@
+"""Did each race between reconnects at different nodes have one winner?
+
+A call has *lost a race* if another node's reconnect has bound the session after the call's first read. Besides the
+events that `handles.py` and `host_rules.py` explain, the nodes record these two, each with its `cluster`:
+
+    host_reconnect  a reconnect as its node saw it: its `binding`, its `counter` or `token`, the version that its first
+                    `read` found, its `outcome` and `reason`, and `until` when it ran. `asked` has the deadline of each
+                    of its requests for a hand-over.
+    host_hand_over  an owner releases the session for the request of node `to` that has this `deadline`. The session is
+                    at `state_version`, and `has_handle` or not.
+
+Each exemption quotes the manual.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from jepsen_like.checkers.host_rules import BIRTHS, Finding, spends
+from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.history import Event, Finals
+
+NAME = "races"
+BOTH_WON = "the loser of a race bound the session too"
+WINNER_EVICTED = "the loser of a race ended the winner's handle"
+NO_RIVAL = "a reconnect got OWNERSHIP_CONFLICT without a rival"
+WINDOW_NS = 1_000_000_000  # how long after its binding a winner recognizes a loser's request that has no counter
+
+
+class Story:
+    """The events of one session in one cluster, by kind."""
+
+    def __init__(self) -> None:
+        self.events: dict[str, list[Event]] = defaultdict(list)
+
+    @property
+    def calls(self) -> list[Event]:
+        return self.events["host_reconnect"]
+
+    @property
+    def bindings(self) -> list[Event]:
+        """The transitions that have spent a proof."""
+        return [one for one in self.events["transition"] if one["value"]["op"] == "reconnect"]
+
+    def bindings_since_the_read(self, call: Event) -> list[Event]:
+        """Return the reconnects that have bound the session after this call's first read, in the life that it read."""
+        read = call["value"]["read"]
+        if read is None:
+            return []
+        births = (_version(one) for one in self.events["transition"] if one["value"]["event"] in BIRTHS)
+        next_life = min((birth for birth in births if birth > read), default=float("inf"))
+        return [one for one in self.bindings if read < _version(one) < next_life]
+
+    def calls_behind(self, binding: Event) -> list[Event]:
+        """Return the calls that may have made this binding. One request can reach a node twice."""
+        return [
+            call
+            for call in self.calls
+            if (call["node"], call["value"]["binding"]) == (binding["node"], binding["value"]["detail"])
+            and call["value"]["outcome"] != "fail"
+            and binding in self.bindings_since_the_read(call)
+        ]
+
+    def winners_over(self, call: Event) -> list[Event]:
+        """Return the bindings to which this call has lost, and whose own call got a handle."""
+        rivals = (one for one in self.bindings_since_the_read(call) if one["node"] != call["node"])
+        return [one for one in rivals if any(other["value"]["outcome"] == "ok" for other in self.calls_behind(one))]
+
+    def calls_that_asked(self, hand_over: Event) -> list[Event]:
+        """Return the calls that may have requested this hand-over."""
+        fields = hand_over["value"]
+        return [
+            one for one in self.calls if one["node"] == fields["to"] and fields["deadline"] in one["value"]["asked"]
+        ]
+
+
+def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
+    """Check all recorded reconnects. "not checked" if there are none."""
+    errors = Errors(BOTH_WON, WINNER_EVICTED, NO_RIVAL)
+    stories: dict[tuple[str, str], Story] = defaultdict(Story)
+    for event in history:
+        if event["f"] in ("host_reconnect", "host_hand_over", "host_vetoed", "transition"):
+            stories[event["value"]["cluster"], event["key"]].events[event["f"]].append(event)
+    for story in stories.values():
+        for kind, what in (*_second_winners(story), *_evictions(story), *_conflicts(story)):
+            errors.add(kind, what)
+    calls = sum(len(story.calls) for story in stories.values())
+    return errors.verdict(NAME, {"calls": calls}, not_checked="" if calls else "no reconnect was recorded")
+
+
+def _second_winners(story: Story) -> Iterator[Finding]:
+    """A loser does not bind the session, so it gets no handle and its proof stays unspent."""
+    for binding in story.bindings:
+        calls = story.calls_behind(binding)
+        lost = [[one for one in _timely_winners(story, call) if _version(one) < _version(binding)] for call in calls]
+        if calls and all(lost):
+            what = f"{_words(calls[-1])} went on to bind version {_version(binding)}"
+            yield BOTH_WON, f"{what}, although {_victory(lost[-1][0], calls[-1])}"
+
+
+def _timely_winners(story: Story, call: Event) -> list[Event]:
+    """Return the bindings to which the call has lost, without those that its request has reached too late."""
+    granted = [one for one in story.events["host_hand_over"] if call in story.calls_that_asked(one)]
+    return [
+        binding
+        for binding in story.winners_over(call)
+        if not any(_is_too_late(one, binding, [call, *story.calls_behind(binding)]) for one in granted)
+    ]
+
+
+def _evictions(story: Story) -> Iterator[Finding]:
+    """A winner does not release the session for a loser."""
+    for hand_over in story.events["host_hand_over"]:
+        calls, binding = story.calls_that_asked(hand_over), _current_binding(story, hand_over)
+        if not hand_over["value"]["has_handle"] or binding is None:
+            continue
+        if not calls or not all(binding in story.winners_over(call) for call in calls):
+            continue
+        if not _is_too_late(hand_over, binding, [*calls, *story.calls_behind(binding)]):
+            what = f"{_words(calls[-1])} ended the winner's handle (event {hand_over['index']})"
+            yield WINNER_EVICTED, f"{what}, although {_victory(binding, calls[-1])}"
+
+
+def _current_binding(story: Story, hand_over: Event) -> Event | None:
+    """Return the owner's reconnect that had last bound the session by then, or None if something else had."""
+    before = [one for one in story.events["transition"] if _version(one) <= _version(hand_over)]
+    bindings = [one for one in before if one["value"]["op"] not in ("renew", "set_value")]
+    return bindings[-1] if bindings and bindings[-1]["node"] == hand_over["node"] else None
+
+
+def _is_too_late(hand_over: Event, binding: Event, racers: Sequence[Event]) -> bool:
+    """Whether a token was in the race, and the loser's request has reached the winner too late to be recognized.
+
+    Allowed by docs/embed/embed.md, "Let a client reconnect": "With tokens, both nodes can still succeed, one after
+    the other, if the loser's request reaches the winner more than a second after its binding, or if the winner's node
+    is older than 0.8.0."
+    """
+    has_token = any(call["value"]["token"] is not None for call in racers)
+    return has_token and hand_over["node"] == binding["node"] and bool(hand_over["time"] > binding["time"] + WINDOW_NS)
+
+
+def _conflicts(story: Story) -> Iterator[Finding]:
+    """Saves, renewals, drains, migrations and takeovers cause no conflict."""
+    for call in story.calls:
+        if call["value"]["reason"] != "OWNERSHIP_CONFLICT" or _has_met_a_veto(story, call):
+            continue
+        bindings = (one for one in story.bindings_since_the_read(call) if one["time"] <= call["value"]["until"])
+        if not any(one["node"] != call["node"] or _has_spent(story, one, call) for one in bindings):
+            yield NO_RIVAL, f"{_words(call)} got OWNERSHIP_CONFLICT, although no rival had bound the session"
+
+
+def _has_met_a_veto(story: Story, call: Event) -> bool:
+    """Whether the owner has kept the session during this call. That has the same reason code, but is no lost race.
+
+    Allowed by docs/embed/embed.md, "Sessions that leave and arrive": "Otherwise a callback that fails or times out
+    keeps the session here, and its client is refused everywhere until a later call succeeds."
+    """
+    return any(call["time"] <= veto["time"] <= call["value"]["until"] for veto in story.events["host_vetoed"])
+
+
+def _has_spent(story: Story, binding: Event, call: Event) -> bool:
+    """Whether this binding has made the call's proof stale."""
+    return any(spends(other, call) for other in story.calls_behind(binding))
+
+
+def _version(event: Event) -> int:
+    return int(event["value"]["state_version"])
+
+
+def _words(call: Event) -> str:
+    proof = "a counter" if call["value"]["token"] is None else "a token"
+    return f"reconnect of {call['key']} at {call['node']} with {proof} (event {call['index']})"
+
+
+def _victory(binding: Event, loser: Event) -> str:
+    return f"{binding['node']} had bound version {_version(binding)} since it read version {loser['value']['read']}"
