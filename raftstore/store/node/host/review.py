@@ -223,7 +223,15 @@ class Review:
             asyncio.get_running_loop().call_later(REVIEW_INTERVAL_S, self._begin_round)
 
     def _begin_round(self) -> None:
-        run_in_slices(list(self._notes) if self._has_lease() else (), self._review, self._end_round)
+        run_in_slices(list(self._notes) if self._has_lease() else (), self._review_in_round, self._end_round)
+
+    def _review_in_round(self, session_id: str) -> None:
+        """Skip the sessions that certainly wait. After a failure there are thousands, and gathering facts is slow."""
+        note = self._notes.get(session_id)
+        if note is None or self._is_in_progress(session_id):
+            return
+        if self._arrivals.has_takers or not self._is_in_grace(note):
+            self._review(session_id)
 
     def _end_round(self) -> None:
         self._is_planned = False
@@ -248,7 +256,7 @@ class Review:
             is_closed=self._index.why_closed(session_id) is not None,
             is_awaited=self._arrivals.has_takers and self._may_have_client(record),
             is_unreleased=self._unreleased.must_release(session_id),
-            is_just_taken_over=note is not None and self._runtime.clock.now_ns() < note.grace_until_ns,
+            is_just_taken_over=note is not None and self._is_in_grace(note),
         )
 
     def _is_attached(self, record: SessionRecord) -> bool:
@@ -266,15 +274,23 @@ class Review:
         runtime, session_id = self._runtime, record.session_id
         soon_ms = runtime.core.cluster_clock.now_ms() + _LAST_MOMENT_MS
         return (
-            self._arrivals.is_offered(session_id)
-            or self._detaches.is_queued(session_id)
-            or runtime.turns.is_in_use(session_id)
+            self._is_in_progress(session_id)
             or runtime.owned.is_giving_up(session_id)
             or self._index.is_taken(session_id)
             or self._rests(session_id, note)
             or standing(runtime.machine, record, runtime.core.cluster_clock.now_ms()) is not None  # The sweep is due.
             or record.expires_at_ms <= soon_ms
         )
+
+    def _is_in_progress(self, session_id: str) -> bool:
+        return (
+            self._detaches.is_queued(session_id)
+            or self._arrivals.is_offered(session_id)
+            or self._runtime.turns.is_in_use(session_id)
+        )
+
+    def _is_in_grace(self, note: _Note) -> bool:
+        return self._runtime.clock.now_ns() < note.grace_until_ns
 
     def _rests(self, session_id: str, note: _Note) -> bool:
         if self._index.why_closed(session_id) is not None:
@@ -333,12 +349,18 @@ class Review:
             return
         try:
             with suppress(RaftstoreError):
-                if self._is_to_be_detached(session_id) and self._note(session_id).was_kept_alive:
+                if self._must_outlast_window(session_id) and self._is_to_be_detached(session_id):
                     await self._writes.outlast_window(session_id)
                 if self._is_to_be_detached(session_id):
                     await self._writes.detach(session_id, self._detach_reason(session_id))
         finally:
             turns.give_back(session_id)
+
+    def _must_outlast_window(self, session_id: str) -> bool:
+        note, record = self._notes.get(session_id), self._runtime.machine.sessions.get(session_id)
+        if note is None or record is None:
+            return False
+        return note.was_kept_alive and self._writes.ttl_for_window_ms(record) is not None
 
     def _is_to_be_detached(self, session_id: str) -> bool:
         is_changing = self._runtime.owned.is_giving_up(session_id) or self._undecided.in_flight(session_id)

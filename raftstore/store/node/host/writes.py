@@ -220,10 +220,10 @@ class HandleWrites:
 
     async def _renew_for_window(self, entry: HandleEntry, time: CallTime) -> None:
         record = self._record_of(entry)
-        if record is not None and (ttl_ms := self._ttl_for_window_ms(record)) is not None:
+        if record is not None and (ttl_ms := self.ttl_for_window_ms(record)) is not None:
             await self._write(entry, ops.renew, (ttl_ms,), time, self._record_of)
 
-    def _ttl_for_window_ms(self, record: SessionRecord) -> int | None:
+    def ttl_for_window_ms(self, record: SessionRecord) -> int | None:
         """Return the TTL with which the session outlasts a reattach window that begins now, or None if it has that."""
         params = self._runtime.machine.params
         ttl_ms = min(int(params["reattach_window_ms"]) + WINDOW_MARGIN_MS, int(params["ttl_max_ms"]))
@@ -266,7 +266,7 @@ class HandleWrites:
     async def outlast_window(self, session_id: str) -> None:
         """Renew a session without a handle if its TTL would cut short the reattach window that is about to begin."""
         record = self._runtime.machine.sessions[session_id]
-        if (ttl_ms := self._ttl_for_window_ms(record)) is not None:
+        if (ttl_ms := self.ttl_for_window_ms(record)) is not None:
             await self._propose(self._own_request(ops.renew, record, ttl_ms))
 
     async def detach(self, session_id: str, reason: str) -> None:
