@@ -104,7 +104,7 @@ def test_a_session_without_a_handle_must_be_detached_in_the_end_if_nobody_takes_
         return [check for check, _ in found_by(lost_handle, defect, replace(PLAN, host=HostSettings(ttl_ms=60_000)))]
 
     assert "arrivals" not in checks(nullcontext)
-    assert "arrivals" in checks(attribute(review.Review, "_begin_round", lambda _: lambda self: None))
+    assert "arrivals" in checks(attribute(review.Review, "_review", lambda _: lambda self, session_id: None))
 
 
 def test_an_arrival_in_progress_excuses_no_other_session():
