@@ -133,9 +133,8 @@ def _current_binding(story: Story, hand_over: Event) -> Event | None:
 def _is_too_late(hand_over: Event, binding: Event, racers: Sequence[Event]) -> bool:
     """Whether a token was in the race, and the loser's request has reached the winner too late to be recognized.
 
-    Allowed by docs/embed/embed.md, "Let a client reconnect": "With tokens, both nodes can still succeed, one after
-    the other, if the loser's request reaches the winner more than a second after its binding, or if the winner's node
-    is older than 0.8.0."
+    Allowed by docs/embed/embed.md, "Let a client reconnect": "If either request has a token, both can still succeed,
+    one after the other. That needs a request that reaches the winner more than a second after its binding".
     """
     has_token = any(call["value"]["token"] is not None for call in racers)
     return has_token and hand_over["node"] == binding["node"] and bool(hand_over["time"] > binding["time"] + WINDOW_NS)

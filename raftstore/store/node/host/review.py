@@ -41,6 +41,8 @@ from raftstore.store.ownership.transitions import standing
 REVIEW_INTERVAL_S = 0.25  # how often a host's node looks at its sessions that have no handle
 REVIEW_BACK_OFF_MS = 5_000  # how long it leaves a session alone after a veto or a refusal, unless something changes
 REVIEW_BACK_OFF_MAX_MS = 60_000  # That time doubles with each further veto, up to this.
+DETACHES_AT_ONCE_MAX = 64  # How many sessions it detaches concurrently. More would delay its workers' deadlines.
+
 # How long a session that was taken over stays attached without a handle, at most a quarter of the reattach window.
 # Most clients reconnect meanwhile, and detaching their sessions first would only slow them down.
 TAKEOVER_GRACE_MS = 10_000
@@ -131,7 +133,7 @@ class Review:
         self._notes: dict[str, _Note] = {}
         self._due: dict[str, None] = {}  # the sessions to look at in the loop's next iteration
         self._is_planned = False  # whether a round is due or running
-        self._detaches = Backlog(self._detach)
+        self._detaches = Backlog(self._detach, DETACHES_AT_ONCE_MAX)
         self._scan: asyncio.Task[None] | None = None
 
     # --- hints --------------------------------------------------------------------------------------------------------
