@@ -155,7 +155,7 @@ class GatewayStatus(TypedDict, total=False):
     warm_clients: int  #: How many clients are ready behind its closed gate. Only on a warm standby.
     settings: dict[str, str]  #: Its `public_key`, and the settings that all gateways must share. Only with WireGuard.
     announce_problem: str  #: Why the check of a standby's announce program fails. Only while it does.
-    vpn_problem: str  #: Why the VPN behind its hook does not answer. Only while it does not.
+    vpn_problem: str  #: Why the VPN behind its hook does not answer, or cannot admit clients. Only while that lasts.
     differs_in: list[str]  #: The settings in which another running gateway differs. From level 3 on.
     doctor: list[Objection]  #: `raftstore doctor` findings not in `warnings`. Only under `raftstore run`.
     fitness: str  #: "healthy", "strained", "doubtful" or "unable". Not in older releases.

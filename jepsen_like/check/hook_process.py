@@ -40,6 +40,10 @@ class WatchedProgram(HookProgram):
         with noted_call(self._journal, what, client):
             await super().call(what, session)
 
+    async def check(self) -> None:
+        with noted_call(self._journal, "check", None):
+            await super().check()
+
     async def _connect(self, session: Mapping[str, object]) -> None:
         client = session["session_id"]
         if self._connected.get(client) == session["epoch"] and "connections" not in session:

@@ -80,7 +80,7 @@ class SimHook(Hook):
         release = f"the release of {session['session_id']} at {self.node.node_id}"
         if session.get("last_binding") and session["owner"] != self.node.node_id:
             self._violation("hook_calls", f"{release} got the binding of {session['owner']}")
-        if "connections" in session:
+        if "connections" in session and "owner" not in session:
             self._violation("hook_calls", f"{release} came only after two lists had shown it without a session")
 
     async def _list(self, stdout: IO[bytes]) -> int:

@@ -112,8 +112,8 @@ def run(
     If cluster.conf has a [wireguard] table, every node except a witness is a gateway, which needs root. In the floating
     and balanced modes, a gateway always drains before it stops.
 
-    With --hook, the node is a gateway for OpenVPN, strongSwan or any other VPN. Specify the VPN's device and the port
-    that its clients connect to:
+    With --hook, the node is a gateway for OpenVPN, or another VPN whose clients try the next server on their own.
+    Specify the VPN's device and the port that its clients connect to:
 
     \b
       raftstore run --node vpn-1 --hook ./openvpn-hook --gate tun0 --gate eth0:1194/udp

@@ -10,6 +10,7 @@ arguments, and with the session as JSON on standard input:
   may stay.
 - `check` and `list`, only if the program declares them (`hook_watch.py`). A failure is only a warning, because the
   clients most likely still work, and moving them would require the VPN to respond.
+- `refuse`, likewise (`hook_refusals.py`): an `attach` has failed. Send that login to its next gateway.
 
 **Why no other gateway carries a client while this one does.** Another gateway may start in four cases:
 
@@ -49,9 +50,11 @@ from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateDeadline, Observation
 from raftstore.gateway.health import GatewayHealth, Trouble
+from raftstore.gateway.hook_absent import AbsentClients
 from raftstore.gateway.hook_clients import VpnClients
 from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
-from raftstore.gateway.hook_watch import VPN_ADVICE, VpnWatch
+from raftstore.gateway.hook_refusals import Refusals
+from raftstore.gateway.hook_watch import CORRECTIONS_AT_ONCE, VPN_ADVICE, VpnWatch
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GATE, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
@@ -67,6 +70,7 @@ OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # `on_fenced` reasons after which a se
 NOT_ACQUIRED = "NOT_ACQUIRED"  # the detach reason for a session that no gateway could serve
 DEVICES = "the devices"  # the name of `_maintain` in the log
 PAGE = 1_000  # how many sessions are renewed or rebound concurrently
+IKE_PORTS = (500, 4500)
 
 log = logging.getLogger("raftstore.hook")
 
@@ -108,10 +112,14 @@ class Hook:
         self._loops = Loops(node.node_id)
         self._sessions = GatewaySessions(store)
         self._deadline = GateDeadline(store, open_gate if places else None)
-        self._lifecycle = Lifecycle(store, self._loops, self._deadline, empty=self._reset, close=self.close)
+        self._lifecycle = Lifecycle(
+            store, self._loops, self._deadline, empty=self._reset, close=self.close, farewell=self._reset
+        )
         self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle)
         self._program = self._make_program(program)
-        self._watch = VpnWatch(store, self._sessions, self._loops, self._program, self._unsettled)
+        self._absent = AbsentClients(store, self._sessions)
+        self._watch = VpnWatch(store, self._sessions, self._loops, self._program, self._absent, self._unsettled)
+        self._refusals = Refusals(self._program)
         self._places = places
         self._is_reset = asyncio.Event()  # clear until the first `reset` finishes, and during one for lost sessions
         self._resetting = asyncio.Lock()
@@ -169,7 +177,10 @@ class Hook:
 
         If the program fails, a gateway that may resign does so and keeps retrying. Otherwise this raises HookError.
         """
+        self._warn_of_plain_esp()
         self._store.on_bound(self._note_bound)
+        if self._program.declares("refuse"):
+            self._store.on_refused(self._refusals.note)
         await self._deadline.take_gate()
         if self.gate is not None:
             self.gate.shut()
@@ -182,6 +193,15 @@ class Hook:
             self._lifecycle.give_up(f"it cannot start: {problem}. {VPN_ADVICE}")
             self._loops.retry_until_success("its startup", self._reset_and_serve)
 
+    def _warn_of_plain_esp(self) -> None:
+        has_device = any(place.port is None for place in self._places)
+        if not has_device and any(place.port in IKE_PORTS and place.protocol == "udp" for place in self._places):
+            log.warning(
+                "%s gates the ports of IPsec, but no device. Plain ESP has no port and passes that gate, so two "
+                "gateways can serve one client. Add --gate for an XFRM or VTI device, or force UDP encapsulation",
+                self.node.node_id,
+            )
+
     async def _reset_and_serve(self) -> None:
         await self._reset()
         self._is_reset.set()
@@ -193,6 +213,7 @@ class Hook:
         loops.repeat("bindings after an outage", self._bind_kept, GUARD_S)
         loops.repeat("its health", self._follow_health, GUARD_S)
         loops.repeat("moves to other gateways", self._evacuate, COMPARE_S)
+        loops.repeat("releases of absent clients", self._release_expiring, COMPARE_S)
         self._watch.start()
         self._health.start()
 
@@ -208,6 +229,7 @@ class Hook:
         """Remove all clients from the VPN."""
         for task in self._tasks:
             task.cancel()
+        await self._refusals.cancel()
         try:
             await self._reset()
         except HookError as problem:
@@ -235,7 +257,11 @@ class Hook:
         """Call `release`. The current session may name another gateway's connection, which means nothing here."""
         served = self._clients.bound.get(session_id)
         session = _as_served_by(self.node.node_id, served, current)
-        await self._program.call("release", {"session_id": session_id} if session is None else session.as_dict())
+        client: dict[str, object] = {"session_id": session_id} if session is None else {**session.as_dict()}
+        if connections := self._watch.connections_of(session_id):
+            client["connections"] = connections
+        await self._program.call("release", client)
+        self._absent.note_released(session_id)
         self._clients.note_released(session_id, served)
 
     async def _release_session(self, session: Session) -> None:
@@ -256,6 +282,17 @@ class Hook:
             await asyncio.sleep(COMPARE_S)  # The session stays. If `acquire` then fails too, the cycle repeats.
             raise
 
+    async def _release_expiring(self) -> None:
+        await _for_all(self._absent.expiring(), self._release_absent, CORRECTIONS_AT_ONCE)
+
+    async def _release_absent(self, session_id: str) -> None:
+        """Release a detached session ahead of its end, unless its client is coming back."""
+        async with self._sessions.lock(session_id):
+            is_back = self.node.owns(session_id) or self._store.is_being_attached(session_id)
+            is_spared = session_id in self._clients.kept or self._watch.is_logging_in(session_id)
+            if session_id in self._absent and not is_back and not is_spared:
+                await self._release(session_id, await self._sessions.get(session_id))
+
     async def _reset_for_stop(self) -> None:
         """Wait for a successful `reset` that started after this call. One reset covers all waiting releases."""
         begun_before = self._resets_begun
@@ -270,6 +307,7 @@ class Hook:
         """Serve a session that has arrived. One without a binding waits for its client to connect."""
         node = self.node
         session_id = session.session_id
+        self._watch.note_arrival(session_id)
         await self._is_reset.wait()
         try:
             if session.state is SessionState.FROZEN:
@@ -341,10 +379,12 @@ class Hook:
             self._deadline.advance(cleared)
 
     async def _review_kept(self, *, has_lease: bool) -> None:
-        """Determine which kept sessions are lost. The node sends no events for sessions that it is not acting for."""
+        """Determine which kept or absent sessions are lost. The node reports only those that it is acting for."""
         self._checks_without_lease = 0 if has_lease else self._checks_without_lease + 1
         if not has_lease and self._deadline.has_gate and self._checks_without_lease * GUARD_S < KEEP_S:
             return
+        for session_id in await self._absent.find_lost() if has_lease else self._absent.give_up_all():
+            self._clients.lose(session_id)
         for session_id, epoch in list(self._clients.kept.items()):
             if self.node.owns(session_id):
                 self._clients.stop_keeping(session_id)

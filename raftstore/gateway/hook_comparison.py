@@ -15,6 +15,8 @@ from raftstore.types import Binding
 LIST_LINES_MAX = 100_000  # A hook's list with more connections is ignored, and the node warns.
 LIST_LINE_BYTES_MAX = 1_024  # A hook's list with a longer line is ignored, and the node warns.
 
+UNNAMED = "UNDEF"  # what a hook prints for a connection whose name its VPN has lost
+
 
 class Connections(NamedTuple):
     """What a hook has listed."""
@@ -30,6 +32,7 @@ class Survey(NamedTuple):
     attached: Mapping[str, tuple[int, Binding | None]]  # the epoch and binding of each session that is attached here
     held: Set[str]  # the sessions that the node acts for
     spared: Set[str]  # the sessions that are arriving, leaving, or kept behind a closed gate
+    awaited: Set[str] = frozenset()  # the sessions that have just arrived, and whose clients may still follow
 
 
 NOTHING = Survey(Connections({}, set()), {}, set(), set())
@@ -75,6 +78,21 @@ def parse_list(output: bytes) -> Connections:
     return Connections(up, logging_in)
 
 
+def with_known_names(previous: Connections, current: Connections) -> Connections:
+    """Give each connection that has lost its name the one under which it was listed before."""
+    unnamed = set(current.up.get(UNNAMED, ()))
+    if not unnamed:
+        return current
+    up = {name: connections for name, connections in current.up.items() if name != UNNAMED}
+    for name, connections in previous.up.items():
+        if known := unnamed.intersection(connections):
+            up[name] = known.union(up.get(name, ()))
+            unnamed -= known
+    if unnamed:
+        up[UNNAMED] = unnamed.union(up.get(UNNAMED, ()))
+    return current._replace(up=up)
+
+
 def compare(previous: Survey, current: Survey) -> list[Difference]:
     """Return what must be corrected, in the order of urgency. No name appears twice."""
     found = [*_surplus_connections(previous, current), *_departures(previous, current)]
@@ -95,7 +113,8 @@ def _surplus_connections(previous: Survey, current: Survey) -> Iterator[Differen
 
 def _departures(previous: Survey, current: Survey) -> Iterator[Difference]:
     for name, bound in current.attached.items():
-        if previous.attached.get(name) == bound and _is_absent(name, previous) and _is_absent(name, current):
+        is_unchanged = previous.attached.get(name) == bound and name not in current.awaited
+        if is_unchanged and _is_absent(name, previous) and _is_absent(name, current):
             yield Difference(Kind.DEPARTED, name)
 
 

@@ -7,7 +7,6 @@ import contextlib
 import os
 import re
 import shutil
-import tempfile
 from collections.abc import Mapping
 from typing import IO
 
@@ -21,6 +20,7 @@ DECLARATION_BYTES_MAX = 65_536  # A program must declare its optional commands w
 LIST_BYTES_MAX = 16 << 20  # A hook that prints a longer list is killed, and the node warns.
 LIST_YIELD_S = 1.0  # A list that runs this long beside one other call is killed, in case it holds that call up.
 LIST_POLL_S = 0.05
+REASON_BYTES_MAX = 400  # How much of the line that a failed `check` prints is shown.
 
 _DECLARATION = re.compile(rb"raftstore-hook-words:([ \t\w,]*)")
 
@@ -31,6 +31,10 @@ class HookError(RaftstoreError):
 
 class HookMissingError(HookError):
     """The program cannot be started at all."""
+
+
+class HookReasonError(HookError):
+    """The program has failed, and has printed why."""
 
 
 class HookBusyError(HookError):
@@ -66,17 +70,35 @@ class HookProgram:
 
     async def call(self, what: str, session: Mapping[str, object] | None = None) -> None:
         """Run the program and wait for it. Raises HookError if it fails or takes longer than RELEASE_MAX_S."""
+        await self._call(what, session, None)
+
+    async def check(self) -> None:
+        """Like `call`, but raises HookReasonError with the program's first line of output if it has failed with one."""
+        try:
+            with _memory_file() as output:
+                try:
+                    await self._call("check", None, output)
+                except HookError:
+                    output.seek(0)
+                    line = output.readline(REASON_BYTES_MAX).decode(errors="replace")
+                    if reason := "".join(filter(str.isprintable, line)).strip():
+                        raise HookReasonError(reason) from None
+                    raise
+        except OSError as problem:
+            raise HookError(f"the output of `{self._path} check` cannot be stored: {problem}") from None
+
+    async def _call(self, what: str, session: Mapping[str, object] | None, stdout: IO[bytes] | None) -> None:
         begun_s = asyncio.get_running_loop().time()
         self._begun_s.append(begun_s)
         try:
-            await self._run(what, session)
+            await self._run(what, session, stdout)
         finally:
             self._begun_s.remove(begun_s)
 
     async def query(self, what: str) -> bytes:
         """Like `call`, but return the output. It does not wait for other calls, because they may never pause."""
         try:
-            with tempfile.TemporaryFile() as output:  # A pipe would stay open as long as any of the program's children.
+            with _memory_file() as output:  # A pipe would stay open as long as any of the program's children.
                 async with self.query_lock:
                     await self._run_and_supervise(what, output)
                 output.seek(0)
@@ -123,9 +145,14 @@ class HookProgram:
 
     async def _start(self, what: str, text: bytes, stdout: IO[bytes] | None) -> asyncio.subprocess.Process:
         try:
-            with tempfile.TemporaryFile(buffering=0) as stdin:  # A pipe would break if the program does not read it.
+            with _memory_file() as stdin:  # A pipe would break if the program does not read it.
                 stdin.write(text)
                 stdin.seek(0)
                 return await start_program(self._path, what, stdin=stdin, stdout=stdout)
         except OSError as problem:
             raise HookMissingError(f"{self._path} cannot be started: {problem}") from None
+
+
+def _memory_file() -> IO[bytes]:
+    """Return an empty file that needs no disk, because a full temporary directory must not fail a release."""
+    return open(os.memfd_create("raftstore-hook"), "w+b", buffering=0)

@@ -1,8 +1,8 @@
 """Watches the VPN behind a hook, and corrects what its scripts have missed. `hook_comparison.py` finds that.
 
 **Why no correction makes two owners.** None of them grants a session or moves the gate. A `release` only stops packets,
-and a detach is the ordinary one, which releases first. `acquire` runs as for an arrival: under the session's lock, and
-only while `owns` is true.
+and so does the detach for two connections, which releases first. `hook_absent.py` has the argument for a session
+without a client. `acquire` runs as for an arrival: under the session's lock, and only while `owns` is true.
 
 **If the list is wrong,** clients are disconnected, and log in again. If it fails, even on all gateways at once, they
 serve as they would without a list, and warn. A login that begins during the `release` of its own name is aborted too.
@@ -20,8 +20,18 @@ from typing import NamedTuple
 
 from raftstore.errors import RaftstoreError, Rejected, Unavailable
 from raftstore.gateway.checks import HealthCheck
-from raftstore.gateway.hook_comparison import NOTHING, Connections, Difference, Kind, Survey, compare, parse_list
-from raftstore.gateway.hook_program import HookBusyError, HookError, HookProgram
+from raftstore.gateway.hook_absent import NO_CLIENT, AbsentClients
+from raftstore.gateway.hook_comparison import (
+    NOTHING,
+    Connections,
+    Difference,
+    Kind,
+    Survey,
+    compare,
+    parse_list,
+    with_known_names,
+)
+from raftstore.gateway.hook_program import HookBusyError, HookError, HookProgram, HookReasonError
 from raftstore.gateway.loops import Loops
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import GatewayStatus
@@ -32,11 +42,11 @@ CHECK_INTERVAL_S = 10.0  # between `check` calls, each of which may add lines to
 CHECK_FALL = 2  # Consecutive failures of `check` or `list` before the node warns.
 LIST_INTERVAL_S = 10.0  # between `list` calls, and so the least time for which a difference has lasted
 LIST_YIELDS_MAX = 15  # If so many lists in a row give way to releases, the node warns.
+ARRIVAL_WAIT_S = 120.0  # how long a session that has arrived waits for its client before it is detached
 REPLACE_MAX_S = 7.0  # how long a VPN may take to end an earlier connection. Then all of that client's are released.
 CORRECTIONS_AT_ONCE = 8  # Further corrections queue, so that they leave the hook room for moves.
 INCIDENT_SHOWN_S = 600.0  # how long the status names a client that the VPN should not have served
 INCIDENTS_SHOWN_MAX = 3  # The status names so many of these clients, the latest first. The log has all.
-NO_CLIENT = "NO_CLIENT"  # the detach reason for a session whose client is not in the VPN
 TWO_CONNECTIONS = "TWO_CONNECTIONS"  # the detach reason for a session that has kept several connections
 CORRECTORS = [f"corrector {number}" for number in range(CORRECTIONS_AT_ONCE)]  # their loops' names in the log
 VPN_ADVICE = (
@@ -67,6 +77,7 @@ class VpnWatch:
         sessions: GatewaySessions,
         loops: Loops,
         program: HookProgram,
+        absent: AbsentClients,
         unsettled: Callable[[], Awaitable[Set[str]]],
     ) -> None:
         """`unsettled` returns the sessions that the hook is acquiring, releasing, or keeping through an outage."""
@@ -75,11 +86,15 @@ class VpnWatch:
         self._sessions = sessions
         self._loops = loops
         self._program = program
+        self._absent = absent
         self._unsettled = unsettled
+        self._arrived_s: dict[str, float] = {}  # when each session arrived whose client has not been listed since
+        self._has_reason = False  # whether the last failed `check` has printed why
         self._check = HealthCheck(fall=CHECK_FALL)
         self._list_answers = HealthCheck(fall=CHECK_FALL)
         self._list_is_valid = HealthCheck(fall=CHECK_FALL)
         self._list_has_turn = HealthCheck(fall=LIST_YIELDS_MAX)
+        self._has_list = False
         self._survey = NOTHING
         self._listed_s = 0.0  # when the list of that survey was requested
         self._due: deque[Difference] = deque()  # according to that survey
@@ -91,9 +106,23 @@ class VpnWatch:
         if self._program.declares("check"):
             self._loops.repeat("the VPN", self._check_vpn, CHECK_INTERVAL_S)
         if self._program.declares("list"):
+            self._has_list = True
             self._loops.repeat("the list of the VPN's connections", self._compare, LIST_INTERVAL_S)
             for name in CORRECTORS:
                 self._loops.repeat(name, self._correct_due, LIST_INTERVAL_S)
+
+    def note_arrival(self, session_id: str) -> None:
+        """Give the client of a session that has arrived time to follow."""
+        if self._has_list:
+            self._arrived_s[session_id] = self._now_s()
+
+    def connections_of(self, session_id: str) -> list[str]:
+        """Return the connections that the last list has shown for this id, whatever they are called now."""
+        return sorted(self._survey.connections.up.get(session_id, ()))
+
+    def is_logging_in(self, session_id: str) -> bool:
+        """Return whether the last list has shown a login of this id."""
+        return session_id in self._survey.connections.logging_in
 
     def status(self) -> GatewayStatus:
         """Return whether the VPN answers. Thread-safe."""
@@ -104,7 +133,9 @@ class VpnWatch:
         """Return what an operator must know. Thread-safe."""
         since_s = self._now_s() - INCIDENT_SHOWN_S
         found = [incident.warning for incident in self._incidents.values() if incident.at_s > since_s]
-        if fault := self._check.fault:
+        if (fault := self._check.fault) and self._has_reason:
+            found.append(f"its VPN cannot serve clients: {fault.why}")
+        elif fault:
             why = fault.why
             found.append(f"its hook cannot reach the VPN, so no client here can be moved or ended: {why}. {VPN_ADVICE}")
         elif fault := self._list_answers.fault or self._list_is_valid.fault or self._list_has_turn.fault:
@@ -120,8 +151,9 @@ class VpnWatch:
             if self._program.is_running:
                 return  # The VPN may accept only one caller at a time, and a release must not wait for a check.
             try:
-                await self._program.call("check")
+                await self._program.check()
             except HookError as problem:
+                self._has_reason = isinstance(problem, HookReasonError)
                 self._check.note(str(problem))
                 raise
         self._check.note(None)
@@ -147,10 +179,10 @@ class VpnWatch:
     async def _compare(self) -> None:
         self._due.clear()  # The new list must confirm what is left.
         listed_s = self._now_s()
-        connections = await self._list()
+        connections = with_known_names(self._survey.connections, await self._list())
         attached = await self._store.attached_here()
         held = set(self._store.held())  # first, so that `unsettled` knows of each session that is missing here
-        survey = Survey(connections, attached, held, await self._unsettled())
+        survey = Survey(connections, attached, held, await self._unsettled(), self._awaited(connections, listed_s))
         differences = await asyncio.to_thread(compare, self._survey, survey)
         self._survey = survey
         self._listed_s = listed_s
@@ -159,6 +191,16 @@ class VpnWatch:
         self._due.extend(sorted(differences, key=lambda one: self._tried_s.get(one.name, -math.inf)))
         for name in CORRECTORS:
             self._loops.hurry(name)
+
+    def _awaited(self, connections: Connections, listed_s: float) -> set[str]:
+        """Return the sessions that still wait for their clients, and forget the other arrivals."""
+        since_s = self._now_s() - ARRIVAL_WAIT_S
+        self._arrived_s = {
+            name: at_s
+            for name, at_s in self._arrived_s.items()
+            if at_s > listed_s or (at_s > since_s and name not in connections.up)
+        }
+        return set(self._arrived_s)
 
     # --- corrections. One that fails is repeated after the next list. -------------------------------------------------
     async def _correct_due(self) -> None:
@@ -214,11 +256,14 @@ class VpnWatch:
                 await self._program.call("acquire", {**session.as_dict(), "connections": connections})
 
     async def _detach(self, name: str, survey: Survey, reason: str) -> bool:
-        """Return whether it did. The node checks the version again when the release has its turn."""
+        """Return whether it did. The node checks the version again when the detach has its turn."""
         session = await self._if_unchanged(name, survey)
         if session is None or not self._node.lease_until_ns:
             return False
-        await self._store.upkeep.detach(name, expected_version=session.state_version, reason=reason)
+        if reason != NO_CLIENT:
+            await self._store.upkeep.detach(name, expected_version=session.state_version, reason=reason)
+        elif not await self._absent.detach(session):
+            return False
         log.info("%s has detached session %s because of its hook's list: %s", self._node.node_id, name, reason)
         return True
 

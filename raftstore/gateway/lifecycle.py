@@ -5,6 +5,9 @@ no packet may pass here by then. The gate closes before the node proposes `leave
 emptied first. A user-space gate needs both, because a thread may still hold a packet that it has already allowed. If
 either step fails, the node does not propose `leave`.
 
+A gateway may say farewell to its clients before all that, while its gate still follows the lease. That only stops
+packets, and no later step relies on it.
+
 A gateway that *resigns* closes its gate, and its node stops renewing the lease. To the cluster this looks like an
 outage of that one node, so it is safe for the same reasons: the others wait for the lease to expire, and the gate
 reopens only for a lease for which all lost clients have been removed (`deadline.py`). Only the kernel gate blocks
@@ -29,16 +32,27 @@ log = logging.getLogger("raftstore.gateway")
 class Lifecycle:
     """Stops one gateway, either on request or because it has to give up.
 
-    `empty` returns once no client's packets can pass. `close` is called after the node has stopped.
+    `empty` returns once no client's packets can pass. `close` is called after the node has stopped. `farewell`
+    tells the clients to leave, in an orderly stop with a gate that is about to drop that message.
     """
 
-    def __init__(self, store: GatewayApi, loops: Loops, deadline: GateDeadline, *, empty: Work, close: Work) -> None:
+    def __init__(
+        self,
+        store: GatewayApi,
+        loops: Loops,
+        deadline: GateDeadline,
+        *,
+        empty: Work,
+        close: Work,
+        farewell: Work | None = None,
+    ) -> None:
         self._store = store
         self._node = store.node
         self._loops = loops
         self._deadline = deadline
         self._empty = empty
         self._close = close
+        self._farewell = farewell
         self.is_stopping = False  # Once set, no client is installed and the deadline does not advance.
         self.failure = ""  # why the gateway has permanently given up
         self.keeps_vote = False  # whether the program wants it to resign rather than stop, where that is safe
@@ -116,7 +130,19 @@ class Lifecycle:
                 log.warning("%s is stopping, but its clients did not move: %s", self._node.node_id, problem)
         with contextlib.suppress(RaftstoreError):  # Avoid an election while the gate is closed.
             await self._node.transfer_leadership()
-        await self._shut_down()
+        try:
+            await self._say_farewell()
+        finally:
+            await self._shut_down()
+
+    async def _say_farewell(self) -> None:
+        if self._farewell is None or not self._deadline.has_gate or not self._node.lease_until_ns:
+            return
+        try:
+            async with asyncio.timeout(RELEASE_MAX_S):
+                await self._farewell()
+        except (RaftstoreError, TimeoutError) as problem:
+            log.warning("%s is stopping, but its clients may not have been told: %r", self._node.node_id, problem)
 
     async def _shut_down(self) -> None:
         self.is_stopping = True

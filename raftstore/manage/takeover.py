@@ -107,7 +107,7 @@ def _judge(row: Row, view: View, holder: str | None, *, is_alone: bool) -> Takeo
     if "announce_problem" in view:  # Its rank is unaffected, so it would still try.
         return Takeover(Readiness.DOUBTFUL, "the check of its announce program fails")
     if "vpn_problem" in view:  # likewise
-        return Takeover(Readiness.DOUBTFUL, "its VPN does not answer")
+        return Takeover(Readiness.DOUBTFUL, "its VPN does not answer, or admits nobody")
     if fitness is None:
         return Takeover(Readiness.UNKNOWN, "earlier release")
     if differing := view.get("differs_in"):  # It is unknown which gateway is right.

@@ -47,7 +47,7 @@ def status_with(cluster, first, second):
         (FIT | {"differs_in": ["port"]}, "unknown: the gateways differ in port", []),
         (
             UNPROBED | {"vpn_problem": "`hook check` failed", "warnings": ["its hook cannot reach the VPN"]},
-            "doubtful: its VPN does not answer",
+            "doubtful: its VPN does not answer, or admits nobody",
             ["gateway_warns"],
         ),
         (EARLIER, "unknown: earlier release", []),

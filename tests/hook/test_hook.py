@@ -241,7 +241,7 @@ async def test_a_stop_waits_for_no_release_because_the_gate_is_closed(tmp_path: 
             await first.hook.stop()
         await second.node.read_table()  # The node has now applied everything committed before this read.
         (row,) = (row for row in second.node.status()["nodes"] if row["node"] == "vpn-1")
-        assert row["left"] and first.calls() == ["reset", "reset"]
+        assert row["left"] and first.calls() == ["reset"] * 3
 
 
 async def test_a_session_lives_as_long_as_its_client_is_here(tmp_path: Path) -> None:

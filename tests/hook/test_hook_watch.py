@@ -84,7 +84,7 @@ async def test_a_client_that_gets_its_session_just_before_its_release_stays(vpn)
 async def test_a_session_without_a_client_is_detached(vpn):
     vpn.lists()
     assert await why_detached(vpn) == "NO_CLIENT"
-    assert "release alice" in vpn.calls() and not warnings(vpn)
+    assert "release alice" not in vpn.calls() and not warnings(vpn)
 
 
 async def test_a_session_that_is_bound_again_while_its_detach_waits_stays(vpn, monkeypatch):
@@ -101,13 +101,16 @@ async def test_a_session_that_is_bound_again_while_its_detach_waits_stays(vpn, m
     assert (await vpn.node.get("alice")).binding == LAPTOP and not vpn.inputs("release")
 
 
-async def test_a_moved_session_is_spared_during_its_acquire_and_detached_if_its_client_never_comes(tmp_path):
+async def test_a_moved_session_waits_for_its_client_and_is_detached_if_that_never_comes(tmp_path, monkeypatch):
     async with gateways(tmp_path, script=LISTING_SCRIPT) as (first, second, _):
         await log_in(first)
         with second.when("acquire-waits"):
             await first.node.migrate("alice", expected_version=1, to="vpn-2")
             await more_lists(second)
             assert second.node.owns("alice")
+        await more_lists(second)
+        assert second.node.owns("alice")
+        monkeypatch.setattr(hook_watch, "ARRIVAL_WAIT_S", 0)
         assert await why_detached(second) == "NO_CLIENT"
 
 
@@ -125,6 +128,71 @@ async def test_a_client_behind_a_closed_gate_is_spared_and_its_session_is_detach
         await until(lambda: first.inputs("release"))
         first.node.isolate(set())
         assert await why_detached(first) == "NO_CLIENT"
+
+
+async def test_a_connection_that_has_lost_its_name_still_belongs_to_its_session(vpn):
+    await more_lists(vpn, 2)
+    vpn.lists("up 1 UNDEF")
+    await more_lists(vpn)
+    assert vpn.node.owns("alice") and not vpn.inputs("release") and not warnings(vpn)
+    await end(vpn.node, "alice")
+    assert vpn.inputs("release")[0]["connections"] == ["1"]
+
+
+async def absent_at_first(vpns):
+    await log_in(vpns[0])
+    vpns[0].lists()
+    assert await why_detached(vpns[0]) == "NO_CLIENT" and not vpns[0].inputs("release")
+    return vpns
+
+
+async def test_a_login_that_attaches_during_the_detach_keeps_its_session(vpn):
+    runtime, detaches = vpn.node._runtime, []
+    submit = runtime.submit
+    runtime.submit = lambda ticket: detaches.append(ticket) if ticket.request.op.name == "detach" else submit(ticket)
+    vpn.lists()
+    await until(lambda: detaches)
+    vpn.lists("login 2 alice")
+    login = asyncio.create_task(vpn.node.attach("alice", binding=LAPTOP, timeout_ms=30_000))
+    await more_lists(vpn, 2)
+    vpn.node._call(lambda _: submit(detaches[0]))
+    assert (await login).binding == LAPTOP
+    await more_lists(vpn)
+    assert vpn.node.owns("alice") and not vpn.inputs("release")
+
+
+async def test_a_session_that_only_looks_absent_is_released_before_it_moves(tmp_path):
+    async with gateways(tmp_path, script=LISTING_SCRIPT) as vpns:
+        first, second, _ = await absent_at_first(vpns)
+        await second.node.attach("alice", binding=LAPTOP, nonce=1, timeout_ms=30_000)
+        assert first.inputs("release")[0]["binding"]["transport_id"] == PHONE.transport_id
+
+
+@pytest.mark.parametrize("how", ["ended elsewhere", "taken over"])
+async def test_the_gate_waits_for_the_release_of_a_lost_session_that_only_looks_absent(tmp_path, how):
+    async with gateways(tmp_path, script=LISTING_SCRIPT) as vpns:
+        first, second, _ = await absent_at_first(vpns)
+        with first.when("release-fails"):
+            if how == "taken over":
+                first.node.isolate({"vpn-2", "vpn-3"})
+                await until(lambda: second.node._runtime.takeovers.is_gone("vpn-1"))
+            else:
+                version = (await second.node.get("alice")).state_version
+                await second.node.terminate("alice", expected_version=version, operator=True)
+            await second.node.attach("alice", binding=LAPTOP, timeout_ms=30_000)
+            second.lists("up 2 alice")
+            first.node.isolate(set())
+            await until(lambda: first.calls("begin").count("release alice") >= 2)
+            assert first.wall.deadline_ns < now()
+        await until(lambda: now() < first.wall.deadline_ns)
+        assert "release alice" in first.calls()
+
+
+async def test_an_absent_client_is_released_ahead_of_the_end_of_its_session(tmp_path):
+    async with gateways(tmp_path, 1, script=LISTING_SCRIPT, sessions={"reattach_window_ms": 10_000}) as vpns:
+        [vpn] = await absent_at_first(vpns)
+        await until(lambda: vpn.inputs("release"))
+        assert (await vpn.node.get("alice")).state is SessionState.RECOVERING
 
 
 async def test_two_connections_are_released_if_the_hook_keeps_both(vpn):
@@ -193,7 +261,7 @@ async def test_the_two_differences_among_ten_thousand_names_are_found(vpn):
         vpn.lists("up 2 bob", *(f"up 3 {name}" for name in names))
     assert await why_detached(vpn) == "NO_CLIENT"
     await until(lambda: warnings(vpn))
-    assert {session["session_id"] for session in vpn.inputs("release")} == {"alice", "bob"}
+    assert {session["session_id"] for session in vpn.inputs("release")} == {"bob"}
 
 
 async def test_ten_thousand_strays_are_released_a_few_at_a_time_and_only_while_they_are_listed(vpn, monkeypatch):

@@ -173,6 +173,11 @@ class GatewayApi:
 
         runtime.owned.before_grant = notify
 
+    def on_refused(self, callback: Callable[[str, Binding], None]) -> None:
+        """Call `callback` on the gateway's loop with the id and the binding of each `attach` that fails here."""
+        post = self._runtime.dispatcher.post
+        self._runtime.gateway.on_refused = lambda session_id, binding: post(partial(callback, session_id, binding))
+
     async def wait_for_notifications(self) -> None:
         """Wait until the gateway has been notified of everything that the node has applied."""
         self.node._call(lambda runtime: None)  # The node responds between log entries, so it has posted all of that.
@@ -284,6 +289,10 @@ class GatewayApi:
         """Return the limits for one change to the shared table."""
         return greatest_change(self.node.cluster_map())
 
+    def reattach_window_ms(self) -> int:
+        """Return how long a detached session waits for its client."""
+        return int(self._runtime.machine.params["reattach_window_ms"])
+
     def is_member(self) -> bool:
         """Return whether the node belongs to a cluster. This is known before it has caught up."""
         return self._runtime.core.raft.cluster_id != ""
@@ -366,6 +375,22 @@ class GatewayApi:
         """Bring a session here as `Node.attach` does, even if it has only just arrived at its current owner."""
         timeout_ms = self.node.config.timing.op_timeout_ms
         await Attachment(self.upkeep, session_id, binding, None, is_certain=True).run(timeout_ms)
+
+    async def detach_unreleased(self, session: Session, reason: str) -> bool:
+        """Detach a session at this version without calling `on_release`. Returns False if it is in use.
+
+        No other node can get it that way. But this node no longer reports its loss, so the caller must watch for that.
+        """
+        runtime, session_id = self._runtime, session.session_id
+        if runtime.owned.is_giving_up(session_id) or not runtime.turns.take_if_free(session_id):
+            return False
+        try:
+            node = self.upkeep
+            request = node._requests.make(ops.detach, (session_id, session.state_version, reason))
+            await node._propose(node._opened(), request)
+        finally:
+            runtime.turns.give_back(session_id)
+        return True
 
     async def drain_before_stop(self) -> None:
         """Drain the node because it is about to stop. This drain is forced and cannot be undone."""

@@ -20,7 +20,7 @@ import asyncio
 from contextlib import AsyncExitStack
 from typing import NamedTuple
 
-from raftstore.errors import Rejected, Unavailable
+from raftstore.errors import RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.moves.claim import AGAIN_S, Claim
@@ -66,6 +66,13 @@ class Attachment(Claim[Session]):
         self._first_life: int | None = None  # the life that the first read found
         self._life: int | None = None  # the only life that this call may bind, once that is known
         self._was_fresh = True  # whether the nonce was unused at the first read
+
+    async def run(self, timeout_ms: int) -> Session:
+        try:
+            return await super().run(timeout_ms)
+        except RaftstoreError:
+            self._runtime.gateway.on_refused(self._session_id, self._binding)
+            raise
 
     async def _claim(self) -> Session:
         self._judge_request(await self._read(self._left_ms()))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from raftstore.status import GatewayStatus
-from raftstore.types import Session
+from raftstore.types import Binding, Session
 
 
 class Steering(NamedTuple):
@@ -34,6 +34,7 @@ class AttachedGateway:
     why_not_serving: Callable[[], str | None] = lambda: None
     may_say_goodbye: bool = True  # Others may serve its clients as soon as the node announces that it has left.
     lacks_gate: bool = False  # If so, `attach` admits clients only while the other nodes know it.
+    on_refused: Callable[[str, Binding], object] = lambda session_id, binding: None  # a failed `attach`; thread-safe
     steering: Steering = field(default_factory=Steering)
 
 
