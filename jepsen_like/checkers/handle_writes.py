@@ -134,9 +134,16 @@ def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
 
 
 def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_value: str) -> bool:
-    """A late binding has had no handle, so a last value that was not saved before it is still due afterwards."""
+    """A late binding has had no handle, so a last value that was not saved before it is still due afterwards.
+
+    Such a binding is followed by its detach, or by the write of that value.
+    """
     following = by_version.get(version + 1)
-    was_late = following is not None and following["value"].get("reason") == "LATE_COMMIT"
+    after = {} if following is None else following["value"]
+    was_late = after.get("reason") == "LATE_COMMIT" or (after.get("op"), after.get("value")) == (
+        "set_value",
+        last_value,
+    )
     previous = by_version.get(version - 1)
     was_saved = previous is not None and previous["value"].get("value", last_value) == last_value
     return (was_late and not was_saved) or by_version[version]["value"]["event"] in BETWEEN_BINDINGS

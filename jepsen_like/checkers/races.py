@@ -134,7 +134,9 @@ def _is_too_late(hand_over: Event, binding: Event, racers: Sequence[Event]) -> b
     """Whether a token was in the race, and the loser's request has reached the winner too late to be recognized.
 
     Allowed by docs/embed/embed.md, "Let a client reconnect": "If either request has a token, both can still succeed,
-    one after the other. That needs a request that reaches the winner more than a second after its binding".
+    one after the other. That needs a request that reaches the winner more than a second after its binding, a
+    loser that catches up from a snapshot during its call, or a node that is older than 0.8.0."
+    Only the first case is exempt here.
     """
     has_token = any(call["value"]["token"] is not None for call in racers)
     return has_token and hand_over["node"] == binding["node"] and bool(hand_over["time"] > binding["time"] + WINDOW_NS)

@@ -205,10 +205,13 @@ class ArrivalWatch:
         # reattach for one window."
         if record.reason == "RESTORED":
             return True
-        # The client's call has ended the previous handle, and waits for the cluster to decide that one's write.
+        # The client's call has ended the previous handle, and waits for the cluster to decide that one's write, or
+        # the call's own binding.
         # Allowed by docs/embed/embed.md, "Results and errors": "A call rides out an election and waits for a dead
         # owner's lease, within `timeout_ms`, about seven seconds by default."
-        if record.session_id in bindings.calls_by_session and bindings.undecided.in_flight(record.session_id):
+        is_binding = record.state == SessionState.ATTACHED and process.runtime.turns.is_in_use(record.session_id)
+        is_undecided = is_binding or bindings.undecided.in_flight(record.session_id)
+        if record.session_id in bindings.calls_by_session and is_undecided:
             return True
         # Allowed by docs/reference/worker-protocol.md, "Requests": "If it fails, the session is only detached, and
         # causes no `arrival`."

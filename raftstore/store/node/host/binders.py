@@ -190,8 +190,8 @@ class Binder(Claim[HandleEntry]):
                 was_slower = refusal.reason is Reason.OWNERSHIP_CONFLICT and refusal is self._on_record
                 if not is_transient(self._runtime, refusal) and not (was_slower and self._record() != record):
                     raise
-                refusal.retry_after_ms = self._retry_after_ms(record)
-                self._obstacle = refusal
+                self._obstacle = _taken_first(refusal) if was_slower else refusal
+                self._obstacle.retry_after_ms = self._retry_after_ms(record)
                 return None
 
     async def _step(self, record: SessionRecord | None) -> SessionRecord | None:
@@ -289,6 +289,11 @@ class Binder(Claim[HandleEntry]):
 
     def _may_open(self) -> bool:
         return not self._bindings.undecided.may_commit(self._session_id)
+
+
+def _taken_first(conflict: Rejected) -> Rejected:
+    """Return the obstacle for a call whose failover came second. That alone does not lose a race."""
+    return Rejected(Reason.OWNER_STILL_LIVE, conflict.session, detail="another node has just taken the session over")
 
 
 class Login(Binder):

@@ -319,7 +319,16 @@ class HandleWrites:
         """
         if not entry.is_in_release:
             return None
-        return self._record_of(entry) or self._detached_record_of(entry)
+        return self._record_of(entry) or self._detached_record_of(entry) or self._closed_record_of(entry)
+
+    def _closed_record_of(self, entry: HandleEntry) -> SessionRecord | None:
+        """Return the session if a late commit has given it a binding that nobody will serve.
+
+        That is as good as detached. The write cannot wait for the detach, which waits for the release in turn.
+        """
+        record = self._index.own_record_of(entry)
+        is_closed = record is not None and record.state == ATTACHED and entry.session_id in self._index.closed
+        return record if is_closed else None
 
     def _record_for_last_value(self, entry: HandleEntry) -> SessionRecord | None:
         record = self._record_in_release(entry)
@@ -337,15 +346,14 @@ class HandleWrites:
         return self._record_of(entry) or self._detached_record_of(entry)
 
     def _awaits_detach(self, entry: HandleEntry) -> bool:
-        """Return whether a late commit has replaced the binding of a handle whose last value is still to be saved.
+        """Return whether a low-level late commit has replaced the binding of a handle that has a last value.
 
         That binding is not being served, and the node is about to detach it. The value can be saved after that.
         """
         record = self._index.own_record_of(entry)
         if record is None or not entry.is_in_release:
             return False
-        is_unwanted = record.session_id in self._index.closed or self._runtime.comeback.is_late(record)
-        return record.state == ATTACHED and is_unwanted
+        return record.state == ATTACHED and self._runtime.comeback.is_late(record)
 
     # --- one write -------------------------------------------------------------------------------------------------
     async def _write(

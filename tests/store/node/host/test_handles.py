@@ -232,7 +232,8 @@ async def test_a_last_value_outlasts_a_second_outage(is_worker):
         assert (await server.arrival()).value == b"quota used"
 
 
-async def test_a_last_value_waits_until_a_late_binding_is_detached():
+@pytest.mark.parametrize("is_low_level", [False, True])
+async def test_a_last_value_is_saved_although_a_late_binding_has_replaced_the_handles(is_low_level):
     async with servers(1, on_release=lambda handle: b"quota used") as (server,):
         runtime = server.node._runtime
 
@@ -240,8 +241,9 @@ async def test_a_last_value_waits_until_a_late_binding_is_detached():
             request = runtime.requests.make(ops.reattach, ("alice", 1, address()), PATIENCE_MS)
             record = await runtime.bindings.writes.commit(request)
             runtime.owned.strike("alice")
+            request.is_callers = is_low_level
             runtime.bindings.note_binding(request, record, False)
-            asyncio.get_running_loop().call_later(0.3, runtime.core.replica.detach, record)
+            runtime.committed_late(1, record)
 
         await server.login(value=b"quota")
         before_first_save(server, bind_late)

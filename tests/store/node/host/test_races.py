@@ -193,6 +193,19 @@ async def test_no_other_change_during_a_call_is_a_conflict(waiting_after_read, c
         assert (await call).is_live
 
 
+async def test_a_call_that_times_out_behind_a_takeover_reports_no_conflict():
+    async with servers(settings={"timing": SHORT_LEASE}) as (owner, caller, heir):
+        version = (await owner.login()).session.state_version
+        async with cut_off(owner, caller):
+            with held(caller, ops.failover) as failovers:
+                call = asyncio.create_task(caller.reconnect(counter=1, timeout_ms=2_000))
+                await failovers.wait()
+                await heir.node.failover("alice", expected_version=version)
+                await asyncio.sleep(2.1)
+            with pytest.raises(Rejected, match="OWNER_STILL_LIVE"):
+                await call
+
+
 @all_proofs
 async def test_a_winner_that_fails_before_it_binds_does_not_lock_the_client_out(proofs):
     async with servers() as (winner, other, owner):
