@@ -1,14 +1,16 @@
-"""Gateways with real OpenVPN servers and the shipped scripts, and stock clients, in network namespaces."""
+"""Gateways with real OpenVPN servers and stock clients in network namespaces, configured as the manual prints it."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import re
+import shutil
 import subprocess
 import sys
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -25,35 +27,30 @@ from tests.support.ordinary_user import with_open_code
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
 GUIDE = Path(__file__).parents[2] / "docs/run/hook.md"
-SERVER = """
-persist-tun
-keepalive 1 3
-script-security 2
-management {directory}/{node_id}.openvpn{suffix} unix
-{restriction}
-client-connect {scripts}/client-connect
-client-disconnect {scripts}/client-disconnect
-setenv RAFTSTORE_NODE {node_id}
-setenv RAFTSTORE_CONFIG {directory}/cluster.conf
-setenv OPENVPN_SOCKET {directory}/{node_id}.openvpn
-setenv PATH {programs}:/usr/bin:/bin
-topology subnet
-dh none
-"""
-CLIENT = """
-client
-nobind
-dev tun
-auth-retry nointeract
-connect-retry 1 1
-server-poll-timeout 2
-"""
-# Such a client has no second try, so it gets the usual timeouts in place of the short ones above.
+# Such a client has no second try, so it gets the usual timeouts in place of the manual's short ones.
 ONCE = """
 remap-usr1 SIGTERM
 server-poll-timeout 120
+hand-window 60
 pull-filter ignore ping-restart
 """
+# What differs from the manual's machine. The log's times are precise enough to compare gateways.
+ON_THIS_MACHINE = """
+setenv RAFTSTORE_CONFIG {directory}/cluster.conf
+setenv OPENVPN_SOCKET {directory}/{node_id}.openvpn
+tmp-dir {directory}/{node_id}.tmp
+verb 3
+machine-readable-output
+"""
+
+
+def printed(first_line: str) -> str:
+    """Return the first configuration in the manual that begins with this line."""
+    return re.findall(rf"```text\n({first_line}\n.*?)```", GUIDE.read_text(), re.DOTALL)[0]
+
+
+def replaced(text: str, replacements: Mapping[str, object]) -> str:
+    return re.sub("|".join(map(re.escape, replacements)), lambda found: str(replacements[found[0]]), text)
 
 
 class Instance(NamedTuple):
@@ -61,13 +58,14 @@ class Instance(NamedTuple):
 
     device: str
     port: str
-    suffix: str  # of its management socket
     address: str  # its own, inside the tunnel
-    settings: str
+    settings: str  # added to the manual's server
 
 
-UDP = Instance("tun0", "1194/udp", "", "10.8.0.1", "server 10.8.0.0 255.255.255.0")
-TCP = Instance("tun1", "443/tcp", ".tcp", "10.9.0.1", "server 10.9.0.0 255.255.255.0\nproto tcp4-server\nport 443")
+UDP = Instance("tun0", "1194/udp", "10.8.0.1", "")
+TCP = Instance(
+    "tun1", "443/tcp", "10.9.0.1", f"{printed('dev tun1')}server 10.9.0.0 255.255.255.0\nproto tcp4-server\nport 443"
+)
 
 
 async def is_served(device: Namespace, address: str = "10.8.0.1") -> bool:
@@ -81,56 +79,91 @@ class OpenVpnGateways(LocalProcesses):
     """Nodes with `--hook`, each beside these instances of OpenVPN on its own host. `more` is added to their files."""
 
     def __init__(self, *instances: Instance, size: int = 3, more: str = "", **settings: object) -> None:
-        if missing := [name for name in ("openvpn", "openssl", "nc", "ping", "tc") if which(name) is None]:
+        if missing := [name for name in ("openvpn", "openssl", "nc", "curl", "ping", "tc") if which(name) is None]:
             pytest.skip(f"{' and '.join(missing)} must be installed")
         if why := why_no_namespaces():
             pytest.skip(why)
         self.instances = instances
         self.more = more
         self.scripts = SCRIPTS
+        self.server = printed("dev tun0")
         self.net = GatewayNetwork(gateways=size)
         self.hosts = dict(zip(default_ids(size), self.net.gateways, strict=True))
         self._device_numbers = itertools.count(10)
         nodes = {name: {"peer": f"{SIDES['inner'][0]}.{n}:{PEER_PORT}"} for n, name in enumerate(self.hosts, 1)}
         super().__init__(nodes, **settings)
-        for name in ("server", "alice"):
-            self._issue(name, name)
+        self._keys = self.directory / "keys"
+        self._keys.mkdir()
+        self._issue("ca", "ca")
+        self._sign("server", "server", "-addext", "keyUsage=digitalSignature", "-addext", "extendedKeyUsage=serverAuth")
+        for node_id in self.hosts:
+            (self.directory / f"{node_id}.tmp").mkdir()
+            (self.directory / f"{node_id}.tmp").chmod(0o1777)
 
     def _issue(self, stem: str, name: str, *options: str) -> None:
-        files = "-keyout", f"{self.directory}/{stem}.key", "-out", f"{self.directory}/{stem}.crt"
-        subject = "/CN=" + name.replace("\\", "\\\\")
+        files = "-keyout", f"{self._keys}/{stem}.key", "-out", f"{self._keys}/{stem}.crt"
+        subject = "/CN=" + name.replace("\\", "\\\\").replace("/", "\\/")
         run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-utf8", "-subj", subject, *files, *options)
+
+    def _sign(self, stem: str, name: str, *options: str) -> None:
+        self._issue(stem, name, "-CA", f"{self._keys}/ca.crt", "-CAkey", f"{self._keys}/ca.key", *options)
+
+    def certify(self, name: str) -> Path:
+        """Return the path of a client's certificate and key, without their suffixes."""
+        stem = name.encode().hex()
+        if not (self._keys / f"{stem}.crt").exists():
+            self._sign(stem, name)
+        return self._keys / stem
 
     def start(self, *node_ids: str) -> None:  # type: ignore[override]
         for node_id in node_ids:
-            host = self.hosts[node_id]
-            command = [*host.enter, *self.program(), "run", "--node", node_id, *self.options(node_id)]
-            command += ["--config", str(self.directory / CONFIG_NAME), "--hook", str(self.scripts / "hook")]
             for instance in self.instances:
-                host.run("openvpn", "--mktun", "--dev", instance.device)
-                command += ["--gate", instance.device, "--gate", f"outer:{instance.port}"]
+                self.hosts[node_id].run("openvpn", "--mktun", "--dev", instance.device)
                 self.start_server(node_id, instance)
-            self.start_process(node_id, command, {"OPENVPN_SOCKET": f"{self.directory}/{node_id}.openvpn"})
+            self.start_node(node_id)
+
+    def start_node(self, node_id: str) -> None:
+        command = [*self.hosts[node_id].enter, *self.program(), "run", "--node", node_id, *self.options(node_id)]
+        command += ["--config", str(self.directory / CONFIG_NAME), "--hook", str(self.scripts / "hook")]
+        for instance in self.instances:
+            command += ["--gate", instance.device, "--gate", f"outer:{instance.port}"]
+        self.start_process(node_id, command, {"OPENVPN_SOCKET": f"{self.directory}/{node_id}.openvpn"})
 
     def start_server(self, node_id: str, instance: Instance) -> None:
-        settings = f"{SERVER}dev {instance.device}\n{instance.settings}\n{self.more}".format(
-            node_id=node_id,
-            suffix=instance.suffix,
-            restriction="\n".join(re.findall(r"^management-client-.*", GUIDE.read_text(), re.MULTILINE)),
-            directory=self.directory,
-            scripts=self.scripts,
-            programs=Path(sys.executable).parent,
-        )
-        self.openvpn(self.hosts[node_id], "server", "alice", settings)
+        places = {
+            "/run/openvpn.sock": f"{self.directory}/{node_id}.openvpn",
+            "/etc/raftstore/client-": f"{self.scripts}/client-",
+            "/etc/raftstore": self.directory,
+            "/etc/openvpn": self._keys,
+            "/opt/raftstore/bin": Path(sys.executable).parent,
+            "vpn-1": node_id,
+        }
+        more = f"{ON_THIS_MACHINE}{self.more}".format(node_id=node_id, directory=self.directory)
+        settings = replaced(f"{self.server}{instance.settings}\n", places) + more
+        log = self._start_openvpn(self.hosts[node_id], settings, *with_open_code())
+        wait_until(lambda: "Initialization Sequence Completed" in log.read_text())
 
-    def openvpn(self, host: Namespace, name: str, trusts: str, settings: str) -> None:
-        """Start an OpenVPN on this host, and return once it is running."""
-        path, files = self.directory / f"openvpn-{host.pid}-{len(host.processes)}", f"{self.directory}/{name}"
-        path.write_text(f"{settings}\ncert {files}.crt\nkey {files}.key\nca {self.directory}/{trusts}.crt\n")
+    def start_client(
+        self, device: Namespace, name: str = "alice", at: Sequence[int] = (), instance: Instance = UDP, more: str = ""
+    ) -> Path:
+        """Start the manual's client, and return its log. `at` are the gateways that it knows, by default all."""
+        lines = [line for line in printed("client").splitlines(keepends=True) if not line.startswith("remote ")]
+        for number in at or range(1, len(self.hosts) + 1):
+            lines.append(f"remote {SIDES['outer'][0]}.{number} {instance.port.replace('/', ' ')}\n")
+        settings = replaced("".join(lines), {"ca.crt": self._keys / "ca.crt", "alice": self.certify(name)})
+        return self._start_openvpn(device, f"{settings}verb 3\n{more}")
+
+    def _start_openvpn(self, host: Namespace, settings: str, *prefix: str) -> Path:
+        path = self.directory / f"openvpn-{host.pid}-{len(host.processes)}"
+        path.write_text(f"{settings}\n")
         log = path.with_suffix(".log")
-        command = [*host.enter, *with_open_code(), str(which("openvpn")), str(path)]
-        host.processes.append(ChildProcess(command, log=log))
-        wait_until(lambda: "link remote" in log.read_text())
+        host.processes.append(ChildProcess([*host.enter, *prefix, str(which("openvpn")), str(path)], log=log))
+        return log
+
+    def server_log(self, node_id: str) -> str:
+        """Return what the instances of a gateway have logged."""
+        logs = sorted(self.directory.glob(f"openvpn-{self.hosts[node_id].pid}-*.log"))
+        return "".join(log.read_text(errors="replace") for log in logs)
 
     def new_device(self) -> Namespace:
         return self.net.add_host(outer=next(self._device_numbers))
@@ -140,12 +173,7 @@ class OpenVpnGateways(LocalProcesses):
     ) -> Namespace:
         """Return a device once that gateway serves it. Its client exits if it is sent away, so a test notices that."""
         device = device or self.new_device()
-        stem = name if name == "alice" else name.encode().hex()
-        if not (self.directory / f"{stem}.crt").exists():  # The servers trust alice's certificate, so it signs others.
-            self._issue(stem, name, "-CA", f"{self.directory}/alice.crt", "-CAkey", f"{self.directory}/alice.key")
-        remote = f"remote {SIDES['outer'][0]}.{at} {instance.port.replace('/', ' ')}"
-        goodbye = "explicit-exit-notify 1" if instance is UDP else ""
-        self.openvpn(device, stem, "server", f"{CLIENT}{ONCE}{remote}\n{goodbye}")
+        self.start_client(device, name, [at], instance, ONCE)
         await until(lambda: is_served(device, instance.address), f"vpn-{at} serves {name}")
         return device
 
@@ -164,6 +192,20 @@ class OpenVpnGateways(LocalProcesses):
 
     def close(self) -> None:
         for log in sorted(self.directory.glob("*.log")):
-            print(log.name, log.read_text(), sep="\n")  # Shown when a test fails.
+            print(log.name, log.read_text(errors="replace"), sep="\n")  # Shown when a test fails.
         self.net.close()
         super().close()
+
+
+class Unprivileged(OpenVpnGateways):
+    """OpenVPN drops its privileges. Its scripts can reach the node, but no management socket."""
+
+    def __init__(self, *instances: Instance, **settings: Any) -> None:
+        super().__init__(*instances, worker_group="nogroup", **settings)
+        accounts = {"user openvpn": "user nobody", "group openvpn": "group nogroup"}
+        self.server += replaced(printed("user openvpn"), accounts)
+        self.scripts = shutil.copytree(SCRIPTS, self.directory / "scripts")
+        self.directory.chmod(0o755)
+
+
+either_user = pytest.mark.parametrize("gateways", [OpenVpnGateways, Unprivileged], ids=["root", "unprivileged"])

@@ -15,7 +15,7 @@ from jepsen_like.tunnel.waiting import until
 from raftstore import SessionState
 from raftstore.system.programs import run
 from raftstore.testing.network import SIDES
-from tests.examples.openvpn_rig import CLIENT, TCP, UDP, OpenVpnGateways, is_served
+from tests.examples.openvpn_rig import TCP, UDP, OpenVpnGateways, is_served
 
 pytestmark = pytest.mark.real_clock
 
@@ -45,8 +45,7 @@ async def test_an_openvpn_client_is_moved_and_survives_the_death_of_its_node() -
                 await site.clients["vpn-1"].migrate("alice", expected_version=session.state_version, to="vpn-2")
             return True
 
-        remotes = "".join(f"remote {SIDES['outer'][0]}.{number}\n" for number in (1, 2, 3))
-        site.openvpn(site.net.near, "alice", "server", f"{CLIENT}explicit-exit-notify 1\n{remotes}")
+        site.start_client(site.net.near)
         await until(lambda: is_served_by("vpn-1"), "vpn-1 serves the client")
         await until(move, "the client can be moved")
         await until(lambda: is_served_by("vpn-2"), "vpn-2 serves the client")
@@ -87,11 +86,11 @@ async def test_a_client_of_a_second_instance_is_stopped_before_another_gateway_s
     """Alice has two devices. The first uses TCP, and the socket of that instance is deleted too."""
 
     async with OpenVpnGateways(UDP, TCP) as site:
-        device, outer = site.net.near, SIDES["outer"][0]
+        device = site.net.near
         once = "remap-usr1 SIGTERM\n"  # Otherwise the two would keep taking the session from each other.
-        site.openvpn(device, "alice", "server", f"{CLIENT}{once}remote {outer}.1 443 tcp")
+        site.start_client(device, at=[1], instance=TCP, more=once)
         await until(lambda: is_served(device, "10.9.0.1"), "vpn-1 serves the first device")
         (site.directory / "vpn-1.openvpn.tcp").unlink()
-        site.openvpn(device, "alice", "server", f"{CLIENT}remote {outer}.2 1194 udp")
+        site.start_client(device, at=[2])
         await until(lambda: is_served(device, "10.8.0.1"), "vpn-2 serves the second device")
         assert not await is_served(device, "10.9.0.1")

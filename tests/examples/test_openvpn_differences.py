@@ -1,19 +1,15 @@
 """A real OpenVPN and its node come to disagree, and the node or the scripts correct that."""
 
 import asyncio
-import os
 import re
 import shutil
 
 import pytest
 
 from jepsen_like.tunnel.waiting import until
-from raftstore.system.programs import run
-from tests.examples.openvpn_rig import GUIDE, SCRIPTS, TCP, UDP, OpenVpnGateways, is_served
+from tests.examples.openvpn_rig import GUIDE, SCRIPTS, TCP, UDP, OpenVpnGateways, either_user, is_served
 
 pytestmark = pytest.mark.real_clock
-
-NOBODY = 65534
 
 
 async def wait_sent_away(*devices):
@@ -73,20 +69,7 @@ async def test_after_a_crash_of_openvpn_its_sessions_are_detached_and_its_gatewa
         assert "does not answer" not in (await site.show_status()).stdout
 
 
-class Unprivileged(OpenVpnGateways):
-    """OpenVPN drops its privileges. Its scripts can reach the node, but no management socket."""
-
-    async def __aenter__(self):
-        self.more += "\nuser nobody\ngroup nogroup"
-        self.scripts = shutil.copytree(SCRIPTS, self.directory / "scripts")
-        self.directory.chmod(0o755)
-        await super().__aenter__()
-        run("chmod", "-R", "o+rX", str(self.directory))
-        os.chown(self.endpoint("vpn-1").removeprefix("unix:"), NOBODY, NOBODY)
-        return self
-
-
-@pytest.mark.parametrize("gateways", [OpenVpnGateways, Unprivileged], ids=["root", "unprivileged"])
+@either_user
 @pytest.mark.parametrize(
     ("instance", "more"), [(TCP, ""), (UDP, "duplicate-cn"), (UDP, "")], ids=["tcp", "twin", "same"]
 )
@@ -113,7 +96,7 @@ async def test_every_name_that_is_admitted_can_be_released():
     async with OpenVpnGateways(UDP, size=1) as site:
         api = site.clients["vpn-1"]
         bystander = await site.log_in("12")
-        for name in ("#12", ";12", "'s-office", "012", "-n"):
+        for name in ("#12", ";12", "'s-office", "012", "-n", "..", "a/b?c", "%41", "[1-2]{a,b}"):
             device = await site.log_in(name)
             await api.terminate(name, expected_version=(await api.get(name)).state_version)
             await wait_sent_away(device)

@@ -18,10 +18,12 @@ import pytest
 from raftstore.gateway.hook_comparison import Connections, parse_list
 from raftstore.system.programs import which
 from raftstore.testing.waiting import PATIENCE_S, wait_until
+from tests.examples.openvpn_steps import FAULTS, with_each_fault
 
 HOOK = Path(__file__).parents[2] / "examples" / "openvpn" / "hook"
 ALICE = '{"session_id":"alice","state":"ATTACHED"}\n'
 ANY_BYTES = "surrogateescape"
+NO_PROCESS = 5_000_000  # Linux has no such process ids.
 
 pytestmark = pytest.mark.skipif(which("nc") is None, reason="netcat-openbsd must be installed")
 
@@ -38,10 +40,12 @@ class FakeOpenVpn:
         self.path = path
         self.pid = pid
         self.clients = clients
+        self.numbers = {name: number for number, name in enumerate(sorted(clients))}
         self.connecting: set[str] = set()  # `kill` finds these, but `status` does not list them.
         self.more_rows: list[str] = []
         self.sent_away: list[int] = []
         self.is_mute = False
+        self.knows_addresses = True  # A dual-stack socket cannot kill a client by its address.
         self.running = threading.Event()
         self.running.set()
         path.unlink(missing_ok=True)
@@ -62,7 +66,7 @@ class FakeOpenVpn:
             while True:
                 connection, _ = self._listener.accept()
                 self.running.wait()
-                with connection, connection.makefile(errors=ANY_BYTES) as lines:
+                with contextlib.suppress(ConnectionError), connection, connection.makefile(errors=ANY_BYTES) as lines:
                     for line in lines:
                         if not self.is_mute:
                             connection.sendall(
@@ -74,17 +78,29 @@ class FakeOpenVpn:
             case ["pid"]:
                 return f"SUCCESS: pid={self.pid}"
             case ["status", "3"]:
-                rows = (row(name, number) for number, name in enumerate(sorted(self.clients)))
+                rows = (row(name, self.numbers[name], real=self._address(name)) for name in sorted(self.clients))
                 return "\r\n".join([*rows, *self.more_rows, "END"])
-            case ["client-kill", number, _]:
+            case ["client-kill", number, "RESTART,[PN]"]:
                 self.sent_away.append(int(number))
-            case ["kill", name] if name in self.clients | self.connecting:
+            case ["kill", address] if ":" in address:
+                return self._kill_at(address) if self.knows_addresses else "ERROR: error parsing IP address"
+            case ["kill", name]:
                 self.clients.discard(name)
                 self.connecting.discard(name)
+                self.more_rows = [line for line in self.more_rows if line.split("\t")[1] != name]
                 return f"SUCCESS: common name '{name}' found, 1 client(s) killed"
-            case ["kill", name]:
-                return f"ERROR: common name '{name}' not found"
         return ""
+
+    def _kill_at(self, address: str) -> str:
+        before = len(self.clients) + len(self.more_rows)
+        self.clients -= {name for name in self.clients if self._address(name) == address}
+        shown = address.replace("udp:", "udp4:")  # as in OpenVPN 2.7
+        self.more_rows = [line for line in self.more_rows if line.split("\t")[2] != shown]
+        killed = before - len(self.clients) - len(self.more_rows)
+        return f"SUCCESS: {killed} client(s) at address {address} killed" if killed else "ERROR: client not found"
+
+    def _address(self, name: str) -> str:
+        return f"192.0.2.1:{self.numbers[name] + 1}"
 
 
 class Machine:
@@ -93,7 +109,8 @@ class Machine:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.instances: list[FakeOpenVpn] = []
-        self._pids = itertools.count(100)
+        self._pids = itertools.count(NO_PROCESS)
+        self.environment = {"PATH": f"{directory}:/usr/bin:/bin", "OPENVPN_SOCKET": f"{directory}/openvpn.sock"}
         (directory / "sleep").symlink_to(str(which("true")))  # The fakes have no client to notify.
 
     def openvpn(self, suffix: str, *clients: str) -> FakeOpenVpn:
@@ -102,12 +119,11 @@ class Machine:
         return instance
 
     def start_hook(self, action: str, session: str = ALICE) -> subprocess.Popen[str]:
-        environment = {"PATH": f"{self.directory}:/usr/bin:/bin", "OPENVPN_SOCKET": f"{self.directory}/openvpn.sock"}
         (self.directory / "session").write_text(session)
         with (self.directory / "session").open() as stdin:
             return subprocess.Popen(
                 [HOOK, action],
-                env=environment,
+                env=self.environment,
                 stdin=stdin,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
@@ -265,7 +281,7 @@ def test_ten_thousand_clients_are_listed_and_one_of_them_is_released(machine: Ma
 )
 def test_exactly_the_named_client_is_released(machine: Machine, name: str) -> None:
     instance = machine.openvpn("", "alice", "7", name)
-    number = sorted(instance.clients).index(name)
+    number = instance.numbers[name]
     [(listed, connections)] = (item for item in machine.listed().up.items() if item[0] not in ("alice", "7"))
     session = as_input(session_id=listed, connections=[] if listed == name else list(connections))
     assert machine.failure("release", session) is None
@@ -275,10 +291,132 @@ def test_exactly_the_named_client_is_released(machine: Machine, name: str) -> No
 @pytest.mark.parametrize("name", ["alice:", "UNDEF"])
 def test_a_name_that_openvpn_would_misread_is_stopped_by_its_number(machine: Machine, name: str) -> None:
     instance = machine.openvpn("", name)
-    assert "has not confirmed" in str(machine.failure("release", as_input(session_id=name)))
+    instance.knows_addresses = False
+    stray = as_input(session_id=name, connections=list(machine.listed().up[name]))
+    assert "has not confirmed" in str(machine.failure("release", stray))
     assert (instance.clients, instance.sent_away) == ({name}, [0])
     instance.clients.clear()
-    assert machine.failure("release", as_input(session_id=name)) is None
+    assert machine.failure("release", stray) is None
+
+
+def alice(since: str = "60", remote: str = "192.0.2.7:4000", **more: object) -> str:
+    return as_input(session_id="alice", binding={"transport_id": since, "proto": "udp", "remote": remote}, **more)
+
+
+STRANGERS = [
+    row("UNDEF", 7, since=59, real="192.0.2.8:1"),
+    row("UNDEF", 8, since=60, real="192.0.2.8:2", virtual=""),
+    row("bob", 9, since=60, real="192.0.2.8:3"),
+]
+
+
+@pytest.mark.parametrize(
+    "connection",
+    [
+        row("UNDEF", 1, since=60),
+        row("UNDEF", 1, since=60, real="198.51.100.1:1"),
+        row("UNDEF", 1, since=60, real="udp4:192.0.2.7:4000"),
+        row("UNDEF", 1, since=60, virtual=""),
+        row("bob", 1, since=60),
+    ],
+    ids=["unnamed", "roamed", "2.7", "login", "renamed"],
+)
+def test_the_connection_of_the_binding_is_stopped_whatever_it_is_called(machine: Machine, connection: str) -> None:
+    instance = machine.openvpn("")
+    instance.more_rows = [connection, *STRANGERS]
+    assert machine.failure("release", alice()) is None
+    assert (instance.more_rows, instance.sent_away) == (STRANGERS, [1])
+
+
+def test_an_unnamed_connection_that_was_listed_under_the_id_is_stopped(machine: Machine) -> None:
+    instance = machine.openvpn("")
+    instance.more_rows = [row("alice", 1, since=40)]
+    connections = list(machine.listed().up["alice"])
+    instance.more_rows = [row("UNDEF", 1, since=40), *STRANGERS]
+    assert machine.failure("release", alice(connections=connections)) is None
+    assert (instance.more_rows, instance.sent_away) == (STRANGERS, [1])
+
+
+def test_a_release_fails_until_the_unnamed_connection_has_ended(machine: Machine) -> None:
+    instance = machine.openvpn("")
+    instance.more_rows = [row("UNDEF", 1, since=60, real="2001:db8::7"), *STRANGERS]
+    assert "has not confirmed" in str(machine.failure("release", alice()))
+    instance.more_rows.pop(0)
+    assert machine.failure("release", alice()) is None
+    assert (instance.more_rows, instance.sent_away) == (STRANGERS, [1])
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(("action", "count"), [("release", 1), ("release", 2), ("reset", 2)])
+def test_no_fault_lets_the_hook_succeed_while_the_client_is_left(machine: Machine, action, count, fault) -> None:
+    instance = machine.openvpn("")
+    connections = [row("UNDEF", 1, since=60), row("alice", 2, real="192.0.2.7:1", virtual="")]
+
+    def prepare() -> str:
+        for path in machine.directory.glob("openvpn.sock@*"):
+            path.unlink()
+        instance.more_rows = connections[:count]
+        return f"{alice()}\n"
+
+    for step, done in with_each_fault(fault, [HOOK, action], machine.environment, prepare):
+        if done.returncode == 0:
+            assert not instance.more_rows, step
+        else:
+            assert step
+            assert done.stderr or fault != "fails", step
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_no_fault_makes_a_list_look_complete_without_a_client(machine: Machine, fault: str) -> None:
+    machine.openvpn("", "alice")
+    assert machine.failure("check") is None
+    for step, done in with_each_fault(fault, [HOOK, "list"], machine.environment, lambda: ""):
+        assert "alice" in done.stdout or "end" not in done.stdout, step
+
+
+@pytest.mark.parametrize(
+    ("remote", "real"),
+    [
+        ("192.0.2.7:4000", "192.0.2.7:4000"),
+        ("192.0.2.7:4000", "udp4:192.0.2.7:4000"),
+        ("[2001:db8::7]:4000", "2001:db8::7"),
+        ("[2001:db8::7]:4000", "udp6:[2001:db8::7]:4000"),
+    ],
+)
+def test_only_the_login_whose_attach_has_failed_is_sent_away(machine: Machine, remote: str, real: str) -> None:
+    instance = machine.openvpn("")
+    instance.more_rows = [
+        row("alice", 1, since=60, real=real, virtual=""),
+        row("alice", 2, since=60, real=real),
+        row("alice", 3, since=61, real=real, virtual=""),
+        row("alice", 4, since=60, real="192.0.2.7:400", virtual=""),
+        row("bob", 5, since=60, real=real, virtual=""),
+    ]
+    assert machine.failure("refuse", alice(remote=remote)) is None
+    assert (len(instance.more_rows), instance.sent_away) == (5, [1])
+
+
+def test_the_note_for_waiting_scripts_names_the_pending_logins(machine: Machine) -> None:
+    machine.openvpn("", "alice").more_rows = [row("bob", 1, since=60, virtual=""), row("UNDEF", 2, virtual="")]
+    assert machine.failure("check") is None
+    [note] = machine.directory.glob("openvpn.sock@*.*")
+    assert note.read_text() == "60 bob\n"
+
+
+@pytest.mark.parametrize(
+    ("error", "state"), [("No space left on device", "full"), ("Read-only file system", "read-only")]
+)
+def test_the_check_says_why_nobody_can_be_admitted(machine: Machine, error: str, state: str) -> None:
+    instance = machine.openvpn("", "alice")
+    machine.environment["OPENVPN_TMP_DIR"] = str(machine.directory)
+    (machine.directory / "mktemp").write_text(f"#!/bin/sh\necho 'mktemp: {error}' >&2; exit 1")
+    (machine.directory / "mktemp").chmod(0o755)
+    with machine.start_hook("check") as hook:
+        said = hook.communicate(timeout=PATIENCE_S)[0]
+    assert hook.returncode == 1
+    assert said == f"OpenVPN cannot admit any client, because its tmp-dir {machine.directory} is {state}\n"
+    assert machine.failure("release") is None
+    assert not instance.clients
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The scripts in examples/openvpn/ without OpenVPN, against a fake `raftstore` that records its calls."""
+"""OpenVPN's connect and disconnect scripts, against a fake `raftstore` and a fake `curl` that record their calls."""
 
 from __future__ import annotations
 
@@ -6,99 +6,246 @@ import json
 import shutil
 import subprocess
 from pathlib import Path
+from urllib.parse import unquote
 
 import pytest
 
 from raftstore import Binding, Session, SessionState
+from raftstore.testing.waiting import PATIENCE_S
+from tests.examples.openvpn_steps import FAULTS, with_each_fault
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
-CLIENT = {"common_name": "alice", "time_unix": "1700000000", "trusted_port": "4000", "daemon_pid": "77"}
-CLIENT |= {"untrusted_ip": "192.0.2.7", "untrusted_port": "4000", "RAFTSTORE_NODE": "vpn-1"}
-UNREADABLE = "echo 'raftstore: vpn-1.key: this file cannot be read: Permission denied' >&2; exit 1"
+CLIENT = {"common_name": "alice", "time_unix": "1700000000", "trusted_ip": "192.0.2.7", "trusted_port": "4000"}
+CLIENT |= {"untrusted_ip": "192.0.2.7", "untrusted_port": "4000", "daemon_pid": "77", "RAFTSTORE_NODE": "vpn-1"}
 BINDING = Binding("1700000000", "udp", "192.0.2.7:4000")
-ATTACHED = Session("alice", SessionState.ATTACHED, "vpn-1", 1, 7, BINDING, 0, 0, last_binding=BINDING)
-SESSION = f"case $2 in get) echo '{json.dumps({'session': ATTACHED.as_dict()}, indent=2)}'; exit ;; esac"
+ATTACHED = {"session": Session("alice", SessionState.ATTACHED, "vpn-1", 1, 7, BINDING, 0, 0).as_dict()}
+REFUSED = """echo '{"outcome":"unavailable","reason":"DRAINING"}'"""
+UNREADABLE = "echo 'raftstore: vpn-1.key: this file cannot be read: Permission denied' >&2; exit 1"
+
+either_program = pytest.mark.parametrize("program", ["curl", "raftstore"])
 
 
-def call(
-    directory: Path, script: str, answer: str = "", hook: str = "exit 1", **variables: str
-) -> subprocess.CompletedProcess[str]:
-    """Run a script as OpenVPN does. `answer` is the shell code with which `raftstore` answers."""
-    shutil.copy(SCRIPTS / script, directory)
-    programs = {"raftstore": f'echo "$*" >> calls\n{answer}', "hook": hook, "sleep": ""}
-    for name, code in programs.items():
-        (directory / name).write_text(f"#!/bin/sh\n{code}\n")
-        (directory / name).chmod(0o755)
-    environment = {"PATH": f"{directory}:/usr/bin:/bin", "client_connect_deferred_file": "verdict"}
-    environment |= {"OPENVPN_SOCKET": f"{directory}/openvpn.sock"} | CLIENT | variables
-    (directory / f"openvpn.sock@1234.{CLIENT['daemon_pid']}").touch()  # The hook knows this instance.
-    # `cat` exits only after the background part has exited too, because that holds descriptor 3.
-    command = ["sh", "-c", f"{directory / script} 3>&1 | cat"]
-    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=60)
+class Gateway:
+    """A directory with the scripts, and with fakes of the programs around them. `program` is how they ask the node."""
+
+    def __init__(self, directory: Path, program: str = "raftstore") -> None:
+        self.directory = directory
+        self.program = program
+        self.verdict = directory / "verdict"
+        self.note = directory / f"openvpn.sock@1234.{CLIENT['daemon_pid']}"
+        self.environment = CLIENT | {
+            "PATH": f"{directory}:/usr/bin:/bin",
+            "OPENVPN_SOCKET": f"{directory}/openvpn.sock",
+            "RAFTSTORE_SOCKET": f"{directory}/vpn-1.sock" if program == "curl" else "",
+            "client_connect_deferred_file": str(self.verdict),
+        }
+        for script in ("client-connect", "client-disconnect"):
+            shutil.copy(SCRIPTS / script, directory)
+        for name in ("curl", "raftstore", "hook"):
+            self.fake(name, "exit 1")
+        self.fake("sleep", "")
+        self.answer()
+        self.note.touch()  # The hook knows this instance.
+
+    def fake(self, name: str, code: str) -> None:
+        path = self.directory / name
+        path.write_text(f'#!/bin/sh\ncd {self.directory}\nprintf "%s\\n" "$*" >>{name}.calls\n{code}\n')
+        path.chmod(0o755)
+
+    def answer(self, first: str = "") -> None:
+        """Make the node answer with alice's session, after this shell code."""
+        form = {"separators": (",", ":")} if self.program == "curl" else {"indent": 2}
+        self.fake(self.program, f"{first}\necho '{json.dumps(ATTACHED, **form)}'")
+
+    def calls(self, name: str = "") -> str:
+        path = self.directory / f"{name or self.program}.calls"
+        return path.read_text().replace(str(self.directory), "") if path.exists() else ""
+
+    def begin_again(self) -> str:
+        for path in self.directory.glob("*.calls"):
+            path.unlink()
+        self.verdict.write_text("")  # OpenVPN creates it.
+        return ""
+
+    def run(self, script: str, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run a script as OpenVPN does. Reading its standard error also waits for its background part."""
+        self.begin_again()
+        command, environment = [self.directory / script], self.environment | variables
+        return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    def may_admit(self, connect: subprocess.CompletedProcess[str]) -> bool:
+        """OpenVPN may read the verdict for the first time after all is done. Then only a 2 keeps the client out."""
+        return connect.returncode == 0 and not self.verdict.read_text().startswith("2")
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("case", ["attached", "refused", "unknown instance", "known later"])
+@either_program
+def test_no_fault_admits_a_client_without_its_session(tmp_path: Path, program: str, case: str, fault: str) -> None:
+    gateway = Gateway(tmp_path, program)
+    if case == "refused":
+        gateway.fake(program, REFUSED if program == "curl" else UNREADABLE)
+    elif case == "known later":
+        gateway.fake("sleep", f"echo 1700000000 alice >{gateway.note}")
+    elif case == "unknown instance":
+        script = tmp_path / "client-connect"  # Further rounds of waiting are the same steps.
+        script.write_text(script.read_text().replace("KNOWN_WITHIN_S=15", "KNOWN_WITHIN_S=1"))
+
+    def prepare() -> str:
+        if case in ("known later", "unknown instance"):
+            gateway.note.unlink(missing_ok=True)
+        return gateway.begin_again()
+
+    can_attach = case in ("attached", "known later")
+    for step, done in with_each_fault(fault, [tmp_path / "client-connect"], gateway.environment, prepare):
+        is_admitted = gateway.may_admit(done)
+        if not step:
+            assert is_admitted is can_attach
+        if is_admitted:
+            assert can_attach and "attach" in gateway.calls(), step
+        elif fault == "fails" and (can_attach or not step):  # A second failure may be that of the log itself.
+            assert "client-connect: alice is" in done.stderr, step
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@either_program
+def test_no_fault_detaches_the_session_of_a_later_connection(tmp_path: Path, program: str, fault: str) -> None:
+    gateway = Gateway(tmp_path, program)
+    earlier = gateway.environment | {"untrusted_port": "3999"}
+    for step, _ in with_each_fault(fault, [tmp_path / "client-disconnect"], earlier, gateway.begin_again):
+        assert "detach" not in gateway.calls(), step
 
 
 @pytest.mark.parametrize(
-    ("variable", "address", "remote"),
-    [("trusted_ip", "192.0.2.7", "192.0.2.7:4000"), ("trusted_ip6", "2001:db8::7", "[2001:db8::7]:4000")],
+    ("variables", "binding"),
+    [
+        ({"proto_1": "udp6"}, "udp 192.0.2.7:4000"),
+        ({"proto_1": "tcp-server"}, "tcp 192.0.2.7:4000"),
+        ({"trusted_ip": "", "trusted_ip6": "2001:db8::7"}, "udp [2001:db8::7]:4000"),
+    ],
 )
-def test_the_binding_has_the_address_of_the_client(tmp_path: Path, variable: str, address: str, remote: str) -> None:
-    call(tmp_path, "client-connect", **{variable: address})
-    assert f"--binding 1700000000 udp {remote} " in (tmp_path / "calls").read_text()
-    assert (tmp_path / "verdict").read_text() == "1\n"
+def test_the_binding_names_the_connection(tmp_path: Path, variables: dict[str, str], binding: str) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.run("client-connect", **variables)
+    assert f"--binding 1700000000 {binding} " in gateway.calls()
+    assert gateway.verdict.read_text() == "1\n"
 
 
-@pytest.mark.parametrize(("option", "protocol"), [("udp6", "udp"), ("tcp-server", "tcp")])
-def test_the_binding_has_the_protocol_of_the_instance(tmp_path: Path, option: str, protocol: str) -> None:
-    call(tmp_path, "client-connect", trusted_ip="192.0.2.7", proto_1=option)
-    assert f"--binding 1700000000 {protocol} " in (tmp_path / "calls").read_text()
+@pytest.mark.parametrize("script", ["client-connect", "client-disconnect"])
+def test_with_curl_no_script_starts_python(tmp_path: Path, script: str) -> None:
+    gateway = Gateway(tmp_path, "curl")
+    assert gateway.run(script).stderr == ""
+    assert ("/attach" if script == "client-connect" else "/detach") in gateway.calls()
+    assert not gateway.calls("raftstore")
+
+
+@pytest.mark.parametrize("script", ["client-connect", "client-disconnect"])
+def test_without_curl_the_scripts_use_the_command(tmp_path: Path, script: str) -> None:
+    gateway = Gateway(tmp_path)
+    (tmp_path / "curl").unlink()
+    (tmp_path / "timeout").symlink_to(str(shutil.which("timeout")))
+    gateway.run(script, PATH=str(tmp_path), RAFTSTORE_SOCKET=f"{tmp_path}/vpn-1.sock")
+    assert ("session attach" if script == "client-connect" else "session detach") in gateway.calls()
+
+
+@pytest.mark.parametrize("script", ["client-connect", "client-disconnect"])
+@pytest.mark.parametrize("name", ["../../node/drain?", "a#b", "%41", "[1-9]", "$(id)", "-n"])
+def test_a_name_stays_text_in_the_request(tmp_path: Path, script: str, name: str) -> None:
+    gateway = Gateway(tmp_path, "curl")
+    gateway.run(script, common_name=name)
+    part = gateway.calls().splitlines()[0].split("/v1/sessions/")[1].removesuffix("/attach")
+    assert unquote(part) == name
+    assert part.replace("%", "").isalnum()
+
+
+@pytest.mark.parametrize("other", [{"RAFTSTORE_NODE": "vpn-2"}, {"common_name": "bob"}])
+def test_an_answer_for_another_node_or_session_admits_nobody(tmp_path: Path, other: dict[str, str]) -> None:
+    gateway = Gateway(tmp_path, "curl")
+    assert not gateway.may_admit(gateway.run("client-connect", **other))
+
+
+def test_a_refused_login_is_sent_away_without_a_release(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path, "curl")
+    gateway.fake("curl", REFUSED)
+    gateway.fake("hook", "cat >given")
+    assert "DRAINING" in gateway.run("client-connect").stderr
+    assert gateway.calls("hook") == "refuse\n"
+    assert Binding(**json.loads((tmp_path / "given").read_text())["binding"]) == BINDING
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_the_verdict_file_of_a_refused_login_stays_until_openvpn_has_read_it(tmp_path: Path, is_read: bool) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.fake("raftstore", UNREADABLE)
+    gateway.fake("sleep", "touch -a -d '1 minute' verdict" if is_read else "")
+    gateway.run("client-connect")
+    assert gateway.verdict.exists() is not is_read
 
 
 @pytest.mark.parametrize("pid", ["7", "78", "1234", ""])
 def test_an_instance_that_the_hook_does_not_know_admits_nobody(tmp_path: Path, pid: str) -> None:
-    done = call(tmp_path, "client-connect", trusted_ip="192.0.2.7", daemon_pid=pid)
-    assert (tmp_path / "verdict").read_text() == "0\n"
+    gateway = Gateway(tmp_path)
+    done = gateway.run("client-connect", daemon_pid=pid)
+    assert not gateway.may_admit(done)
     assert f"its own management socket, {tmp_path}/openvpn.sock or" in done.stderr
-    assert not (tmp_path / "calls").exists()
+    assert not gateway.calls()
+    assert not gateway.calls("hook")  # It would make the instance known, although the node may look elsewhere.
+
+
+@pytest.mark.parametrize("meanwhile", ["echo 1700000000 bob >$note", "echo 1700000000 alice >$note; rm verdict"])
+def test_a_login_that_has_ended_while_its_script_waited_does_not_attach(tmp_path: Path, meanwhile: str) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.note.unlink()
+    gateway.fake("sleep", f"note={gateway.note}; {meanwhile}")
+    assert "ended" in gateway.run("client-connect").stderr
+    assert not gateway.calls()
 
 
 @pytest.mark.parametrize("name", ["alice smith", "192.0.2.7:4000", 'a"b', "UNDEF"])
 def test_a_name_that_the_hook_could_not_stop_is_refused_with_a_reason(tmp_path: Path, name: str) -> None:
-    done = call(tmp_path, "client-connect", common_name=name, trusted_ip="192.0.2.7")
-    assert f"{name} is refused" in done.stderr
-    assert not (tmp_path / "calls").exists()
+    gateway = Gateway(tmp_path)
+    assert f"{name} is refused" in gateway.run("client-connect", common_name=name).stderr
+    assert not gateway.calls()
 
 
 @pytest.mark.parametrize("script", ["client-connect", "client-disconnect"])
-def test_the_reason_for_a_failure_is_in_the_openvpn_log(tmp_path: Path, script: str) -> None:
-    """This is what happens with OpenVPN's `user` option."""
-    done = call(tmp_path, script, UNREADABLE, trusted_ip="192.0.2.7")
-    [line] = done.stderr.splitlines()
-    assert "alice" in line and "vpn-1.key: this file cannot be read" in line
+@either_program
+def test_the_reason_for_a_failure_is_in_the_openvpn_log(tmp_path: Path, program: str, script: str) -> None:
+    gateway = Gateway(tmp_path, program)
+    gateway.fake(program, UNREADABLE)
+    [line] = gateway.run(script).stderr.splitlines()
+    assert "alice" in line and "Permission denied" in line
 
 
-def test_a_client_is_detached_although_its_session_was_renewed_meanwhile(tmp_path: Path) -> None:
-    refuses_once = f"{SESSION}\n[ -e refused ] || {{ touch refused; exit 4; }}"
-    done = call(tmp_path, "client-disconnect", refuses_once, trusted_ip="192.0.2.8")
-    assert (tmp_path / "calls").read_text().count("session detach --expected-version 7") == 2
-    assert done.stderr == ""
+@either_program
+def test_a_client_is_detached_although_its_session_was_renewed_meanwhile(tmp_path: Path, program: str) -> None:
+    gateway = Gateway(tmp_path, program)
+    gateway.answer('case "$*" in *expected?version*) [ -e refused ] || { touch refused; exit 4; } ;; esac')
+    assert gateway.run("client-disconnect", trusted_ip="192.0.2.8").stderr == ""
+    assert gateway.calls().count('{"expected_version":7}' if program == "curl" else "--expected-version 7") == 2
 
 
 @pytest.mark.parametrize(
     "earlier",
     [{"time_unix": "1600000000"}, {"untrusted_port": "400"}, {"proto_1": "tcp-server"}, {"RAFTSTORE_NODE": "vpn-2"}],
 )
-def test_a_client_that_has_connected_again_is_not_detached(tmp_path: Path, earlier: dict[str, str]) -> None:
+@either_program
+def test_a_client_that_has_connected_again_is_not_detached(tmp_path: Path, program: str, earlier: dict) -> None:
     """Both connections may have begun in the same second."""
-    call(tmp_path, "client-disconnect", SESSION, **earlier)
-    assert "detach" not in (tmp_path / "calls").read_text()
+    gateway = Gateway(tmp_path, program)
+    gateway.run("client-disconnect", **earlier)
+    assert "detach" not in gateway.calls()
 
 
 @pytest.mark.parametrize(("name", "is_detached"), [("alice", False), ("alice smith", True)])
 def test_a_successor_that_has_not_attached_yet_is_spared(tmp_path: Path, name: str, is_detached: bool) -> None:
-    call(tmp_path, "client-disconnect", SESSION, hook=f"echo login 1.2.3 {name}; echo end")
-    assert ("detach" in (tmp_path / "calls").read_text()) is is_detached
+    gateway = Gateway(tmp_path)
+    gateway.fake("hook", f"echo login 1.2.3 {name}; echo end")
+    gateway.run("client-disconnect")
+    assert ("detach" in gateway.calls()) is is_detached
 
 
 def test_a_client_that_has_roamed_long_after_its_login_is_detached(tmp_path: Path) -> None:
-    call(tmp_path, "client-disconnect", SESSION, untrusted_ip="198.51.100.1", time_duration="7200")
-    assert "detach" in (tmp_path / "calls").read_text()
+    gateway = Gateway(tmp_path)
+    gateway.run("client-disconnect", untrusted_ip="198.51.100.1", time_duration="7200")
+    assert "detach" in gateway.calls()

@@ -1,14 +1,25 @@
-"""Operators copy the OpenVPN scripts before they upgrade the node, so these must work with the last release."""
+"""Operators copy the OpenVPN scripts before or after they upgrade the node, and may keep their configurations."""
+
+import re
+
+import pytest
 
 from jepsen_like.tunnel.waiting import until
 from tests.examples.openvpn_rig import TCP, UDP, OpenVpnGateways, is_served
 from tests.released.releases import RELEASES
 
 
-async def test_the_current_scripts_work_with_released_nodes_and_commands(tree_of):
+@pytest.mark.parametrize("released_parts", ["node", "node, configuration", "configuration", "scripts, configuration"])
+async def test_released_and_current_parts_work_together(tree_of, released_parts):
     released = tree_of(RELEASES[-1])
-    site = OpenVpnGateways(UDP, TCP, more=f"setenv PYTHONPATH {released.path}")
-    site.program = lambda: released.command("raftstore")
+    site = OpenVpnGateways(UDP, TCP)
+    if "node" in released_parts:
+        site.program = lambda: released.command("raftstore")
+        site.more = f"setenv PYTHONPATH {released.path}"
+    if "scripts" in released_parts:
+        site.scripts = released.path / "raftstore/deploy/openvpn"
+    if "configuration" in released_parts:
+        site.server = re.sub("setenv RAFTSTORE_SOCKET .*", "", site.server)
     async with site:
         first = await site.log_in(at=1)
         second = await site.log_in(at=1, instance=TCP)
