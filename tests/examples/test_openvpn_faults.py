@@ -1,5 +1,6 @@
 """A real OpenVPN has a full directory, forgets a name, or loses a login. No client is served without its session."""
 
+import shutil
 import socket
 
 import pytest
@@ -43,7 +44,11 @@ async def test_a_gateway_with_a_full_tmp_dir_admits_nobody_and_says_so():
 
 @pytest.mark.parametrize("more", ["", "proto udp6"], ids=["ipv4", "dual-stack"])
 async def test_a_client_whose_renegotiation_has_failed_is_stopped_before_another_gateway_serves_it(more):
-    async with OpenVpnGateways(UDP, more=f"reneg-sec 8\nhand-window 4\n{more}") as site:
+    site = OpenVpnGateways(UDP, more=f"reneg-sec 8\nhand-window 4\n{more}")
+    site.scripts = shutil.copytree(site.scripts, site.directory / "scripts")
+    hook = site.scripts / "hook"
+    hook.write_text(hook.read_text().replace("words: check list", "words: check"))  # The binding must be enough.
+    async with site:
 
         def is_unnamed():
             return "CLIENT_LIST\tUNDEF" in run("nc", "-N", "-U", f"{site.directory}/vpn-1.openvpn", text="status 3\n")
