@@ -39,7 +39,7 @@ from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.moves.claim import Claim
 from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
-from raftstore.store.ownership.records import FROZEN, to_binding, why_stale
+from raftstore.store.ownership.records import FROZEN, RECOVERING, to_binding, why_stale
 from raftstore.store.ownership.sweep import as_swept
 from raftstore.store.ownership.transitions import standing
 from raftstore.types import Binding, Reason, Session
@@ -469,7 +469,8 @@ class Reconnect(Binder):
 
     def _has_moved_here(self, record: SessionRecord) -> bool:
         """Return whether this call has taken the session from its rival, so that a refusal would leave no winner."""
-        return record.owner == self._node.node_id and self._may_have_begun()
+        is_unbound = record.transferred or (record.state == RECOVERING and record.reason in (None, "FAILOVER"))
+        return record.owner == self._node.node_id and is_unbound and self._may_have_begun()
 
     def _refusal_of_proof(self, stale: Reason, record: SessionRecord) -> Rejected:
         session = to_session(record)

@@ -100,7 +100,9 @@ class _HandOver:
                 await finish_move(self._node, self._requests, moved.record, self._freeze.timeout_ms)
         except (Rejected, Unavailable) as problem:
             # A detail tells the requester that its client is undisturbed, or that the release has failed.
-            return HandOverAnswer(problem.reason, "" if self._is_released else problem.detail, HAND_OVER_AGAIN_MS)
+            was_held_up = self._has_rival and problem.reason is Reason.NOT_RELEASED  # by another move, so it may retry
+            reason = Reason.SESSION_FROZEN if was_held_up else problem.reason
+            return HandOverAnswer(reason, "" if self._is_released else problem.detail, HAND_OVER_AGAIN_MS)
         except OutcomeUnknown as unknown:
             return HandOverAnswer(unknown.reason)
         return HandOverAnswer("")

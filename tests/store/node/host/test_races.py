@@ -9,6 +9,7 @@ from raftstore import OutcomeUnknown, Reason, Rejected, SessionState
 from raftstore.protocol import ops
 from raftstore.store.node.host.binders import Reconnect
 from raftstore.store.node.intake import races
+from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, is_in_state, servers
@@ -220,3 +221,36 @@ async def test_a_winner_that_fails_before_it_binds_does_not_lock_the_client_out(
         with pytest.raises(OutcomeUnknown):
             await call
         assert (await rival).is_live
+
+
+async def test_a_call_that_waits_behind_a_slow_migration_meets_no_conflict():
+    async with servers() as (owner, caller, third):
+        version = (await owner.login()).session.state_version
+        with held(owner, ops.freeze) as freezes:
+            move = asyncio.create_task(owner.node.migrate("alice", to=third.id, expected_version=version))
+            await freezes.wait()
+            call = asyncio.create_task(caller.reconnect(counter=1))
+            await asyncio.sleep(2 * RELEASE_MAX_S)
+        await move
+        assert (await call).is_live
+
+
+async def test_a_loser_whose_request_is_in_doubt_does_not_follow_a_later_call_at_its_node(waiting_after_read):
+    async with servers() as (winner, server, _):
+        await winner.login()
+        exchange = server.node._runtime.core.exchange
+
+        def lose_request(owner, request, deliver):
+            del exchange.ask_hand_over
+            waiting_after_read.nodes = {server.id}
+            deliver(None)
+
+        exchange.ask_hand_over = lose_request
+        loser = asyncio.create_task(server.reconnect(token=b"loser"))
+        await until(lambda: len(waiting_after_read.readers) == 2)
+        await winner.reconnect(token=b"winner")
+        later = await server.node.attach("alice", binding=address(), nonce=1, timeout_ms=PATIENCE_MS)
+        waiting_after_read.nodes = frozenset()
+        with pytest.raises(OutcomeUnknown, match="OWNERSHIP_CONFLICT"):
+            await loser
+        assert (await server.node.get("alice")).binding == later.binding
