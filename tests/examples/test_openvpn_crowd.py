@@ -57,7 +57,8 @@ async def test_drains_and_a_restart_harm_no_client_of_a_crowd():
 
         seen = logins(site)
         print(f"{len(seen)} logins, of which {sum(one.admitted_s is None for one in seen)} were sent on")
-        assert sum(one.admitted_s is not None for one in seen) >= 4 * CLIENTS
+        for name in devices:  # Each gateway was drained once, so the logs must show that every client has moved.
+            assert len({one.node_id for one in seen if one.name == name and one.admitted_s is not None}) > 1
         assert not overlaps(seen)
         assert not [one for one in seen if one.is_killed and one.admitted_s is None]
         for node_id in site.hosts:
