@@ -62,7 +62,10 @@ from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import LEASE_LAPSED, Fitness, GatewayApi, Node, take_up
 from raftstore.types import Session, SessionState
 
-PROGRAMS_AT_ONCE = 32  # concurrent `acquire` calls, and as many `release` calls. Further calls queue.
+PROGRAMS_AT_ONCE = (
+    32  # concurrent `acquire` calls, and as many repeated releases of lost sessions. Further calls queue.
+)
+MOVES_AT_ONCE = 8  # concurrent releases for moves and ends. More time out at a VPN that answers one caller at a time.
 LOST_AT_ONCE = 256  # concurrent first attempts to release lost sessions. The gate closes if they outlast the lease.
 RELEASE_TRIES = 3  # attempts to release a lost session before the gateway gives up and lets others take over
 KEEP_S = 15.0  # how long clients stay behind a closed gate. By then they have given up, and their detach has failed.
@@ -133,7 +136,7 @@ class Hook:
         self._tasks: dict[asyncio.Task[None], str] = {}  # with the session that each acquires or releases
         self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
         store.attach(status=self._status, why_not_serving=self.why_not_serving)
-        store.limit_releases(PROGRAMS_AT_ONCE)  # Otherwise a release would use up its timeout in the queue.
+        store.limit_releases(MOVES_AT_ONCE)  # Otherwise a release would use up its timeout in the queue.
         node.on_release(self._release_session)
         node.on_assigned(lambda session: self._spawn(session.session_id, self._acquire(session)))
         node.on_fenced(self._note_fenced)

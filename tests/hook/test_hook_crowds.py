@@ -162,9 +162,9 @@ async def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> No
         names = await first.connect(1_000)
         first.holds_releases = True
         drain = asyncio.create_task(first.node.drain())
-        await until(lambda: len(first.may_end) == PROGRAMS_AT_ONCE)
+        await until(lambda: len(first.may_end) == hook.MOVES_AT_ONCE)
         served = [name for name in names if first.node.owns(name)]
-        assert len(served) == len(names) - PROGRAMS_AT_ONCE
+        assert len(served) == len(names) - hook.MOVES_AT_ONCE
         detach = asyncio.create_task(first.node.detach(served[-1], expected_version=1))
         await until(lambda: first.node._runtime.releases._turns._waiters)
         first.may_end[next(iter(first.may_end))].set()
@@ -178,16 +178,16 @@ async def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> No
 
 async def test_a_canceled_drain_releases_none_of_the_clients_that_wait_for_their_turn() -> None:
     async with gateways(lease_ms=10_000) as (first, _, _):
-        names = await first.connect(3 * PROGRAMS_AT_ONCE)
+        names = await first.connect(3 * hook.MOVES_AT_ONCE)
         first.holds_releases = True
         drain = asyncio.create_task(first.node.drain())
-        await until(lambda: len(first.may_end) == PROGRAMS_AT_ONCE)
+        await until(lambda: len(first.may_end) == hook.MOVES_AT_ONCE)
         undrain = asyncio.create_task(first.node.undrain())
         await until(lambda: not any(row["draining"] for row in first.node.status()["nodes"]))
         first.let_releases_end()
         await undrain
         done = await drain
-        assert (done["moved"], done["failed"]) == (PROGRAMS_AT_ONCE, len(names) - PROGRAMS_AT_ONCE)
+        assert (done["moved"], done["failed"]) == (hook.MOVES_AT_ONCE, len(names) - hook.MOVES_AT_ONCE)
         assert sum(map(first.node.owns, names)) == len(first.clients) == done["failed"]
 
 
