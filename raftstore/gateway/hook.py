@@ -293,8 +293,14 @@ class Hook:
         async with self._sessions.lock(session_id):
             is_back = self.node.owns(session_id) or self._store.is_being_attached(session_id)
             is_spared = session_id in self._clients.kept or self._watch.is_logging_in(session_id)
-            if session_id in self._absent and not is_back and not is_spared:
-                await self._release(session_id, await self._sessions.get(session_id))
+            if session_id not in self._absent or is_back or is_spared:
+                return
+            session = await self._sessions.get(session_id)
+            try:
+                await self._release(session_id, session)
+            except HookError:
+                await self._absent.attach_again(session)
+                raise
 
     async def _reset_for_stop(self) -> None:
         """Wait for a successful `reset` that started after this call. One reset covers all waiting releases."""

@@ -9,8 +9,9 @@ with this node, and is remembered here until a `release` has succeeded, or the n
 at this node calls `release` in any case. Otherwise the node reports no loss, because it is not acting for the session.
 So `find_lost` looks at each of them after every new lease, before the gate follows that lease.
 
-Many such sessions expire together, and releasing them all within one lease could close the gate. So the release for
-that end is made ahead, a few at a time, once half of the reattach window has passed.
+A session that expires unreleased closes the gate for all clients, unless it is released within the lease. So that
+release is made ahead, once half of the reattach window has passed, and only as many sessions are detached as can be
+released in the other half. If the release fails, the session is attached again, and so does not expire.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from raftstore.store.node.gateway_api import GatewayApi, LoggedLease
 from raftstore.types import Session, SessionState
 
 NO_CLIENT = "NO_CLIENT"  # the detach reason for a session whose client is not in the VPN
+ABSENT_MAX = 128  # How many sessions of a hook may be detached but not released. Further ones stay attached meanwhile.
 
 
 @dataclass(slots=True)
@@ -45,10 +47,22 @@ class AbsentClients:
         return session_id in self._absences
 
     async def detach(self, session: Session) -> bool:
-        """Detach a session at this version, unless a login or a move is working on it. Returns whether it did."""
+        """Detach a session at this version, unless it is in use or too many are absent. Returns whether it did."""
+        if len(self._absences) >= ABSENT_MAX and session.session_id not in self._absences:
+            return False
         release_at_ns = self._store.now_ns() + self._store.reattach_window_ms() * 1_000_000 // 2
         self._absences[session.session_id] = _Absence(session.epoch, session.state_version, release_at_ns)
-        return await self._store.detach_unreleased(session, NO_CLIENT)
+        try:
+            return await self._store.detach_unreleased(session, NO_CLIENT)
+        finally:
+            if self._node.owns(session.session_id, session.epoch):  # It has stayed, so the node reports its loss.
+                self._absences.pop(session.session_id, None)
+
+    async def attach_again(self, session: Session | None) -> None:
+        """Keep a session from expiring, because its release has failed. The next lists may detach it again."""
+        if session is not None and session.state is SessionState.RECOVERING and session.last_binding is not None:
+            version, binding = session.state_version, session.last_binding
+            await self._store.upkeep.reattach(session.session_id, expected_version=version, binding=binding)
 
     def note_released(self, session_id: str) -> None:
         """Forget a session whose client is certainly gone."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 import shlex
 import socket
 import subprocess
@@ -401,6 +402,14 @@ def test_the_note_for_waiting_scripts_names_the_pending_logins(machine: Machine)
     assert machine.failure("check") is None
     [note] = machine.directory.glob("openvpn.sock@*.*")
     assert note.read_text() == "60 bob\n"
+
+
+def test_a_directory_that_is_read_only_just_for_the_hook_is_no_problem(machine: Machine) -> None:
+    machine.openvpn("", "alice").pid = os.getpid()
+    machine.environment["OPENVPN_TMP_DIR"] = str(machine.directory)
+    (machine.directory / "mktemp").write_text("#!/bin/sh\necho 'mktemp: Read-only file system' >&2; exit 1")
+    (machine.directory / "mktemp").chmod(0o755)
+    assert machine.failure("check") is None
 
 
 @pytest.mark.parametrize(

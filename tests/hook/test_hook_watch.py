@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftstore import SessionState
-from raftstore.gateway import hook, hook_program, hook_watch
+from raftstore.gateway import hook, hook_absent, hook_program, hook_watch
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, LISTING_SCRIPT, PHONE, gateways
 from tests.support.data_path import end, now
@@ -193,6 +193,27 @@ async def test_an_absent_client_is_released_ahead_of_the_end_of_its_session(tmp_
         [vpn] = await absent_at_first(vpns)
         await until(lambda: vpn.inputs("release"))
         assert (await vpn.node.get("alice")).state is SessionState.RECOVERING
+
+
+async def test_an_absent_client_that_cannot_be_released_closes_no_gate(tmp_path):
+    async with gateways(tmp_path, 1, script=LISTING_SCRIPT, sessions={"reattach_window_ms": 4_000}) as vpns:
+        [vpn] = await absent_at_first(vpns)
+        ends_ms = (await vpn.node.get("alice")).reattach_by_ms
+        with vpn.when("release-fails"), vpn.when("list-fails"):
+            await until(lambda: vpn.node._runtime.machine.clock_ms > ends_ms + 5_000)
+            assert now() < vpn.wall.deadline_ns and vpn.node.owns("alice")
+
+
+async def test_only_as_many_sessions_are_detached_as_can_be_released_in_time(vpn, monkeypatch):
+    monkeypatch.setattr(hook_absent, "ABSENT_MAX", 2)
+    names = ["alice", "bob", "carol"]
+    for name in names[1:]:
+        await vpn.node.attach(name, binding=LAPTOP)
+    vpn.lists()
+    await more_lists(vpn, 6)
+    [left] = filter(vpn.node.owns, names)
+    await end(vpn.node, next(name for name in names if name != left))
+    await until(lambda: not vpn.node.owns(left))
 
 
 async def test_two_connections_are_released_if_the_hook_keeps_both(vpn):
