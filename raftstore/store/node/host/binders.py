@@ -55,6 +55,7 @@ class Binder(Claim[HandleEntry]):
 
     def __init__(self, holder: HandleHolder, request: HandOverRequest) -> None:
         super().__init__(holder.node, request)
+        self._fetch.watches_arrival = True  # It has the session's turn, and a far longer timeout than `attach`.
         self._holder = holder
         self._bindings = holder.bindings
         self._nonce = request.nonce

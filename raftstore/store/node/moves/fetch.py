@@ -35,6 +35,8 @@ from raftstore.types import Reason, Session
 # How long `attach` may exceed its timeout to find out whether a silent owner has acted. After that the outcome is
 # unknown.
 SETTLE_MS = 500
+# How often a host's call looks whether the session has arrived, while it waits for an answer that may be lost.
+ARRIVAL_CHECK_MS = 500
 
 # After these answers, reading again may help: either another request came first, or a lease has to expire.
 TRANSIENT = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
@@ -74,6 +76,7 @@ class Fetch:
         self._runtime = runtime = node._runtime
         self._wanted = wanted
         self._is_in_doubt = False  # whether an owner may have frozen the session without confirming it
+        self.watches_arrival = False  # whether it stops waiting for an answer once the session is here
         self.must_read_again = False  # whether the last answer said only that the session has just changed
         self._open: list[HandOverRequest] = []  # requests that an owner may still act on
         self._tally = runtime.freezes.watch(wanted.session_id)
@@ -122,12 +125,19 @@ class Fetch:
         try:
             async with asyncio.timeout(left_ms / 1_000):
                 while not answer.done() and (lease_ms := lease_recheck_ms(self._runtime, owner)):
-                    await asyncio.wait((answer,), timeout=lease_ms / 1_000)
+                    wait_ms = min(lease_ms, ARRIVAL_CHECK_MS) if self.watches_arrival else lease_ms
+                    await asyncio.wait((answer,), timeout=wait_ms / 1_000)
+                    if self.watches_arrival and self._has_arrived():
+                        break
         except TimeoutError:
             pass
         finally:
             is_answered = not answer.cancel()
         return answer.result() if is_answered else None
+
+    def _has_arrived(self) -> bool:
+        record = self._runtime.machine.sessions.get(self._wanted.session_id)
+        return record is not None and record.owner == self._node.node_id
 
     # --- requests without a clear answer ------------------------------------------------------------------------------
     async def is_over(self, read: Callable[[int], Awaitable[SessionRecord | None]]) -> bool:
