@@ -425,6 +425,8 @@ class Reconnect(Binder):
         self._value = value
         self._rivals: Rivals | None = None  # watched from the first read on, if that has found the proof unspent
         self._rivals_before = 0
+        self._has_hidden_rival = False
+        self._last_look: tuple[int, object] | None = None  # the snapshots installed, and the session's spent proofs
         self._requests_before = 0  # how many requests for a hand-over had ended here when its last read began
 
     async def _first_read(self) -> None:
@@ -457,16 +459,27 @@ class Reconnect(Binder):
             raise Rejected(Reason.SESSION_TERMINATED, to_session(swept))
         if (stale := why_stale(record, self._nonce, self._token)) is not None:
             raise self._refusal_of_proof(stale, swept)
+        self._look_for_hidden_rival(record)
         if self._rivals is None:
             self._rivals = self._runtime.races.watch(self._session_id)
             self._rivals_before = self._rivals.reconnects
-        elif self._rivals.reconnects != self._rivals_before and not self._has_moved_here(record):
+        has_rival = self._has_hidden_rival or self._rivals.reconnects != self._rivals_before
+        if has_rival and not self._has_moved_here(record):
             raise _lost_race(to_session(swept))
         if self._nonce is not None:
             self._fetch.name_counter(record.nonce + 1)
         if self._expected_value not in (None, record.value or b""):
             detail = "the session's value is not the one that you verified; get the session, and verify it again"
             raise Rejected(Reason.VERSION_MISMATCH, to_session(swept), detail=detail)
+
+    def _look_for_hidden_rival(self, record: SessionRecord) -> None:
+        """A snapshot has no events, so there a rival shows only in the proofs that it has spent."""
+        snapshots, proofs = self._runtime.core.raft.snapshots_installed, (record.nonce, record.tokens)
+        if self._last_look is not None and record.owner != self._node.node_id:
+            snapshots_before, proofs_before = self._last_look
+            if snapshots != snapshots_before and proofs != proofs_before:
+                self._has_hidden_rival = True
+        self._last_look = snapshots, proofs
 
     def _has_moved_here(self, record: SessionRecord) -> bool:
         """Return whether this call has taken the session from its rival, so that a refusal would leave no winner."""

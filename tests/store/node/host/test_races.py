@@ -254,3 +254,20 @@ async def test_a_loser_whose_request_is_in_doubt_does_not_follow_a_later_call_at
         with pytest.raises(OutcomeUnknown, match="OWNERSHIP_CONFLICT"):
             await loser
         assert (await server.node.get("alice")).binding == later.binding
+
+
+async def test_a_loser_that_has_missed_the_events_in_a_snapshot_still_sees_its_rival(waiting_after_read):
+    async with servers() as (winner, loser, _):
+        await winner.login()
+        waiting_after_read.nodes = {loser.id}
+        call = asyncio.create_task(loser.reconnect(token=b"second"))
+        await waiting_after_read.have_read(loser)
+        runtime = loser.node._runtime
+        runtime.races.note = lambda events: None
+        handle = await winner.reconnect(token=b"first")
+        await loser.host.get("alice")
+        runtime.core.raft.snapshots_installed += 1
+        waiting_after_read.nodes = frozenset()
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+            await call
+        assert handle.is_live
