@@ -4,6 +4,7 @@ import gc
 
 import pytest
 
+from jepsen_like.sim.overload import OverloadLoad
 from jepsen_like.sim.run import Options, plan_of, run_seed
 
 
@@ -18,9 +19,11 @@ def run(seed, seconds, mutant=None):
 @pytest.mark.plain
 def test_arrivals_settle_only_if_they_are_paced():
     """The stored finding of this defect is a lost deadline. This is the other way in which it shows."""
-    found = run(311, 35, "arrivals-not-paced").found
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(OverloadLoad, "_lapsed", lambda self, worker: None)  # That finding would end the run first.
+        found = run(309, 35, "arrivals-not-paced").found
     assert any(check == "overload" and "arrivals do not settle" in error for check, error in found), found
-    sound = run(311, 35)
+    sound = run(309, 35)
     assert sound.valid is True, sound.line()
     assert sound.stats["reached"]["overload settled"] > 0
 
