@@ -30,9 +30,11 @@ async def hand_over(node: ServingNode, to: str, asked: HandOverRequest) -> HandO
     """
     if refusal := _why_kept(node, to, asked):
         return refusal
+    tokens_at_arrival = node.machine.sessions[asked.session_id].tokens
     try:
         async with node.turns.take(asked.session_id, HAND_OVER_TURN_MAX_S, asked.nonce):
-            return _why_kept(node, to, asked) or await _move(node, to, asked)
+            refusal = _why_kept(node, to, asked) or _why_outrun(node, asked, tokens_at_arrival)
+            return refusal or await _move(node, to, asked)
     except TimeoutError:
         return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} is currently binding or moving the session")
 
@@ -54,6 +56,14 @@ def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAns
         return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
     # This comes last, because a caller is told only once, and that of a late request has left.
     if _involves_token(asked, record) and node.races.must_read_again(asked.session_id, (to, asked.nonce, asked.token)):
+        return HandOverAnswer(Reason.VERSION_MISMATCH, f"{node.node_id} has just reconnected the session")
+    return None
+
+
+def _why_outrun(node: ServingNode, asked: HandOverRequest, tokens_at_arrival: bytes | None) -> HandOverAnswer | None:
+    """Refuse a reconnect's request if a token was spent while it waited, even if one that looks alike has been told."""
+    record = node.machine.sessions[asked.session_id]
+    if _involves_token(asked, record) and record.tokens != tokens_at_arrival:
         return HandOverAnswer(Reason.VERSION_MISMATCH, f"{node.node_id} has just reconnected the session")
     return None
 

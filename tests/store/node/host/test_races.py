@@ -271,3 +271,24 @@ async def test_a_loser_that_has_missed_the_events_in_a_snapshot_still_sees_its_r
         with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
             await call
         assert handle.is_live
+
+
+async def test_the_request_of_a_canceled_call_does_not_let_its_twin_pass():
+    async with servers() as (winner, loser, _):
+        await winner.login()
+        exchange = loser.node._runtime.core.exchange
+        ask = exchange.ask_hand_over
+
+        def ask_twice(owner, request, deliver):
+            ask(owner, request, lambda _answer: None)
+            ask(owner, request, deliver)
+
+        exchange.ask_hand_over = ask_twice
+        with held(winner, ops.reconnect) as bindings:
+            winning = asyncio.create_task(winner.reconnect(token=b"first"))
+            await bindings.wait()
+            losing = asyncio.create_task(loser.reconnect(counter=1))
+            await until(lambda: len(winner.node._runtime._handing_over) == 2)
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+            await losing
+        assert (await winning).is_live
