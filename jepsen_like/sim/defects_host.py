@@ -210,7 +210,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "race-winner-trusts-a-token": Defect(
         "A node that has just won a race hands the session over for a loser's token.",
         "races",
-        attribute(Races, "must_read_again", lambda _: lambda self, session_id, call: False),
+        attribute(hand_over, "_involves_token", lambda _: lambda asked, record: False),
     ),
     "second-loser-skips-the-read": Defect(
         "A winner tells one of two like calls at a node to read again, and the other one asks without a read.",
