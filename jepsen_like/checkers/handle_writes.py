@@ -133,20 +133,20 @@ def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
     return any(rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"] for rot in rots)
 
 
-def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_value: str) -> bool:
+def _is_between_bindings(story: SessionHistory, by_version: Mapping[int, Event], version: int, last_value: str) -> bool:
     """A late binding has had no handle, so a last value that was not saved before it is still due afterwards.
 
     Such a binding is followed by its detach, or by the write of that value.
     """
-    following = by_version.get(version + 1)
-    after = {} if following is None else following["value"]
-    was_late = after.get("reason") == "LATE_COMMIT" or (after.get("op"), after.get("value")) == (
-        "set_value",
-        last_value,
-    )
-    previous = by_version.get(version - 1)
+    if by_version[version]["value"]["event"] in BETWEEN_BINDINGS:
+        return True
+    following, previous = by_version.get(version + 1), by_version.get(version - 1)
+    if following is None or any(_version(made) == version for made in story.made):
+        return False
+    after = following["value"]
+    is_value_written = after["op"] == "set_value" and after.get("value") == last_value
     was_saved = previous is not None and previous["value"].get("value", last_value) == last_value
-    return (was_late and not was_saved) or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
+    return (after.get("reason") == "LATE_COMMIT" or is_value_written) and not was_saved
 
 
 def _is_after_end(handle: Handle, transition: Event) -> bool:
@@ -162,7 +162,7 @@ def _overtaken_last_values(story: SessionHistory, rots: Sequence[Event], traces:
         if last_value is None or handle.reason not in BY_CHOICE:
             continue
         version = _version(handle.opened) + 1
-        while version in by_version and _is_between_bindings(by_version, version, last_value):
+        while version in by_version and _is_between_bindings(story, by_version, version, last_value):
             version += 1
         leaving, before = by_version.get(version), by_version.get(version - 1)
         if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:

@@ -61,6 +61,7 @@ def errors_of(*events):
 
 
 RECONNECT = (transition(20, 2, "Reattached", "reconnect"), *opened(21, 2, "second"))
+LATE_BINDING = transition(40, 2, "Reattached", "reconnect", value="key")
 DETACH = transition(20, 2, "Detached", "detach", "RECOVERING", value=None)
 RELEASE = release()
 LAPSE = event(25, "handle_lapsed", handle="first")
@@ -104,6 +105,11 @@ CASES = {
     "the next handle replaces a saved last value": (
         [RELEASE, MOVED, stored(35, 2, "last"), *opened(40, 2, "second"), stored(45, 3, "a"), freeze(50, 4)],
         [],
+    ),
+    "a late binding precedes a last value": ([RELEASE, MOVED, LATE_BINDING, stored(50, 3, "last"), freeze(60, 4)], []),
+    "a binding with a handle overtakes a last value": (
+        [RELEASE, MOVED, LATE_BINDING, *opened(45, 2, "second"), stored(50, 3, "last"), freeze(60, 4)],
+        [VALUE_LOST],
     ),
     "a last value is saved": ([DETACH, RELEASE, stored(40, 3, "last"), DUE], []),
     "a last value is overdue": ([DETACH, RELEASE, DUE], [VALUE_LOST]),
