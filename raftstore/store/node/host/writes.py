@@ -394,7 +394,7 @@ class HandleWrites:
                 queue.version = record.state_version
             queue.values.add(fields[0])
         request = entry.holder.requests.make(op, (record.session_id, record.state_version, *fields), time.left_ms)
-        request.is_upkeep = op is ops.renew
+        request.is_upkeep = op is ops.renew or (op is ops.set_value and entry.state is State.UNSAVED)
         request.is_in_release = entry.handle.reason is not None and not op.gives_up
         request.is_own_version = True
         return request

@@ -6,10 +6,10 @@ expire there even though healthy nodes are available. An overloaded node therefo
 - **Its disk is low on space, or slow.** It accepts every operation on a session that it already owns, and a drain.
   These need little space, and the node stores all other nodes' entries anyway. It accepts no new sessions from callers.
   It accepts a change to the shared table that adds no entry, so that a client can still be disabled or removed.
-- **Callers have filled its queue.** Requests from a gateway, a drain or a takeover (`Request.is_upkeep`) have a reserve
-  beyond `limits.pending_ops_max`, which callers cannot use. Such requests are also accepted when disk space is low. A
-  gateway that is low on disk space reports itself as unhealthy, so it is given clients only if no other gateway is
-  healthier.
+- **Callers have filled its queue.** Requests from a gateway, a drain or a takeover, and a host's renewals and last
+  values (`Request.is_upkeep`), have a reserve beyond `limits.pending_ops_max`, which callers cannot use. Such requests
+  are also accepted when disk space is low. A gateway that is low on disk space reports itself as unhealthy, so it is
+  given clients only if no other gateway is healthier.
 
 A node without a majority or without a lease makes no exception. The machine validates these operations like all others.
 """

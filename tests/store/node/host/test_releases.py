@@ -214,3 +214,12 @@ async def test_sessions_that_found_no_worker_after_a_stall_are_offered_to_the_ne
         async with late.host:
             await late.arrival()
             await until(lambda: not late.node._runtime.bindings.review._notes and any(late.arrived))
+
+
+@both_hosts
+async def test_callers_that_fill_the_queue_do_not_keep_a_last_value_out(is_worker):
+    async with servers(1, is_worker=is_worker, on_release=lambda _: b"last") as (server,):
+        await server.login()
+        server.node._runtime.core.proposals._pending_ops_max = 0
+        server.node._call(lambda runtime: runtime.bindings.end("alice", "DETACHED"))
+        await has_value(server, b"last")
