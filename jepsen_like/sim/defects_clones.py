@@ -15,7 +15,7 @@ CLONE_MUTANTS: dict[str, Defect] = {
     "refused-copy-keeps-running": Defect(
         "A process that is refused as a duplicate keeps dialing, and gets in at the original's next restart.",
         "clone",
-        attribute(Core, "refused_as_duplicate", lambda _: lambda self, peer_id, detail: None),
+        attribute(Core, "refused_as_duplicate", lambda _: lambda self, peer_id, detail, evidence: None),
     ),
     "restart-taken-for-a-copy": Defect(
         "A node refuses a member's new process, although that process itself answers at the member's address.",

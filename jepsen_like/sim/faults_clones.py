@@ -137,7 +137,7 @@ class CloneFaults(FaultBase):
         elif not clone.is_refused and (self.world.is_ending or not self._is_reached(case.original, _dials(clone))):
             self.world.reached["clone switched off"] += 1
         else:
-            if any(process.node_id in _dials(clone) for process in self.world.serving()):
+            if any(_could_refuse(process, clone) for process in self.world.serving()):
                 case.waited_ms += POLL_MS
             self.world.later(POLL_MS * MS, self._follow_clone, case)
             return
@@ -170,6 +170,17 @@ class CloneFaults(FaultBase):
 def _dials(clone: Clone) -> Iterable[str]:
     """Return the nodes that the clone takes for its peers. An earlier disk may name former members."""
     return () if clone.links is None else clone.links.peers
+
+
+def _could_refuse(peer: Process, clone: Clone) -> bool:
+    """Whether the clone dials this peer, and the peer can decide.
+
+    Allowed by docs/reference/never-two.md, "Copied machines": "A peer whose cluster map is older than the new process's
+    may have an outdated address, so it neither admits nor stops that process until it has caught up."
+    """
+    if clone.links is None or peer.node_id not in _dials(clone):
+        return False
+    return peer.core.known_map().newest >= clone.links.local.known().newest
 
 
 def _role(process: Process) -> str:

@@ -17,13 +17,15 @@ from functools import partial
 from math import inf
 
 from jepsen_like.sim.network import FRAME_OVERHEAD_BYTES, End, SimConnection, SimNetwork
-from jepsen_like.sim.probes import Answers, Probe
+from jepsen_like.sim.probes import Probe
 from jepsen_like.sim.releases import as_read_by
 from jepsen_like.sim.virtual_time import MS, SimLoop
 from raftstore.members import Hello
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.hello import (
     PROBE_GENERATION,
+    Answer,
+    Answers,
     LocalIdentity,
     Origin,
     Refusal,
@@ -277,7 +279,7 @@ class SimLinks:
         elif claimant.loop.life.is_gone or claimant.is_closed:
             self._greet(connection, hello, {})  # The worst case for a late hello: no successor answers in time.
         elif self.network.listening.get(member) is claimant:
-            self._greet(connection, hello, {hello.incarnation: member})
+            self._greet(connection, hello, {hello.incarnation: Answer(member, hello)})
         elif self.why_refused(hello) is not None:
             self._greet(connection, hello, {})
         else:
@@ -291,7 +293,7 @@ class SimLinks:
 
     def _greet(self, connection: SimConnection, hello: Hello, answers: Answers) -> None:
         """Accept or refuse a connection, given which processes have answered at the member's address."""
-        refusal = self.why_refused(hello) or why_duplicate(hello, ELSEWHERE, answers)
+        refusal = self.why_refused(hello) or why_duplicate(hello, ELSEWHERE, self.local.known(), answers)
         if self.is_closed or connection.broken or hello.node_id in self._isolated or refusal is not None:
             connection.dialer.reset(refusal)
             return
@@ -331,11 +333,11 @@ class SimLinks:
         if end.is_open and end.doomed is None:
             certified = PeerName(self.local.cluster, end.peer_id)
             if refusal.reason is RefusalReason.REMOVED:
-                self.handler.removed_by(end.peer_id, refusal.map_version)
+                self.handler.removed_by(end.peer_id, refusal.number)
             elif says_replaced(refusal, self.local, certified):
                 self.handler.replaced_by(end.peer_id)
             elif says_duplicate(refusal, self.local, certified):
-                self.handler.refused_as_duplicate(end.peer_id, refusal.detail)
+                self.handler.refused_as_duplicate(end.peer_id, refusal.detail, refusal.number)
             self.close_end(end, LinkEvent.REFUSED_BY_PEER)
 
     def _is_better(self, connection: SimConnection, hello: Hello) -> bool:

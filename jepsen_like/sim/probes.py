@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Protocol
 
 from jepsen_like.sim.network import SimNetwork
 from jepsen_like.sim.virtual_time import MS, SimLoop
 from raftstore.members import Hello
-from raftstore.store.transport.hello import PROBE_GENERATION, LocalIdentity, Refusal
+from raftstore.store.transport.hello import PROBE_GENERATION, Answer, Answers, LocalIdentity, Refusal
 from raftstore.store.transport.interfaces import LinkLimits
 
-Answers = Mapping[int, str]  # by incarnation, the address at which it has answered
 PROBE_TRIPS = 4  # TCP and TLS take three trips, and the answer takes one
 
 
@@ -55,7 +54,7 @@ class Probe:
         prober, network = self._prober, self._network
         if not network.is_blocked(self._member, prober.node_id) and prober.why_refused(hello) is None:
             back_ns = network.delay_ns(self._member, prober.node_id)
-            self._run_in(back_ns, self._end, {hello.incarnation: self._member})
+            self._run_in(back_ns, self._end, {hello.incarnation: Answer(self._member, hello)})
 
     def _end(self, answers: Answers) -> None:
         if not self._is_over:

@@ -43,8 +43,8 @@ FATAL_KINDS: Mapping[str, Severity] = {
     # contradicted. Find out whether someone restored a directory from a copy. Then proceed as for `STATE_DIVERGENCE`.
     "INVARIANT_VIOLATION": Severity.PAGE,
     # Another process answers at this node's address, so a peer has refused this one. Disable the service on the
-    # machine that is the copy. If no peer had admitted this process, the node does not start again while its data
-    # directory contains the file `copied`.
+    # machine that is the copy. If the message names the file `copied`, the node does not start again while its data
+    # directory contains it.
     "NODE_DUPLICATE": Severity.PAGE,
     # Another process has joined under this node's id. Find it, and make sure that only one service manager on one
     # machine starts the node.

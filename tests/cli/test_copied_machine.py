@@ -67,8 +67,13 @@ async def test_a_copy_that_can_listen_exits_and_the_status_names_both_addresses(
 
         cluster.kill(*cluster.node_ids)
         boot_copy(cluster, leader, config)
-        await until(lambda: not cluster.is_running("copy"))
-        assert cluster.processes["copy"].wait(1) == 1 and "DIRECTORY_COPIED" in cluster.log("copy")
+        if has_data:
+            await until(lambda: not cluster.is_running("copy"))
+            assert cluster.processes["copy"].wait(1) == 1 and "DIRECTORY_COPIED" in cluster.log("copy")
+        else:
+            cluster.start(*others(cluster, leader))
+            await until(lambda: "this node is connected" in cluster.log("copy") or not cluster.is_running("copy"))
+            assert cluster.is_running("copy"), cluster.log("copy")
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -68,8 +68,8 @@ class Recorder:
     def replaced_by(self, peer_id: str) -> None:
         self.events.append(("replaced", peer_id, None))
 
-    def refused_as_duplicate(self, peer_id: str, detail: str) -> None:
-        self.events.append(("duplicate", peer_id, detail))
+    def refused_as_duplicate(self, peer_id: str, detail: str, evidence: int) -> None:
+        self.events.append(("duplicate", peer_id, evidence))
 
     def awaits_address(self, is_waiting: bool) -> None:
         self.events.append(("address", "", is_waiting))

@@ -30,6 +30,7 @@ from typing import Final
 from raftstore.config import Address, ClusterConfig
 from raftstore.errors import StorageError, Unavailable
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, later_defaults, why_level_too_low
+from raftstore.members.rivals import needs_mark
 from raftstore.protocol import ops
 from raftstore.store.codec import MalformedMessage
 from raftstore.store.core.agreement import Agreement
@@ -51,8 +52,7 @@ from raftstore.store.raft.journal import HardenedJournal
 from raftstore.store.raft.messages import Outbox
 from raftstore.store.raft.seams import InvariantViolation, RaftTiming
 from raftstore.store.raft.snapshots import SnapshotStore
-from raftstore.store.storage import replaced_mark
-from raftstore.store.storage.copy_mark import COPY_MARK
+from raftstore.store.storage import copy_mark, replaced_mark
 from raftstore.system.clock import Clock
 from raftstore.types import Reason
 
@@ -533,23 +533,19 @@ class Core:
         self._guard(self.mark_replaced, detail)
         self.fail(replaced_mark.CLUSTER_REPLACED, detail)
 
-    def refused_as_duplicate(self, peer_id: str, detail: str) -> None:
+    def refused_as_duplicate(self, peer_id: str, detail: str, evidence: int) -> None:
         """Stop permanently, because this process would otherwise take the original's place at its next restart.
 
-        A mark keeps it out after a reboot too. A process that was a member first gets none, because it may well be the
-        original, whose address a copy has taken over.
+        A mark keeps it out after a reboot too. raftstore/members/rivals.py says when it gets one.
         """
         if self.stopped is not None:
             return
-        advice = (
-            f"{peer_id} refuses this process, because {detail}; if this machine is a copy, disable the service here; "
-            "if it is the real node, stop the other process, make that address lead here"
-        )
-        if self._was_admitted:
-            text = f"{advice}, and start this node again (it was connected to the cluster before this refusal)"
-        else:
-            mark = self.file_config.node(self.node_id).data_dir / COPY_MARK
-            text = f"{advice}, delete {mark}, and start this node again"
+        own = self.file_config.node(self.node_id)
+        is_marked = needs_mark(evidence, has_joined=bool(self.raft.cluster_id), was_admitted=self._was_admitted)
+        mark = str(own.data_dir / copy_mark.COPY_MARK) if is_marked else None
+        remedy = copy_mark.remedy(evidence, self.node_id, str(own.peer), mark)
+        text = f"{peer_id} refuses this process, because {detail}; {remedy}"
+        if is_marked:
             self._guard(self.mark_copied, text)
         self.fail("NODE_DUPLICATE", text)
 

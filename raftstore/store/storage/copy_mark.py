@@ -8,10 +8,25 @@ format. Its text is informational, and deleting the file undoes its effect.
 from __future__ import annotations
 
 from raftstore.errors import StorageError
+from raftstore.members.rivals import Evidence
 from raftstore.system.disk import Disk, replace_file
+from raftstore.system.shell import quoted, shell_command
 
 COPY_MARK = "copied"
 DIRECTORY_COPIED = "DIRECTORY_COPIED"  # the reason with which a node refuses to start on a copy
+
+
+def remedy(evidence: int, node_id: str, address: str, mark: str | None) -> str:
+    """Return what to do about a refused process. `address` is its own in cluster.conf, and `mark` the file, if any."""
+    if evidence == Evidence.TWO_ADDRESSES:
+        update = shell_command("raftstore member update", node_id, options=f"--address {quoted(address)}")
+        steps = f"run `{update}`"
+    else:
+        steps = "make that address lead here" + ("" if mark is None else f", delete {mark}")
+    return (
+        "if this machine is a copy, disable the service here; "
+        f"if it is the real node, stop the other process, {steps}, and start this node again"
+    )
 
 
 def write_copy_mark(disk: Disk, directory: str, text: str) -> None:

@@ -7,7 +7,7 @@ that it has not admitted before, it therefore *probes* that address, and asks wh
 | within one ping timeout | that is | the process is |
 |---|---|---|
 | The same process answers there. | a restart, a replaced disk, a new address | admitted |
-| Only another one answers. | a copy, or a process that has a successor | refused |
+| Only another one answers. | a copy, or a process that has a successor | refused (members/rivals.py) |
 | None answers. | a successor of a hung process, an unreachable address, a copy of a node that is down | admitted |
 
 The address in the cluster map decides if a process answers there, and otherwise the one in `cluster.conf`. That file
@@ -28,7 +28,7 @@ connection, so it answers only if it has no better connection to this node. Copi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Sequence
+from collections.abc import Awaitable, Container, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -36,7 +36,7 @@ from raftstore.members import Hello
 from raftstore.store.transport.connection import Connection
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.dialer import may_dial, open_connection
-from raftstore.store.transport.hello import PROBE_GENERATION, why_duplicate
+from raftstore.store.transport.hello import PROBE_GENERATION, Answer, Answers, why_duplicate
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.store.transport.sockets import Resolved, connect
 from raftstore.system.tasks import TaskSet
@@ -48,7 +48,12 @@ DUPLICATE_SHOWN_S = 900  # how long `raftstore status` reports a second process 
 CHECKS_MAX = 128  # how many processes are checked at once. Another one is disconnected (ACCEPT_LIMIT), and dials again.
 RESULT_KEPT_S = 60  # how long the result of a check waits for the claimant's next attempt. A later one is checked anew.
 
-Answers = dict[int, Endpoint]  # by incarnation, the address at which it has answered
+
+class _Result(NamedTuple):
+    """What the probes for one claim have found."""
+
+    answers: Answers  # at the first address that was not silent
+    elsewhere: Answer | None = None  # the claimant's answer at a later address, if it is not among those
 
 
 class _Refused(NamedTuple):
@@ -133,21 +138,21 @@ class Duplicates:
     async def _run(self, check: _Check, addresses: Sequence[Endpoint]) -> None:
         hello = check.claim.hello
         try:
-            answers = await _who_answers(self._links, hello, addresses)
-            if answers and hello.incarnation in answers:
+            result = await _who_answers(self._links, hello, addresses)
+            if result is not None and hello.incarnation in result.answers:
                 self.note_admitted(hello)  # This result does not expire.
             current = self._links.current.get(hello.node_id)
             await check.wait_for_claimant()
         finally:
             del self._checks[hello.node_id, hello.incarnation]
         is_outdated = self._links.current.get(hello.node_id) not in (None, current)  # The original may be back.
-        if answers is None or is_outdated:
+        if result is None or is_outdated:
             check.claim.connection.close(LinkEvent.HANDSHAKE_TIMEOUT)
         elif check.claim.connection.doomed is None:
-            self._decide(*check.claim, answers)
+            self._decide(*check.claim, result)
 
-    def _decide(self, connection: Connection, hello: Hello, answers: Answers) -> None:
-        if refusal := why_duplicate(hello, connection.host, answers):
+    def _decide(self, connection: Connection, hello: Hello, result: _Result) -> None:
+        if refusal := why_duplicate(hello, connection.host, self._links.local.known(), *result):
             self._refused[hello.node_id] = _Refused(self._links.clock.now_ns(), refusal.detail)
             self._links.refuse(connection, refusal)
         else:
@@ -155,17 +160,27 @@ class Duplicates:
             connection.greet_now(hello)
 
 
-async def _who_answers(links: PeerLinks, claim: Hello, addresses: Sequence[Endpoint]) -> Answers | None:
-    """Probe all addresses at once, and return the first result of `_Probes.run` in their order that is not silence."""
-    answers: Answers | None = {}
+async def _who_answers(links: PeerLinks, claim: Hello, addresses: Sequence[Endpoint]) -> _Result | None:
+    """Probe all addresses at once, until the claimant has answered. Returns None if a silence has proved nothing."""
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(_Probes(links, claim, one).run()) for one in addresses if may_dial(links, one)]
+        result = await _result_of(tasks, claim)
         for task in tasks:
-            if answers == {}:
-                answers = await task
-            else:
-                task.cancel()
-    return answers
+            task.cancel()
+    return result
+
+
+async def _result_of(probes: Sequence[Awaitable[Answers | None]], claim: Hello) -> _Result | None:
+    """Wait for the probes in the order of their addresses."""
+    first: Answers = {}
+    for probe in probes:
+        answers = await probe
+        if answers is None:
+            return None
+        if claim.incarnation in answers:
+            return _Result(first, answers[claim.incarnation]) if first else _Result(answers)
+        first = first or answers
+    return _Result(first)
 
 
 class _Probes:
@@ -175,7 +190,7 @@ class _Probes:
         self._links = links
         self._claim = claim
         self._endpoint = endpoint
-        self._answers: Answers = {}
+        self._answers: dict[int, Answer] = {}
 
     async def run(self) -> Answers | None:
         """Return which incarnations have answered. This ends early if the claimant is among them.
@@ -213,6 +228,6 @@ class _Probes:
         finally:
             probe.close(LinkEvent.PROBE_ENDED)
         if probe.probed is not None:
-            self._answers[probe.probed.incarnation] = self._endpoint
+            self._answers[probe.probed.incarnation] = Answer(str(self._endpoint), probe.probed)
         if self._claim.incarnation in self._answers and not self._timeout.expired():
             self._timeout.reschedule(0)

@@ -30,6 +30,7 @@ import msgpack
 from raftstore.config import CLUSTER_NAME, NODE_ID
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, Hello, KnownMap
 from raftstore.members.lineage import is_successor
+from raftstore.members.rivals import Evidence
 from raftstore.store.codec import is_u64
 from raftstore.store.formats import DATA_FORMAT, FIRST_DATA_FORMAT, UPGRADE
 from raftstore.store.transport.tls import PeerName
@@ -65,6 +66,9 @@ class RefusalReason(StrEnum):
     # A process has the id of a member, but another one answers at that member's address. Find out which of the two
     # machines is the copy, and disable its service.
     DUPLICATE = "DUPLICATE"
+    # The same, but the refusing node has missed a change of the cluster map, so it decides once it has caught up. If
+    # this lasts, stop the machine that is the copy.
+    OUTDATED_MAP = "OUTDATED_MAP"
     # Two clusters were bootstrapped under the same name, and their nodes have met. Find out which node is in the wrong
     # cluster, and start it with an empty data directory.
     OTHER_FOUNDING = "OTHER_FOUNDING"
@@ -89,8 +93,18 @@ class Refusal(NamedTuple):
 
     reason: RefusalReason
     detail: str
-    map_version: int = 0  # with REMOVED, the version of the cluster map that does not name the other node
+    # With REMOVED, the version of the cluster map that does not name the other node. With DUPLICATE, an `Evidence`.
+    number: int = 0
 
+
+class Answer(NamedTuple):
+    """Where a process has answered a probe, and what it has said."""
+
+    address: str
+    hello: Hello
+
+
+Answers = Mapping[int, Answer]  # by incarnation
 
 NEEDS_UPGRADE = Refusal(
     RefusalReason.PROTOCOL_VERSION,
@@ -183,7 +197,7 @@ def decode_hello(payload: bytes) -> Hello | Refusal:
 def encode_refusal(refusal: Refusal) -> bytes:
     """Return the bytes of a refusal. A node of data format 1 gets it in the layout that it can read and log."""
     texts = [str(refusal.reason), refusal.detail[:REFUSAL_DETAIL_MAX]]
-    packed: bytes = msgpack.packb(texts if refusal == NEEDS_UPGRADE else [*texts, refusal.map_version])
+    packed: bytes = msgpack.packb(texts if refusal == NEEDS_UPGRADE else [*texts, int(refusal.number)])
     return packed
 
 
@@ -240,16 +254,32 @@ def says_replaced(refusal: Refusal, local: LocalIdentity, certified: PeerName | 
     return refusal.reason is RefusalReason.REPLACED and names_this_cluster and _is_authenticated(local, certified)
 
 
-def why_duplicate(hello: Hello, source: str, answers: Mapping[int, object]) -> Refusal | None:
+def why_duplicate(
+    hello: Hello, source: str, known: KnownMap, answers: Answers, elsewhere: Answer | None = None
+) -> Refusal | None:
     """Refuse the process that has sent `hello` from the host `source`, if only others answer at the member's address.
 
-    `answers` has the address at which each incarnation has answered a probe.
+    `known` is the judge's own map. `elsewhere` is the claimant's answer at another known address of the member.
+    raftstore/members/rivals.py explains the cases.
     """
     if not answers or hello.incarnation in answers:
         return None
-    address = next(iter(answers.values()))
-    claim = f"two processes have one id: one has connected as {hello.node_id} from {source}"
-    return Refusal(RefusalReason.DUPLICATE, f"{claim}, while the other answers at its address {address}")
+    rival = next(iter(answers.values()))
+    claim = (
+        f"two processes have one id: one has connected as {hello.node_id} from {source}, while the other answers at "
+        f"its address {rival.address}"
+    )
+    version = max(known.version, known.newest)
+    if hello.map_version > version:
+        return Refusal(RefusalReason.OUTDATED_MAP, f"{claim}, according to a cluster map that may be outdated")
+    if hello.cluster_id and hello.map_version < version:
+        return Refusal(RefusalReason.DUPLICATE, f"{claim}, and the first has an outdated cluster map", Evidence.STALE)
+    if not hello.cluster_id and rival.hello.cluster_id and hello.store_id == rival.hello.store_id:
+        return Refusal(RefusalReason.DUPLICATE, f"{claim}, and the first has an early copy of its data", Evidence.STALE)
+    if elsewhere is not None:
+        detail = f"{claim}, and the first at {elsewhere.address}, which cluster.conf names"
+        return Refusal(RefusalReason.DUPLICATE, detail, Evidence.TWO_ADDRESSES)
+    return Refusal(RefusalReason.DUPLICATE, claim, Evidence.ADDRESS)
 
 
 def says_duplicate(refusal: Refusal, local: LocalIdentity, certified: PeerName | None) -> bool:

@@ -110,8 +110,11 @@ class LinkHandler(Protocol):
         This may happen at any time, and more than once.
         """
 
-    def refused_as_duplicate(self, peer_id: str, detail: str) -> None:
-        """Called when an authenticated peer refuses this process, because another answers at this node's address."""
+    def refused_as_duplicate(self, peer_id: str, detail: str, evidence: int) -> None:
+        """Called when an authenticated peer refuses this process, because another answers at this node's address.
+
+        `evidence` is a `rivals.Evidence`, or a number of a later release.
+        """
 
     def awaits_address(self, is_waiting: bool) -> None:
         """Called with True if the node starts with an address that its machine lacks, and with False once it has it."""

@@ -368,14 +368,14 @@ class PeerLinks:
         text = f"the other node refuses the connection, {refusal.reason}: {refusal.detail}"
         self.notices.say(_answer(peer_id), text, level=logging.ERROR)
         if refusal.reason is RefusalReason.REMOVED:
-            self.handler.removed_by(peer_id, refusal.map_version)
+            self.handler.removed_by(peer_id, refusal.number)
         elif says_replaced(refusal, self.local, connection.certified):
             self.handler.replaced_by(peer_id)
         elif says_duplicate(refusal, self.local, connection.certified):
             self._is_duplicate = True  # An embedded node's program may not exit, so it must not dial again.
             for other in self._connections - {connection}:
                 other.doom(LinkEvent.CLOSED_HERE)
-            self.handler.refused_as_duplicate(peer_id, refusal.detail)
+            self.handler.refused_as_duplicate(peer_id, refusal.detail, refusal.number)
         elif refusal == NEEDS_UPGRADE:
             self.handler.upgrade_needed(refusal.detail)
 

@@ -7,10 +7,12 @@ import time
 
 import pytest
 
+from raftstore.members import KnownMap
+from raftstore.members.rivals import Evidence
 from raftstore.store.transport import duplicates
 from raftstore.store.transport.interfaces import Endpoint, LinkLimits
 from raftstore.testing.waiting import until
-from tests.support.links import NOWHERE, QUICK, Pki, hung_process, introduce, linked, make, running
+from tests.support.links import CLUSTER_ID, NOWHERE, QUICK, Pki, hung_process, introduce, linked, make, running
 
 MEMBERS = ("a", "b")
 PATIENT = dataclasses.replace(QUICK, idle_timeout_ms=20_000, handshake_timeout_ms=30_000)
@@ -79,6 +81,49 @@ async def test_the_first_address_decides_between_a_moved_node_and_its_previous_m
         previous.locate("b", judge.bound)
         await until(lambda: is_told_to_stop(previous) or previous.handler.ups())
         assert incarnations(judge) == [moved.local.incarnation] and not moved.handler.downs()
+
+
+def with_map(version):
+    return lambda: KnownMap(CLUSTER_ID, version, frozenset(MEMBERS), newest=version) if version else KnownMap()
+
+
+@pytest.mark.parametrize(
+    ("version", "store_id", "is_in_file", "evidence"),
+    [
+        (2, 9, False, Evidence.ADDRESS),
+        (2, 9, True, Evidence.TWO_ADDRESSES),
+        (1, 9, False, Evidence.STALE),
+        (1, 9, True, Evidence.STALE),
+        (0, 10, False, Evidence.ADDRESS),
+        (0, 9, True, Evidence.STALE),
+    ],
+    ids=["copy", "moved in the file", "old copy", "previous machine", "empty disk", "copied before it joined"],
+)
+async def test_a_refusal_carries_its_evidence(pki, version, store_id, is_in_file, evidence):
+    rival, judge = (make(pki, name, MEMBERS, limits=PATIENT, known=with_map(2)) for name in MEMBERS)
+    claimant = make(pki, "a", MEMBERS, limits=PATIENT, known=with_map(version), store_id=store_id)
+    async with running(rival), running(judge), running(claimant):
+        judge.locate("a", rival.bound, claimant.bound if is_in_file else NOWHERE)
+        claimant.locate("b", judge.bound)
+        await until(lambda: is_told_to_stop(claimant))
+        assert ("duplicate", "b", evidence) in claimant.handler.events and not judge.handler.ups()
+
+
+@pytest.mark.parametrize("has_moved", [True, False])
+async def test_a_node_with_an_older_map_decides_once_it_has_caught_up(pki, has_moved):
+    versions = [1]
+    judge = make(pki, "b", MEMBERS, limits=PATIENT, known=lambda: with_map(versions[-1])())
+    rival, claimant = (make(pki, "a", MEMBERS, limits=PATIENT, known=with_map(version)) for version in (1, 2))
+    async with running(rival), running(judge), running(claimant):
+        judge.locate("a", rival.bound)
+        claimant.locate("b", judge.bound)
+        await until(lambda: claimant.links.counters["REFUSED_BY_PEER"] >= 2 or is_told_to_stop(claimant))
+        assert not is_told_to_stop(claimant) and not judge.handler.ups() and judge.links.duplicates()
+
+        judge.locate("a", claimant.bound if has_moved else rival.bound)
+        versions.append(2)
+        await until(lambda: is_told_to_stop(claimant) or judge.handler.ups())
+        assert is_told_to_stop(claimant) != has_moved
 
 
 async def test_the_second_address_decides_if_the_first_is_silent(pki):

@@ -101,7 +101,7 @@ def test_the_newer_map_decides_who_belongs_to_the_cluster(
     hello = HELLO._replace(node_id=node_id, cluster_id=their_map[0], map_version=their_map[1])
     refusal = verdict(hello, KnownMap(cluster_id, version, frozenset(members.split())))
     assert (refusal and refusal.reason) == reason
-    assert refusal is None or refusal.map_version == (5 if reason == "REMOVED" else 0)
+    assert refusal is None or refusal.number == (5 if reason == "REMOVED" else 0)
     assert refusal is None or node_id in refusal.detail
 
 
@@ -178,7 +178,7 @@ def test_a_refusal_is_truncated_and_made_printable() -> None:
     """Text from the peer can neither forge lines in our log nor fill it."""
     refusal = Refusal(RefusalReason.REMOVED, "a\nb\x1b[2J" + "x" * 10_000, 12)
     heard = decode_refusal(encode_refusal(refusal))
-    assert (heard.reason, heard.map_version) == (RefusalReason.REMOVED, 12)
+    assert (heard.reason, heard.number) == (RefusalReason.REMOVED, 12)
     assert heard.detail.isprintable()
     assert len(heard.detail) <= 400
     assert decode_refusal(msgpack.packb(["NEW_REASON", "why", 0])) == (RefusalReason.OTHER, "NEW_REASON: why", 0)
