@@ -1,7 +1,8 @@
 """Finds members that have joined without the address to which they bind, as releases up to 0.5.0 let them.
 
 Such a member works over the connections that it opens itself, and would stop working when it is upgraded. Those
-releases report nothing about it, so this asks the member's address.
+releases report nothing about it, so this asks the member's address. A name that still leads to a previous address
+looks much the same from here, and needs different advice.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from contextlib import suppress
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.manage.views import Views, answers
+from raftstore.status import Status
 from raftstore.system.lookups import host_name
 
 ACCEPT_WAIT_S = 1.0  # how long `raftstore status` waits for a connection to a member's peer address
@@ -26,16 +28,45 @@ async def about_missing_addresses(views: Views, config: ClusterConfig) -> list[s
         others = [node for node in config.nodes if silent and node not in suspects]
         if not any(await _try_all(others)):
             return []
-    return [
-        f"{node.id} is connected to its peers, but does not accept connections at {node.peer}. If its log says that it "
-        "cannot listen, give its machine that address, or set bind. From 0.6.0 on, it would wait for its address."
-        for node in silent
-    ]
+    return [_remark(node, views) for node in silent]
+
+
+def _remark(node: NodeConfig, views: Views) -> str:
+    """Explain why the member's address may be closed. Its release is known only if it has answered."""
+    statuses = answers(views)
+    finding = f"{node.id} is connected to its peers, but does not accept connections at {node.peer}."
+    advice = "If its log says that it cannot listen, give its machine that address, or set bind"
+    if node.id in statuses:
+        return f"{finding} {advice}. From 0.6.0 on, it would wait for its address."
+    if stale_name := _about_stale_name(node, views):
+        finding = f"{finding} {stale_name}"
+        if all(map(_waits_for_address, statuses.values())):  # Nothing suggests that an older release is running.
+            return finding
+    return f"{finding} {advice}, before you upgrade it."
+
+
+def _about_stale_name(node: NodeConfig, views: Views) -> str:
+    """Report that the member's name leads to none of the addresses from which it has connected, or return ""."""
+    if node.peer.ip:
+        return ""
+    named = {address.partition("%")[0] for address in host_name(node.peer.host).addresses}
+    seen = {end.rpartition(":")[0].partition("%")[0] for end in _far_ends(node.id, views)} - {""}
+    if not seen or named & seen:
+        return ""
+    return (
+        f"That name leads to {', '.join(sorted(named))} here, but the peers see {node.id} at "
+        f"{', '.join(sorted(seen))}. If it has moved, wait for the cached name to expire, or correct its DNS record."
+    )
+
+
+def _waits_for_address(status: Status) -> bool:
+    return "duplicates" in status  # This key came with the release that waits.
 
 
 def _may_lack_address(node: NodeConfig, views: Views) -> bool:
     """Return whether the member has opened all its connections itself, and may run an older release."""
-    if "duplicates" in answers(views).get(node.id, {}):  # This key came with the release that waits.
+    status = answers(views).get(node.id)
+    if status is not None and _waits_for_address(status):
         return False
     ends = list(_far_ends(node.id, views))
     return bool(ends) and not any(end.endswith(f":{node.peer.port}") for end in ends)

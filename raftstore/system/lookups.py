@@ -39,7 +39,7 @@ class HostName:
         self._found_s = -math.inf
 
     async def resolve(self, wait_s: float = NAME_SERVER_WAIT_S) -> list[str]:
-        """Return the addresses, or the last known ones if the name server fails or takes longer than `wait_s`.
+        """Return the addresses, or the last known ones if the lookup fails or takes longer than `wait_s`.
 
         Raises OSError if there are none.
         """
@@ -86,9 +86,9 @@ class HostName:
         except UnicodeError:
             self._problem = "it is not a valid host name"
         except OSError as problem:
+            # Even "no such name" keeps the addresses, because glibc reports a timeout that way if nsswitch.conf has a
+            # source after `dns`. An outdated address is harmless, because TLS proves who answers there.
             self._problem = problem.strerror or str(problem)
-            if problem.errno == socket.EAI_NONAME:  # This is an answer, and not a failure of the name server.
-                self.addresses = []
         else:
             self.addresses = [_with_scope(address) for *_, address in found]
             self._found_s = time.monotonic()

@@ -49,7 +49,7 @@ async def a_failed_lookup_means_that_nothing_was_sent(tmp_path, monkeypatch):
                 await anext(client.events())
 
 
-async def the_last_address_serves_until_dns_says_otherwise(tmp_path, monkeypatch):
+async def the_last_address_serves_until_dns_names_another(tmp_path, monkeypatch):
     cluster = named_cluster(tmp_path).at("vpn-1")
 
     async def ask_later():
@@ -59,17 +59,17 @@ async def the_last_address_serves_until_dns_says_otherwise(tmp_path, monkeypatch
 
     with NameServer(monkeypatch, 0) as names:
         async with answering(cluster):
-            names.address = "127.0.0.2"
-            with pytest.raises(Unreachable, match="refused"):
-                await ask_later()
             names.error = socket.EAI_NONAME
             with pytest.raises(Unreachable, match=r"vpn-1\.test does not resolve"):
                 await ask_later()
             names.error = None
+            names.address = "127.0.0.2"
+            with pytest.raises(Unreachable, match="refused"):
+                await ask_later()
             names.address = "127.0.0.1"
             assert await ask_later() == "vpn-1"
-            names.error = socket.EAI_AGAIN
-            assert await ask_later() == "vpn-1"
+            for names.error in (socket.EAI_AGAIN, socket.EAI_NONAME, socket.EAI_NODATA, socket.EAI_FAIL):
+                assert await ask_later() == "vpn-1"
             names.delay_s = NEVER_S
             assert await ask_later() == "vpn-1"
 
@@ -129,6 +129,21 @@ async def only_a_closed_peer_port_is_reported(tmp_path, monkeypatch):
         names.error = None
         [remark] = await about_missing_addresses(views, config)
         assert remark.startswith("vpn-2 is connected to its peers, but")
+        assert "0.6.0" not in remark, "its release is unknown"
+
+
+async def a_stale_name_is_not_taken_for_a_missing_address(tmp_path, monkeypatch):
+    config = named_cluster(tmp_path).config
+    older = {"peers": [{"node": "vpn-2", "address": "127.0.0.9:1"}]}
+    current = older | {"duplicates": []}
+    with NameServer(monkeypatch, 0), silent_at(config.node("vpn-1").peer):
+        [remark] = await about_missing_addresses({"vpn-1": current}, config)
+        assert "leads to 127.0.0.1 here, but the peers see vpn-2 at 127.0.0.9" in remark
+        assert "bind" not in remark and "0.6.0" not in remark
+        [remark] = await about_missing_addresses({"vpn-1": older}, config)  # It may be an old node behind NAT.
+        assert "DNS record" in remark and "set bind" in remark and "0.6.0" not in remark
+        [remark] = await about_missing_addresses({"vpn-1": current, "vpn-2": {"peers": []}}, config)
+        assert "set bind. From 0.6.0 on" in remark
 
 
 async def a_recovery_names_what_it_could_not_rule_out(tmp_path, monkeypatch):
@@ -176,11 +191,12 @@ async def the_page_follows_the_nodes_and_not_the_name_server(tmp_path, monkeypat
 WAITS = {
     "Client: a slow name server, and then a silent node": a_call_times_out,
     "Client: a silent name server": a_failed_lookup_means_that_nothing_was_sent,
-    "Client: a name server that fails later": the_last_address_serves_until_dns_says_otherwise,
+    "Client: a name server that fails later": the_last_address_serves_until_dns_names_another,
     **{f"{each}: a slow name server": partial(a_command_is_only_delayed, each) for each in COMMANDS},
     **{f"{each}: a silent name server": partial(a_command_blames_the_name_server, each) for each in COMMANDS},
     **{f"{each}: silent nodes": partial(a_command_gives_up_on_silent_nodes, each) for each in COMMANDS},
     "status: the peer ports of older nodes": only_a_closed_peer_port_is_reported,
+    "status: a name that leads to a previous address": a_stale_name_is_not_taken_for_a_missing_address,
     "wireguard remove: a slow name server": a_removal_has_time_left_to_end_the_session,
     "wireguard add and member add: a slow name server": conflicts_with_named_hosts_are_still_found,
     "wireguard probe: the name server and the gateway": a_probe_tells_the_lookup_from_the_handshake,
