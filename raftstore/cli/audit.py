@@ -14,6 +14,7 @@ import click
 from raftstore.cli.audit_owner import owner, who_asked
 from raftstore.cli.audit_verify import head, verify
 from raftstore.cli.exits import Failure
+from raftstore.cli.notes import warn_if_stale
 from raftstore.cli.output import shown
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, api_command, common_options
@@ -73,6 +74,7 @@ def tail(
     async def run() -> None:
         async with target.connect() as client:
             status = await client.status()
+            warn_if_stale(status, "its trail")
             start = after
             if start is None:
                 start = max(0, status["event_seq"] - lines)

@@ -13,6 +13,7 @@ import click
 from rich.table import Table
 
 from raftstore.cli.exits import USAGE, Failure
+from raftstore.cli.notes import explain_placeholders, warn_if_stale
 from raftstore.cli.output import (
     SESSION_HEADINGS,
     print_progress,
@@ -28,7 +29,7 @@ from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
 from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
 from raftstore.protocol.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
-from raftstore.status import Explanation, SessionJson
+from raftstore.status import Explanation, SessionJson, Status
 from raftstore.system.durations import format_exact_duration
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
@@ -189,6 +190,8 @@ async def _explain_ttl(client: Client, ttl_ms: int, refusal: InvalidArgument) ->
 def _show(target: Target, found: Placed, now_ms: int) -> None:
     pairs = [*session_pairs(found.session, now_ms), ("preferred owner", found.preferred_owner)]
     show(target.output, {"session": found.as_dict()}, table_of_one(pairs))
+    if target.output != "json":
+        explain_placeholders([found.session])
 
 
 @session.command("list")
@@ -202,12 +205,23 @@ def _show(target: Target, found: Placed, now_ms: int) -> None:
 def list_(target: Target, owner: str | None, state: SessionState | None, limit: int, after: str | None) -> None:
     """List sessions, sorted by id.
 
-    The list comes from one node's replica, which may be slightly stale. It includes terminated sessions.
+    The list comes from one node's replica, which may be slightly stale. If that node has no majority, the list may be
+    much older, and the command says so on stderr. It includes terminated sessions.
+
+    With WireGuard gateways, each enabled client has a session, connected or not. @address is the virtual IP.
     """
-    found = target.ask(lambda client: client.list_placed(owner=owner, state=state, limit=limit, after=after))
+
+    async def look(client: Client) -> tuple[Status, list[Placed]]:
+        status = await client.status()
+        return status, await client.list_placed(owner=owner, state=state, limit=limit, after=after)
+
+    status, found = target.ask(look)
     more = found[-1].session.session_id if len(found) == limit else None
     table = table_of(SESSION_HEADINGS, (session_row(placed.session) for placed in found))
     show(target.output, {"sessions": [placed.as_dict() for placed in found], "next": more}, table)
+    if target.output != "json":
+        explain_placeholders(placed.session for placed in found)
+    warn_if_stale(status, "these rows")
     if more is not None and target.output != "json":
         click.echo(f"There may be more sessions. To see them, add --after {quoted(more)}", err=True)
 
@@ -221,6 +235,8 @@ def get(target: Target, session_id: str, local: bool) -> None:
 
     async def look(client: Client) -> tuple[Placed, int]:
         consistency = "local" if local else "linearizable"
+        if local:  # This comes first, because "not found" may be stale too.
+            warn_if_stale(await client.status(), "its answer")
         found = await client.look(session_id, consistency=consistency, timeout_ms=target.timeout_ms)
         return found, (await client.status())["cluster_time_ms"]
 
@@ -345,6 +361,7 @@ def explain(target: Target, session_id: str) -> None:
     """Show who owns the session, whether the owner acts for it, and why a reattach would be refused."""
 
     async def look(client: Client) -> Explanation:
+        warn_if_stale(await client.status(), "its answer")
         found = await client.explain(session_id)
         if found["session"] is None:
             await client.get(session_id)  # This raises the reason, unless the node was merely lagging.
