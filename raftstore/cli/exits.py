@@ -35,6 +35,7 @@ from raftstore.manage.errors import (
     ProcedureError,
     RefusedError,
 )
+from raftstore.manage.starting import service_start
 from raftstore.system.shell import shell_command
 from raftstore.types import Reason
 
@@ -145,7 +146,10 @@ def failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
             return Failure(text, UNKNOWN, {"outcome": "unknown", "op_id": None})
         case Unreachable():
             body = {"outcome": "unreachable", "endpoint": problem.endpoint, "detail": problem.detail}
-            start = "If the node is not running, start it with `raftstore run --node ID`"
+            start = (
+                f"If the node is not running, start it with `{service_start('ID')}`, or, if it is not installed as a "
+                "service, with `raftstore run --node ID`"
+            )
             advice = {CertificateEnded: RENEW, NameUnresolved: CHECK_DNS}.get(type(problem), start)
             return Failure(_sentences(str(problem), "Nothing was sent", advice), ERROR, body)
         case _:

@@ -19,9 +19,10 @@ from raftstore.config.tables import AUTO, BALANCED, FLOATING, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
 from raftstore.config.typed_values import read_list
 from raftstore.config.wireguard import doubt_about_networks, read_typed_keys
-from raftstore.manage.bundles.writing import has_own_machine, how_to_install
+from raftstore.manage.bundles.writing import how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
+from raftstore.manage.starting import runs_as_services
 from raftstore.manage.wireguard.single_lan import describe_lan_table, table_for_lan
 from raftstore.store.transport.pem import certificates_in
 from raftstore.system.shell import quoted
@@ -261,7 +262,7 @@ def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -
     config, is_marked = made
     path = directory / CONFIG_NAME
     option = f" --config {quoted(path)}"
-    has_bundles = all(has_own_machine(config, node_id) for node_id in config.node_ids)
+    has_bundles = runs_as_services(config)
     if config.wireguard is not None:
         if AUTO not in (config.wireguard.outer, config.wireguard.inner):
             click.echo(f"\nFirst, check that outer, inner and networks in {path} match your machines.")

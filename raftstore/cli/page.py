@@ -25,6 +25,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.manage.wireguard.clients import gateways_of
 from raftstore.manage.wireguard.login import login_address
 from raftstore.page.changes import Changes, Result
+from raftstore.page.headline import without_options
 from raftstore.page.server import HOSTS, application
 from raftstore.page.watch import ClusterWatch
 
@@ -38,7 +39,8 @@ def page(target: Target, port: int, manage: bool) -> None:
 
     The page is served on this machine only, until you press Ctrl-C. Keep its URL private, because the token in it acts
     as a password. It is read-only without --manage, which needs the same files as `raftstore wireguard add`. It
-    warns before it cuts off the client through which you are logged in with SSH.
+    warns before it cuts off the client through which you are logged in with SSH. If the nodes are slow or far
+    away, pass a longer --timeout.
 
     To view a cluster remotely, forward the port with ssh and open the URL that the command prints:
 
@@ -83,4 +85,4 @@ def _listen(port: int) -> socket.socket:
 def explain(problem: RaftstoreError | OSError) -> Result:
     """Describe an error to the page in the words of the commands."""
     failure = failure_of(problem)
-    return Result("unknown" if failure.exit_code == UNKNOWN else "failed", failure.message)
+    return Result("unknown" if failure.exit_code == UNKNOWN else "failed", without_options(failure.message))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -16,15 +17,16 @@ from rich.text import Text
 from raftstore.cli.output import console, show, table_of
 from raftstore.cli.target import Target, api_command
 from raftstore.compat.options import interval_option, rounds_option
+from raftstore.config.tables import FLOATING
 from raftstore.manage.causes import Condition
 from raftstore.manage.health import Health, check_health
 from raftstore.manage.takeover import takeovers
-from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View, answers, releases
+from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View, answers, in_words, releases
 from raftstore.system.durations import format_duration
 
 WATCH_EVERY_S = 1.0
 HEADINGS = ("NODE", "ROLE", "STATE", "SESSIONS", "LEASE", "LAG")
-WIDE_HEADINGS = ("BOUND", "TERM", "COMMIT", "APPLIED", "LAST CONTACT", "QUORUM", "CHAIN HEAD")
+WIDE_HEADINGS = ("BOUND", "TERM", "COMMIT", "APPLIED", "LAST CONTACT", "MAJORITY", "CHAIN HEAD")
 HEAD_SHOWN = 12  # digits of the chain head, enough to compare nodes by eye
 
 
@@ -98,17 +100,28 @@ def _render(health: Health, wide: bool) -> Group:
     columns = _further_columns(health)
     lines = []
     for row in health.rows:
-        state = Text(row.state, {SERVES: "", NO_MEMBER: "dim"}.get(row.state, "red"))
+        state = Text(in_words(row.state), {SERVES: "", NO_MEMBER: "dim"}.get(row.state, "red"))
         more = _wide_cells(health.views[row.node], row) if wide else []
         more += [cells.get(row.node) for cells in columns.values()]
         lines.append([row.node, row.role, state, row.sessions, format_duration(row.lease_ms), row.lag, *more])
     table = table_of((*HEADINGS, *(WIDE_HEADINGS if wide else ()), *columns), lines)
-    return Group(table, "", *map(Text, health.remarks), Text(str(health.verdict), "bold"))
+    return Group(table, *_legend(health), "", *map(Text, health.remarks), Text(str(health.verdict), "bold"))
+
+
+def _legend(health: Health) -> list[Text]:
+    """Explain the sessions of gateways at a terminal. In a pipe, a program might take the line for a row."""
+    modes = {status["mode"] for status in answers(health.views).values() if "mode" in status}
+    if not modes or not sys.stdout.isatty():
+        return []
+    also = ", and the virtual IP" if FLOATING in modes else ""
+    return [Text(f"SESSIONS counts each enabled client, connected or not{also}.", "dim")]
 
 
 def _further_columns(health: Health) -> dict[str, Mapping[str, object]]:
     """The cells by heading and node. Columns that no node reports are omitted."""
-    gateways = {name: Text(str(it), "red" if it.is_unfit else "") for name, it in takeovers(health.views).items()}
+    gateways = {
+        name: Text(in_words(str(it)), "red" if it.is_unfit else "") for name, it in takeovers(health.views).items()
+    }
     columns: dict[str, Mapping[str, object]] = {
         "WORKERS": _workers(health),
         "RELEASE": releases(health.views),

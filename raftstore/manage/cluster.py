@@ -28,9 +28,11 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import CHECK_DNS, RENEW, NoNodeAnswersError, ProcedureError
+from raftstore.manage.starting import runs_as_services, service_start
 from raftstore.manage.views import (
     EMBEDDED,
     NOT_IN_FILE,
+    WAITS_LONGER,
     NobodyAtSocket,
     TimedOut,
     Unanswered,
@@ -60,7 +62,7 @@ GRACE_S = 0.4  # the minimum extra wait for a node whose answer is not needed
 GRACE_FACTOR = 2  # On a slow network or machine, the extra wait is this many times what the other nodes took.
 OPERATOR = "operator"  # the name of the client certificate that `raftstore init` writes
 
-LOST_TO_MAJORITY = "no answer in time, and the other nodes have no connection to it (--timeout waits longer)"
+LOST_TO_MAJORITY = f"no answer in time, and the other nodes have no connection to it{WAITS_LONGER}"
 
 T = TypeVar("T")
 
@@ -206,9 +208,10 @@ class Cluster:
         except RaftstoreError as problem:
             reason = getattr(problem, "detail", "") or str(problem)
             if isinstance(problem.__cause__ or problem.__context__, TimeoutError):
-                return TimedOut(f"{reason} (--timeout waits longer)")
+                return TimedOut(reason + WAITS_LONGER)
             if node.api.path is not None and isinstance(problem, Unreachable):
-                kind = NobodyAtSocket if reason in NOBODY_LISTENS else Unanswered
+                may_be_embedded = self.config.wireguard is None
+                kind = NobodyAtSocket if may_be_embedded and reason in NOBODY_LISTENS else Unanswered
                 return kind(f"{reason} at the socket {node.api.path}")
             return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
 
@@ -274,7 +277,10 @@ class Cluster:
             raise NoNodeAnswersError(reasons, RENEW)
         if all(isinstance(unanswered, Unresolved) for unanswered in silent.values()):
             raise NoNodeAnswersError(reasons, CHECK_DNS)
-        advice = f"Start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
+        if runs_as_services(self.config):
+            advice = f"Check their machines, and start their services there, for example with `{service_start('ID')}`"
+        else:
+            advice = f"Start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
         lacks_socket = any(isinstance(unanswered, NobodyAtSocket) for unanswered in silent.values())
         raise NoNodeAnswersError(reasons, f"{advice}. {EMBEDDED}" if lacks_socket else advice)
 

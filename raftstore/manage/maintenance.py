@@ -17,7 +17,7 @@ from raftstore.manage.views import best_of, lease_of
 from raftstore.members import why_level_too_low
 from raftstore.protocol import ops
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer, UndrainAnswer
-from raftstore.system.wording import counted, sessions_wait, undrain_first
+from raftstore.system.wording import counted, is_a_witness, sessions_wait, undrain_first
 from raftstore.types import Reason
 
 POLL_S = 0.2
@@ -52,7 +52,7 @@ async def drain_node(
         except Unavailable as refusal:
             if not await _is_refused_as_witness(client, refusal):
                 raise
-        progress(f"{node_id} is a witness and owns no sessions, so there is nothing to drain.")
+        progress(f"{is_a_witness(node_id)} and owns no sessions, so there is nothing to drain.")
         return {"outcome": "drained", "running": False, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
 
 
@@ -90,7 +90,7 @@ async def undrain_node(cluster: Cluster, node_id: str, *, progress: Progress = s
         except Unavailable as refusal:
             if not await _is_refused_as_witness(client, refusal):
                 raise
-        progress(f"{node_id} is a witness and owns no sessions, so it is never drained.")
+        progress(f"{is_a_witness(node_id)} and owns no sessions, so it is never drained.")
         return {"outcome": "undrained"}
 
 

@@ -15,12 +15,13 @@ from raftstore.config.clashes import clashes_in
 from raftstore.config.tables import AUTO
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS, Timing
 from raftstore.errors import ConfigError
-from raftstore.manage.bundles.writing import ENDING, has_own_machine, write_bundle
+from raftstore.manage.bundles.writing import ENDING, write_bundle
 from raftstore.manage.certificates.issuing import certify
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.members.node_files import node_table
 from raftstore.manage.progress import Progress, silent
+from raftstore.manage.starting import has_own_machine
 from raftstore.manage.wireguard.old_server import Host, check_is_enough, table_for
 from raftstore.members import WITNESS
 from raftstore.store.storage.owned_disk import OwnedDisk

@@ -18,6 +18,7 @@ from raftstore.manage.errors import CHECK_DNS
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.links import about_missing_links
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
+from raftstore.manage.starting import runs_as_services, service_start
 from raftstore.manage.takeover import STEP_NAMES, Readiness, Takeover, full_reason, takeovers
 from raftstore.manage.traffic import about_unanswered_clients
 from raftstore.manage.views import (
@@ -35,6 +36,7 @@ from raftstore.manage.views import (
     Views,
     answers,
     best_of,
+    in_words,
     is_sticky,
     lease_of,
     log_ends,
@@ -51,6 +53,7 @@ STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
 CERTIFICATE_SOON_MS = 30 * 86_400_000  # for nodes of earlier releases, which do not report when a renewal is due
 ROTATE_CA = "raftstore cert rotate-ca"
 JUST_STARTED = "the gateway has just started"  # the start of the reason that such a gateway gives
+RULE_OUT_SLOWNESS = "rule out a slow network with a longer --timeout"
 STILL_STARTING = "The gateways are still starting, so the VPN may not be up yet. Check again in a few seconds"
 
 
@@ -110,7 +113,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     yield from at_removed_nodes(views)
     yield from (Problem(Cause.GATEWAYS_DIFFER, sentence) for sentence in about_differences(answered))
     yield from duplicate_nodes(views)
-    yield from _node_problems(views)
+    yield from _node_problems(views, config)
     if missing_links := about_missing_links(views):
         yield Problem(Cause.LINK_MISSING, missing_links)
     for name, status in answered.items():
@@ -207,7 +210,9 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
         return Problem(Cause.NO_NODE_ANSWERS, f"No node's name resolves. {CHECK_DNS}")
     answered = answers(views)
     if not answered:
-        sentence = "No node answers. Start them. Embedded nodes answer only if they were created with api=True"
+        sentence = "No node answers. Start them"
+        if config is None or config.wireguard is None:
+            sentence += ". Embedded nodes answer only if they were created with api=True"
         return Problem(Cause.NO_NODE_ANSWERS, sentence + _about_timeouts(views))
     if all(status["role"] == "new" for status in answered.values()):
         sentence = (
@@ -249,7 +254,7 @@ def _about_timeouts(views: Views) -> str:
     """
     suspects = _linked(views) if answers(views) else views
     slow = " and ".join(name for name, view in views.items() if isinstance(view, TimedOut) and name in suspects)
-    return slow and f". {slow} did not answer in time, so rule out a slow network with a longer --timeout"
+    return slow and f". {slow} did not answer in time, so {RULE_OUT_SLOWNESS}"
 
 
 def _way_to_majority(views: Views) -> str:
@@ -326,7 +331,7 @@ def _outages(views: Views) -> Iterator[Problem]:
     on_duty = [row.node for row in rows(views) if row.state != DRAINING and "fitness" in answered.get(row.node, {})]
     on_duty.sort(key=lambda name: "address" not in answered[name])  # Clients experience the holder's fault.
     if on_duty and all(takeover.is_unfit for takeover in gateways.values()):
-        reasons = {name: full_reason(gateways[name], answered[name]) for name in on_duty}
+        reasons = {name: in_words(full_reason(gateways[name], answered[name])) for name in on_duty}
         reason = reasons[on_duty[0]]
         why = f"At {' and '.join(name for name in on_duty if reasons[name] == reason)}, {reason}".rstrip(".")
         are_starting = all(reasons.get(name, "").startswith(JUST_STARTED) for name in gateways)
@@ -374,7 +379,7 @@ def at_removed_nodes(views: Views) -> list[Problem]:
     return [_needs_failover(lease, "was removed", best) for lease in removed if lease["sessions"]]
 
 
-def _node_problems(views: Views) -> Iterator[Problem]:
+def _node_problems(views: Views, config: ClusterConfig | None) -> Iterator[Problem]:
     """A problem for each member that does not serve. Those that are gone come first, then those with most sessions."""
     affected = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
     for row in sorted(affected, key=lambda row: (row.state == GONE, row.sessions or 0), reverse=True):
@@ -385,6 +390,8 @@ def _node_problems(views: Views) -> Iterator[Problem]:
             yield Problem(Cause.NODE_AWAY, about_absent_since_restore(row.node))
         elif too_old := _about_old_release(row.node, views):
             yield Problem(Cause.NODE_NOT_READY, too_old)
+        elif row.state in (NOT_STARTED, NO_ANSWER):
+            yield _needs_start(row, as_service=config is not None and runs_as_services(config))
         else:
             yield _about_node(row, views)
 
@@ -420,18 +427,25 @@ def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
     return row.state in (GONE, NO_ANSWER) and any(row.node in status.get("revoked", []) for status in statuses.values())
 
 
+def _needs_start(row: Row, *, as_service: bool) -> Problem:
+    """Say how to start a node that has never run, or about which no other node knows anything."""
+    by_hand = f"raftstore run --node {row.node}"
+    if row.state == NO_ANSWER:
+        sentence = f"{row.node} does not answer. If it is not running, run this on its machine"
+        return Problem(Cause.NODE_AWAY, sentence, service_start(row.node) if as_service else by_hand)
+    sentence = f"{row.node} was added and never started"
+    if as_service:
+        install = f"sudo raftstore install {row.node}.bundle"
+        return Problem(Cause.NODE_AWAY, f"{sentence}. Copy its bundle to its machine, and run this there", install)
+    return Problem(Cause.NODE_AWAY, f"{sentence}. Run this on its machine", by_hand)
+
+
 def _about_node(row: Row, views: Views) -> Problem:
     """Explain why this node does not serve, in a cluster that has a majority."""
     view = views[row.node]
     best = best_of(views)
     assert best is not None
     lease = lease_of(best, row.node)
-    start = f"raftstore run --node {row.node}"
-    if row.state == NOT_STARTED:
-        return Problem(Cause.NODE_AWAY, f"{row.node} was added and never started. Run this on its machine", start)
-    if row.state == NO_ANSWER:
-        sentence = f"{row.node} does not answer. If it is not running, run this on its machine"
-        return Problem(Cause.NODE_AWAY, sentence, start)
     if row.state != GONE:
         why = why_not_serving(row.node, view) or f"{row.node} cannot serve now"
         is_unfit = not isinstance(view, Unanswered) and view.get("trouble") is not None

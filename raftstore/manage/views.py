@@ -9,6 +9,7 @@ from raftstore.status import LeaseStatus, PeerStatus, Status
 
 NOT_IN_FILE = "cluster.conf has no [[node]] table for it"  # why a member cannot be asked
 EMBEDDED = "An embedded node answers only if it was created with api=True"
+WAITS_LONGER = " (--timeout waits longer)"  # ends the reason of a node that did not answer in time
 
 # The row states that determine the verdict.
 SERVES = "serves"
@@ -18,6 +19,7 @@ NO_MEMBER = "no member"
 NO_ANSWER = "no answer"
 NOT_READY = "not ready"
 NOT_STARTED = "not started"
+NO_QUORUM = "no quorum"  # Programs get this state. People read `in_words` of it.
 
 
 class Unanswered(NamedTuple):
@@ -30,7 +32,10 @@ class Unanswered(NamedTuple):
 
 
 class NobodyAtSocket(Unanswered):
-    """Nothing listens on the node's Unix socket. This is not a field of `Unanswered`, because programs unpack that."""
+    """Nothing listens on the Unix socket of a node that may be embedded.
+
+    This is not a field of `Unanswered`, because programs unpack that.
+    """
 
     __slots__ = ()
 
@@ -171,11 +176,16 @@ def rows(views: Views) -> list[Row]:
     return found
 
 
+def in_words(text: str) -> str:
+    """Return a text that may contain a row's state as people read it. All messages say "majority"."""
+    return text.replace(NO_QUORUM, "no majority")
+
+
 def _own_state(status: Status, lease: LeaseStatus | None) -> str:
     if status.get("stopped"):
         return "stopped"
     if not status["quorum"]:
-        return "no quorum"
+        return NO_QUORUM
     if lease is not None and lease.get("draining"):
         return DRAINING
     return SERVES if status.get("ready") or status.get("is_witness") else NOT_READY

@@ -5,7 +5,9 @@ const COLUMNS = {
   handshake: "Last handshake", traffic: "Traffic", expires: "Expires",
 };
 const selection = { sort: "", reversed: false, skip: 0 };
+const COUNT_EVERY_MS = 1000;
 let shownClients = null, shownAs = "";
+let counters = []; // Each updates one age in the rows.
 
 const query = () => String(new URLSearchParams({ find: $("find").value.trim(), ...selection }));
 
@@ -91,14 +93,22 @@ function controlsOf(client) {
   return make("div", {}, ...controls);
 }
 
-function clientRow(client, listedMs) {
+// An age keeps counting while no new list arrives, as in an outage.
+function counting(element, words) {
+  const update = () => { if (element.textContent !== words()) element.textContent = words(); };
+  counters.push(update);
+  update();
+  return element;
+}
+
+function clientRow(client) {
   const line = (words, title = "") => words && make("span", { textContent: words, title });
   const below = (words) => make("small", { textContent: words ?? "" });
   const cell = (column, first, ...more) =>
     first ? make("td", { className: column }, first, ...more) : make("td", { className: `${column} soft unknown` }, "–");
   const { handshake_ms: handshakeMs, expires_ms: expiresMs, addresses: [address, ...moreAddresses] } = client;
-  const handshake = handshakeMs && `${lasting(Math.floor((listedMs - handshakeMs) / 1000) * 1000)} ago`;
-  const expiry = expiresMs && (expiresMs > listedMs ? `in ${lasting(expiresMs - listedMs)}` : `${lasting(listedMs - expiresMs)} ago`);
+  const handshake = handshakeMs && counting(make("span", { title: zonedDate(handshakeMs) }), () => ago(handshakeMs));
+  const expiry = expiresMs && counting(make("small"), () => dueIn(expiresMs));
   const received = client.state !== "never_seen" && client.received && `${client.received} received`;
   return make("tr", { className: isWithdrawn(client) ? "withdrawn" : "" },
     make("th", { scope: "row" }, rowButton(client, "explain", {}, labelOf(client.label ?? client.id)), below(client.label && client.id)),
@@ -106,9 +116,9 @@ function clientRow(client, listedMs) {
     cell("state", stateOf(client), below(client.problem)),
     cell("gateway", client.gateway && make("span", {}, swatch(client.gateway), client.gateway)),
     cell("endpoint", client.endpoint && endpointOf(client.endpoint)),
-    cell("handshake", line(handshake, handshakeMs && zonedDate(handshakeMs))),
+    cell("handshake", handshake),
     cell("traffic", line(received, "at this gateway, since the client moved to it"), below(`${client.sent} sent`)),
-    cell("expires", line(expiresMs && dated(expiresMs), expiresMs && zonedDate(expiresMs)), below(expiry)),
+    cell("expires", line(expiresMs && dated(expiresMs), expiresMs && zonedDate(expiresMs)), expiry),
     make("td", { className: "manage" }, shown.can_manage ? controlsOf(client) : ""));
 }
 
@@ -138,7 +148,8 @@ function showClients(clients) {
   const { rows, skip, found } = clients, focused = document.activeElement?.dataset;
   $("clients-count").textContent = clientCount(clients);
   $("clients-table").hidden = !rows.length;
-  $("clients").replaceChildren(...rows.map((client) => clientRow(client, clients.listed_ms)));
+  counters = [];
+  $("clients").replaceChildren(...rows.map(clientRow));
   showControls();
   if (focused?.client) focusClient(focused.client, focused.kind);
   $("pages").hidden = rows.length === found;
@@ -147,6 +158,7 @@ function showClients(clients) {
   $("next").ariaDisabled = String(skip + rows.length === found);
 }
 
+setInterval(() => counters.forEach((update) => update()), COUNT_EVERY_MS);
 $("previous").addEventListener("click", () => turnPage(-1));
 $("next").addEventListener("click", () => turnPage(1));
 $("sort").addEventListener("change", () => sortBy($("sort").value, $("sort").value === "traffic"));

@@ -17,6 +17,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_clients
 from raftstore.manage.wireguard.login import client_at
+from raftstore.page.headline import without_options
 from raftstore.page.lanes import Phase, TrailCache
 from raftstore.page.search import Search
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
@@ -102,7 +103,7 @@ class ClientList:
         try:
             found = await list_wireguard_clients(self._cluster)
         except RaftstoreError as problem:
-            self._problem = str(problem)
+            self._problem = without_options(str(problem))
         else:
             self._by_name = {client.client: client for client in found}
             self._sessionless_since_s = {
@@ -215,13 +216,15 @@ def _endpoint(client: WireguardClient) -> str | None:
 def _updated(client: WireguardClient, missing: Collection[str], trail: TrailCache) -> WireguardClient:
     """Return the client with what is now known about its gateway.
 
-    The list is older than the rest of the page, and must not contradict it.
+    The list is older than the rest of the page, and must not contradict it. A client that has never connected has
+    lost nothing with its gateway, so it is not said to wait.
     """
     if client.epoch is None or client.state in WITHDRAWN_STATES:
         return client
     if owner := trail.newer_owner(client.client, client.epoch):
         client = client._replace(gateway=owner, state="unknown", problem=None)
-    return client._replace(state="waiting") if client.gateway in missing else client
+    is_unseen = client.endpoint == NOWHERE.remote and not client.last_handshake
+    return client._replace(state="waiting") if client.gateway in missing and not is_unseen else client
 
 
 def _name(client: WireguardClient) -> str:

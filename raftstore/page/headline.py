@@ -6,8 +6,8 @@ from typing import Literal, NamedTuple
 
 from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition
-from raftstore.manage.verdict import STILL_STARTING, about_working_vpn, problems, verdict
-from raftstore.manage.views import Views, answers
+from raftstore.manage.verdict import RULE_OUT_SLOWNESS, STILL_STARTING, about_working_vpn, problems, verdict
+from raftstore.manage.views import WAITS_LONGER, Views, answers
 
 DOWN = {Cause.NO_MAJORITY, Cause.NOT_BOOTSTRAPPED}
 MAY_BE_DOWN = {
@@ -55,7 +55,7 @@ class Summary(NamedTuple):
 def summary(views: Views, config: ClusterConfig) -> Summary:
     """For a WireGuard cluster the headline is about the VPN. For others it is the verdict's first sentence."""
     worst = verdict(views, config)
-    sentence, last_resort = _without_manual(worst.sentence)
+    sentence, last_resort = _without_manual(without_options(worst.sentence))
     causes = {problem.cause for problem in problems(views, config)}
     if config.wireguard is None:
         headline, _, advice = sentence.partition(". ")
@@ -67,6 +67,11 @@ def summary(views: Views, config: ClusterConfig) -> Summary:
     cuts_off_clients = sentence != STILL_STARTING and causes & {*MAY_BE_DOWN, Cause.SESSIONS_WAIT}
     is_outage = cuts_off_clients or worst.condition is not Condition.DEGRADED
     return Summary(headline, advice, "outage" if is_outage else "warning", last_resort)
+
+
+def without_options(text: str) -> str:
+    """Return a message of the commands without its hints at their options, which the page's reader cannot pass."""
+    return text.replace(WAITS_LONGER, "").replace(RULE_OUT_SLOWNESS, "check the network too")
 
 
 def _without_manual(advice: str) -> tuple[str, tuple[str, ...]]:

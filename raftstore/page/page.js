@@ -37,12 +37,13 @@ const stateClass = (node) => (["serves", "draining", "no member"].includes(node.
 function takeoverCell({ takeover }) {
   if (!takeover) return make("td", { className: "takeover", hidden: $("takeover").hidden });
   const answer = make("span", { textContent: takeover.answer, className: ["no", "doubtful"].includes(takeover.answer) ? "accent" : "" });
-  return make("td", { className: "takeover" }, answer, make("small", { textContent: takeover.reason }));
+  return make("td", { className: "takeover" }, answer, make("small", { textContent: inWords(takeover.reason) }));
 }
 
 function witness(node) {
-  const state = make("span", { textContent: node.state === "serves" ? "votes" : node.state, className: stateClass(node) });
-  return make("li", {}, `Witness ${node.node}${node.release ? ` (${node.release})` : ""}: `, state);
+  const state = make("span", { textContent: node.state === "serves" ? "votes" : inWords(node.state), className: stateClass(node) });
+  const name = /witness/i.test(node.node) ? node.node : `Witness ${node.node}`; // Its default name is "witness".
+  return make("li", {}, `${name}${node.release ? ` (${node.release})` : ""}: `, state);
 }
 
 function row(node) {
@@ -51,13 +52,14 @@ function row(node) {
   count.setAttribute("aria-label", `${node.sessions ?? "unknown"} ${node.sessions === 1 ? "session" : "sessions"}, show those of ${node.node}`);
   count.dataset.node = node.node;
   return make("tr", {}, make("th", { scope: "row" }, swatch(node.node), node.node, make("small", { textContent: [node.role, node.release].filter(Boolean).join(", ") })),
-    make("td", { textContent: node.state, className: stateClass(node) }), takeoverCell(node), make("td", { className: "number" }, count),
+    make("td", { textContent: inWords(node.state), className: stateClass(node) }), takeoverCell(node), make("td", { className: "number" }, count),
     make("td", { className: "number", textContent: lease }), make("td", { className: "number", textContent: node.lag ?? "–" }));
 }
 
 function show(state) {
   showVerdict(state, shown);
   shown = state;
+  serverAheadMs = state.now_ms - Date.now();
   setPast(state.past);
   $("cluster").textContent = state.cluster;
   $("clock").textContent = zonedClock(state.now_ms);
@@ -66,6 +68,7 @@ function show(state) {
   const focused = document.activeElement?.dataset?.node;
   $("takeover").hidden = !state.nodes.some((node) => node.takeover);
   $("nodes").replaceChildren(...state.nodes.map(row));
+  showText("counted", state.clients ? `Each enabled client counts as a session, connected or not.${state.is_floating ? " So does the virtual IP." : ""}` : "");
   $("witnesses").replaceChildren(...state.witnesses.map(witness));
   if (focused) $("nodes").querySelector(`button[data-node="${CSS.escape(focused)}"]`)?.focus();
   const since = `since ${clock(data.begin_ms).slice(0, 5)} ${zone(data.begin_ms)}`;

@@ -24,7 +24,7 @@ from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lea
 from raftstore.members import WITNESS
 from raftstore.page import history
 from raftstore.page.clients import ClientList, Selection
-from raftstore.page.headline import summary
+from raftstore.page.headline import summary, without_options
 from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Phase, SessionHistory, TrailCache, lane
 from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
 from raftstore.page.origins import OriginSearch
@@ -102,12 +102,12 @@ class ClusterWatch:
             "is_sure": _has_quorum(best_of(views)),
             "sure_ms": self._sure_ms,
             "exit_code": worst.condition.value,
-            "sentence": worst.sentence,
+            "sentence": without_options(worst.sentence),
             **summary(views, self._cluster.config)._asdict(),
             "command": worst.command,
             "is_floating": self._is_floating,
             "holder": next((name for name, status in answers(views).items() if "address" in status), None),
-            "notes": remarks(views),
+            "notes": [without_options(note) for note in remarks(views)],
             "nodes": [member for member in members if member["node"] not in witnesses],
             "witnesses": [member for member in members if member["node"] in witnesses],
             "past": self._past(find),

@@ -20,6 +20,15 @@ function lasting(ms) {
   return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
 }
 
+// Ages are counted on the server's clock, because the browser's may differ.
+let serverAheadMs = 0;
+const serverNowMs = () => Date.now() + serverAheadMs;
+const ago = (ms) => `${lasting(Math.floor((serverNowMs() - ms) / 1000) * 1000)} ago`;
+const dueIn = (ms) => (ms > serverNowMs() ? `in ${lasting(ms - serverNowMs())}` : ago(ms));
+
+// Programs get the state "no quorum", but the page says "majority" everywhere.
+const inWords = (state) => state.replace("no quorum", "no majority");
+
 // A label may be written from right to left. These keep it from reordering the text around it.
 const labelOf = (label) => make("bdi", { textContent: label });
 const isolated = (label) => `\u2068${label}\u2069`;

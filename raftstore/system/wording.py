@@ -25,6 +25,11 @@ def are_drained(node_ids: Sequence[str]) -> str:
     return f"{' and '.join(node_ids)} {'is' if len(node_ids) == 1 else 'are'} drained"
 
 
+def is_a_witness(node_id: str) -> str:
+    """Return "A is a witness", without repeating a name that already says so, as the default name does."""
+    return f"{node_id} only votes" if "witness" in node_id.lower() else f"{node_id} is a witness"
+
+
 def undrain_first(node_ids: Sequence[str]) -> str:
     """Explain a failover that was refused because only these drained nodes are up."""
     advice = f"Run `raftstore undrain --node {node_ids[0]}`, and try again"

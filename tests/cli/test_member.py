@@ -226,7 +226,7 @@ def test_a_learner_is_promoted_and_a_witness_is_not(begun: FakeCluster) -> None:
     promoted = now(begun)
     assert [member.role for member in promoted.members] == [VOTER, VOTER, VOTER, VOTER, WITNESS]
     assert begun.run("member", "promote", "vpn-1").stdout == "vpn-1 has a vote.\n"
-    assert "vpn-5 is a witness" in said(begun, "member", "promote", "vpn-5")
+    assert "vpn-5 already has a vote, because its role is witness" in said(begun, "member", "promote", "vpn-5")
     assert "vpn-9 does not belong to the cluster. Its members are vpn-1, " in said(begun, "member", "promote", "vpn-9")
 
 

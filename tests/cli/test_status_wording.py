@@ -1,7 +1,11 @@
 """`raftstore status` reports each problem once and in full, and a witness gets an answer that suits its role."""
 
+import json
+import sys
+
 import pytest
 
+from raftstore.cli.main import main
 from raftstore.errors import Unavailable
 from raftstore.types import Reason
 from tests.support.fake_node import first_map
@@ -86,3 +90,34 @@ def test_a_witness_has_nothing_to_drain(cluster, command, is_witness):
     result = cluster.run(command, "--node", "vpn-3")
     assert result.exit_code == (0 if is_witness else 3)
     assert ("vpn-3 is a witness" in result.output) == is_witness
+
+
+@pytest.mark.parametrize("command", ["drain", "undrain"])
+def test_a_witness_with_the_default_name_is_named_once(cluster, command):
+    async def refuse(**_options):
+        raise Unavailable(Reason.LEASE_LOST, "it has no lease")
+
+    cluster.path.write_text(cluster.path.read_text().replace("vpn-3", "witness"))
+    node = cluster.nodes["vpn-3"]
+    node.extra_status = {"is_witness": True, "node": "witness"}
+    node.drain = node.undrain = refuse
+    assert cluster.run(command, "--node", "witness").stderr.startswith("witness only votes and owns no sessions")
+
+
+def test_people_read_majority_where_programs_get_quorum(cluster):
+    for node in cluster.nodes.values():
+        node.leader = None
+        node.extra_status = {"clients": {}}
+    text = cluster.run("status", "--wide").stdout
+    assert "quorum" not in text.lower() and text.count("no majority") == 6
+    body = json.loads(cluster.run("status", "-o", "json").stdout)
+    assert body["could_take_over"]["vpn-1"] == {"answer": "no", "reason": "no quorum"}
+
+
+@pytest.mark.parametrize(("mode", "ending"), [("floating", ", and the virtual IP."), ("shared", ".")])
+def test_only_a_terminal_is_told_what_the_sessions_of_gateways_are(cluster, capsys, monkeypatch, mode, ending):
+    gateway = {"clients": {}, "mode": mode}
+    assert "SESSIONS counts" not in status_with(cluster, gateway, gateway, gateway)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    main(["status", "--config", str(cluster.path)], standalone_mode=False)
+    assert f"SESSIONS counts each enabled client, connected or not{ending}" in capsys.readouterr().out

@@ -23,6 +23,7 @@ from raftstore.manage.bundles.file_format import (
     read_bundle,
 )
 from raftstore.manage.errors import ProcedureError
+from raftstore.manage.starting import has_own_machine
 from raftstore.members import WITNESS
 from raftstore.store.transport.certs import node_uri
 from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
@@ -41,12 +42,6 @@ ENDING = ".bundle"
 def bundle_path(config: ClusterConfig, node_id: str) -> Path:
     """Return where the bundle of a node is written, as people would type it."""
     return Path(config.source).with_name(node_id + ENDING)
-
-
-def has_own_machine(config: ClusterConfig, node_id: str) -> bool:
-    """Return whether a node gets a bundle by default. Nodes on loopback or on one host are a test setup, and do not."""
-    peer = config.node(node_id).peer
-    return not peer.is_loopback() and [node.peer.host for node in config.nodes].count(peer.host) == 1
 
 
 def how_to_install(config: ClusterConfig, node_id: str) -> str:

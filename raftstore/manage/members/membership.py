@@ -216,7 +216,7 @@ async def promote_member(cluster: Cluster, node_id: str, *, progress: Progress =
     def edit(now: ClusterMap) -> ClusterMap | None:
         found = member_in(now, node_id)
         if found.role not in (LEARNER, VOTER):
-            raise RefusedError(f"{node_id} is a {found.role}, which already has a vote.")
+            raise RefusedError(f"{node_id} already has a vote, because its role is {found.role}.")
         return None if found.role == VOTER else now.with_member(found._replace(role=VOTER))
 
     async with _connect(cluster) as client:

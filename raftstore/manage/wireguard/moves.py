@@ -16,6 +16,7 @@ from raftstore.manage.views import Unanswered, is_lost_to_majority, lease_of
 from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_session, unknown_client
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.system.shell import shell_command
+from raftstore.system.wording import is_a_witness
 from raftstore.types import Reason, Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 
@@ -86,7 +87,7 @@ async def move_wireguard_address(cluster: Cluster, to: str, *, progress: Progres
 async def _migrate(cluster: Cluster, client: Client, session: Session, to: str) -> Session:
     """Ask the owner, because only it can move a session."""
     if (now := await client.cluster_map()) and (member := now.member(to)) and not member.owns:
-        raise RefusedError(f"{to} is a witness, which serves no clients. Name a gateway.")
+        raise RefusedError(f"{is_a_witness(to)} and serves no clients. Name a gateway.")
     async with cluster.client(cluster.config.node(session.owner)) as owner:
         try:
             return await _order(owner, session, partial(owner.migrate, to=to, timeout_ms=cluster.timeout_ms))

@@ -1,0 +1,47 @@
+"""The advice to start a node suits the cluster: a service on its own machine, and no `api=True` for a VPN."""
+
+import pytest
+
+from raftstore.config import ClusterConfig
+from raftstore.manage.verdict import verdict
+from raftstore.manage.views import Unanswered
+from tests.support.fake_cluster import CONFIG, cli
+from tests.support.fake_node import FakeNode
+
+VPN = '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.8.0.0/16"]\nnetworks = ["10.0.0.0/24"]\n'
+# Each node has its own machine. Commands use only the Unix sockets, so nothing is sent to these addresses.
+SPREAD = CONFIG.replace("127.0.0.1:740", "192.0.2.").replace('"\napi', ':7400"\napi')
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "cluster.conf"
+
+
+@pytest.mark.parametrize("command", ["status", "session list", "wireguard list"])
+def test_a_vpn_is_not_told_about_embedded_nodes(path, command):
+    path.write_text(CONFIG + VPN)
+    result = cli(*command.split(), "--config", str(path))
+    assert result.exit_code == 1
+    assert "no node answers" in result.output.lower() and "api=True" not in result.output
+
+
+def test_nodes_with_their_own_machines_are_started_as_services(path):
+    path.write_text(SPREAD + VPN)
+    said = cli("session", "list", "--config", str(path)).stderr
+    assert "`systemctl start raftstore@ID`" in said and "raftstore run" not in said
+    assert "`systemctl start raftstore@ID`" in cli("session", "list", "-n", "vpn-1", "--config", str(path)).stderr
+
+
+@pytest.mark.parametrize(
+    ("more", "command"),
+    [
+        ({"strategy": "sticky"}, "systemctl start raftstore@vpn-3"),
+        ({"peers": [{"node": "vpn-3", "connected": False, "voter": False}]}, "sudo raftstore install vpn-3.bundle"),
+    ],
+)
+def test_the_verdict_does_not_start_an_installed_node_by_hand(path, more, command):
+    path.write_text(SPREAD)
+    status = FakeNode().status() | {"nodes": []} | more
+    views = {"vpn-1": status, "vpn-3": Unanswered("Connection refused")}
+    assert verdict(views, ClusterConfig.load(path)).command == command
