@@ -134,7 +134,7 @@ ProbeResult = Literal["passes", "fails", "disputed", "closed", "unknown"]
 
 
 class Objection(TypedDict):
-    """A `raftstore doctor` finding on a gateway's machine. One row of `Status.doctor`."""
+    """A `raftstore doctor` finding on a node's machine. One row of `Status.doctor`."""
 
     name: str  #: The subject of the check, such as "disk".
     verdict: str  #: "problem" or "warning".
@@ -143,7 +143,7 @@ class Objection(TypedDict):
 
 
 class GatewayStatus(TypedDict, total=False):
-    """The keys that a gateway adds to the status of its node. A node without a gateway has none of them."""
+    """The keys that a gateway adds to the status of its node. Any node may have `doctor`, but no other one."""
 
     clients: dict[str, ClientStatus]  #: This gateway's most recently used or added clients, by session id.
     waits_for: list[str]  #: The lost gateways without a gate whose clients wait for `raftstore failover`.
@@ -157,7 +157,7 @@ class GatewayStatus(TypedDict, total=False):
     announce_problem: str  #: Why the check of a standby's announce program fails. Only while it does.
     vpn_problem: str  #: Why the VPN behind its hook does not answer, or cannot admit clients. Only while that lasts.
     differs_in: list[str]  #: The settings in which another running gateway differs. From level 3 on.
-    doctor: list[Objection]  #: `raftstore doctor` findings not in `warnings`. Only under `raftstore run`.
+    doctor: list[Objection]  #: `raftstore doctor` findings not in `warnings`. Any node reports missing inodes here.
     fitness: str  #: "healthy", "strained", "doubtful" or "unable". Not in older releases.
     trouble: str | None  #: Why it is not healthy, or None. Not in older releases.
     probed: dict[ProbeStep, ProbeResult]  #: Results of other gateways' probes. Only with WireGuard and probes.

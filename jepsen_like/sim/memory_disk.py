@@ -224,6 +224,9 @@ class MemoryDisk(ABC):
     def free_bytes(self, path: str) -> int:
         return self.room_bytes()
 
+    def free_inodes(self, path: str) -> int | None:
+        return None
+
     def lock(self, path: str) -> Callable[[], None]:
         if path in self.locked:
             raise BlockingIOError(errno.EAGAIN, "held by process 1")

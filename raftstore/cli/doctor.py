@@ -39,7 +39,8 @@ def doctor(
 
     This checks names and addresses, certificates, the disk, the clock, and the ports of all nodes. For a gateway it
     also checks programs, the kernel, eBPF, interfaces, the firewall and routes. Each check prints one line, with a fix
-    if one is needed. Some checks are skipped unless you are root.
+    if one is needed. Some checks are skipped unless you are root. The disk is tried with a nameless file, which root
+    writes as the owner of the node's data.
 
     A problem means that the node cannot start, reach another node or pass packets. A warning does not stop it from
     working. The nodes come from cluster.conf, and not from the running cluster. To see whether the others can reach

@@ -4,8 +4,8 @@
     for check in report.checks:
         print(check.verdict, check.name, check.detail, check.remedy)
 
-An examination changes nothing. It writes no file, takes no lock, creates no device and listens on no port. It only
-creates an empty directory in the bpffs, and removes it at once.
+An examination changes nothing. It takes no lock, creates no device and listens on no port. It only writes a nameless
+file in each of the node's directories, and creates an empty directory in the bpffs. Both are gone at once.
 A gateway under `raftstore run` repeats it, so `raftstore status` reports the same problems (`watch.py`).
 Start reading at `examination.py`, which chooses the checks. Most other files hold the checks of one subject.
 """

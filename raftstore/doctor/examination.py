@@ -93,6 +93,7 @@ def examine(
         timeout_s=left_s,
         replacing=server,
         has_announce_program=has_announce_program,
+        tries_write=True,
     )
     # A running node repeats `jobs_for`, and has proven by starting that it can use its files.
     jobs += [Job("owner", partial(check_owners, config, node)) for node in own]
@@ -128,12 +129,16 @@ def jobs_for(
     timeout_s: float,
     replacing: Server | None = None,
     has_announce_program: bool = False,
+    tries_write: bool = False,
 ) -> list[Job]:
-    """Return all checks of a machine on which the nodes `own` belong. `examine` explains the other arguments."""
+    """Return all checks of a machine on which the nodes `own` belong. `examine` explains the other arguments.
+
+    A running node needs no `tries_write`, because it writes all the time.
+    """
     return [
         Job("address", partial(check_names, config, own, names, needs_others=needs_others)),
         *(Job("certificate", partial(check_certificates, config, node)) for node in own),
-        *(Job("disk", partial(check_disk, config, node)) for node in own),
+        *(Job("disk", partial(check_disk, config, node, tries_write=tries_write)) for node in own),
         Job("clock", check_clock),
         *_gateway_jobs(
             config,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import pwd
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,7 +14,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import Check, Verdict
 from raftstore.members import WITNESS
 from raftstore.store.transport.revocations import revoked_path
-from raftstore.system.file_owners import chown_command
+from raftstore.system.file_owners import FileOwner, chown_command
 from raftstore.system.users import groups_of, user_name
 
 FILES_MAX = 10_000  # `doctor` checks the owner of this many files in a node's directory, and skips the rest.
@@ -24,8 +25,8 @@ def check_owners(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
 
     It is a problem if that user runs the check and owns the key or the data. Otherwise the user is only a guess.
     """
-    if config.wireguard is not None and node.role != WITNESS:
-        return  # A gateway runs as root.
+    if _runs_as_root(config, node):
+        return
     own = _owners(node.data_dir, node.key)
     uid = next((uid for uid in (*own, *_owners(Path(config.source))) if uid != 0), None)
     if uid is None or os.geteuid() not in (0, uid):
@@ -43,6 +44,22 @@ def check_owners(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
         verdict = Verdict.PROBLEM if os.geteuid() == uid and uid in own else Verdict.WARNING
         detail = f"{node.id} cannot run as {user}, who owns its other files: {', '.join(taken.values())}"
         yield Check("owner", verdict, detail, f"If it runs as {user}, run as root: {chown_command(uid, *taken)}")
+
+
+def user_of(config: ClusterConfig, node: NodeConfig) -> FileOwner | None:
+    """Return the user who owns the node's data or else its key, with that user's group. None stands for root."""
+    if _runs_as_root(config, node):
+        return None
+    for path in (node.data_dir, node.key):
+        if os.path.exists(path) and (owner := FileOwner.of(os.stat(path))).uid != 0:
+            with suppress(KeyError):  # In a container, the user may have no entry.
+                return owner._replace(gid=pwd.getpwuid(owner.uid).pw_gid)
+            return owner
+    return None
+
+
+def _runs_as_root(config: ClusterConfig, node: NodeConfig) -> bool:
+    return config.wireguard is not None and node.role != WITNESS
 
 
 def _needs(config: ClusterConfig, node: NodeConfig) -> dict[Path, int]:

@@ -65,7 +65,7 @@ class Cause(StrEnum):
     CLIENTS_REFUSED = auto()
     """A gateway cannot serve clients whose sessions it owns."""
     DOCTOR_OBJECTS = auto()
-    """The checks of `raftstore doctor` find a problem on a running gateway."""
+    """The checks of `raftstore doctor` find a problem on a running gateway, or any node is short of inodes."""
     GATEWAY_WARNS = auto()
     """A gateway warns that packets may not pass."""
     SESSIONS_UNSERVED = auto()

@@ -44,7 +44,7 @@ def about_refused_clients(statuses: Statuses) -> Iterator[str]:
 
 
 def about_machines(statuses: Statuses) -> Iterator[str]:
-    """Yield a sentence for each gateway on whose machine `raftstore doctor` finds a problem."""
+    """Yield a sentence for each node on whose machine `raftstore doctor` finds a problem."""
     for node_id, status in statuses.items():
         if problems := [found for found in status.get("doctor", []) if found["verdict"] == "problem"]:
             yield f"The machine of {node_id} has a problem: {_in_words(problems[0]).rstrip('.')}"

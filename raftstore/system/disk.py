@@ -119,6 +119,9 @@ class Disk(Protocol):
     def free_bytes(self, path: str) -> int:
         """Return how many bytes this process can still write to the file system that holds `path`."""
 
+    def free_inodes(self, path: str) -> int | None:
+        """Return how many more files that file system can hold, or None if it has no such limit."""
+
     def lock(self, path: str) -> Callable[[], None]:
         """Lock a file exclusively, and return the function that unlocks it.
 
@@ -236,6 +239,9 @@ class OsDisk:
         found = os.statvfs(path)
         return found.f_bavail * found.f_frsize
 
+    def free_inodes(self, path: str) -> int | None:
+        return free_inodes_in(os.statvfs(path))
+
     def lock(self, path: str) -> Callable[[], None]:
         # The holder writes its process id into the file, so that others can report who holds it. The lock itself lives
         # in the kernel, so a file that a dead process left behind locks nothing.
@@ -294,6 +300,11 @@ class SequentialReader(io.RawIOBase):
         if not self.closed:
             self._file.close()
         super().close()
+
+
+def free_inodes_in(found: os.statvfs_result) -> int | None:
+    """Return the free inodes, or None if they are not counted. Then btrfs reports a total of 0, and CephFS -1 free."""
+    return found.f_favail if found.f_files > 0 and found.f_favail >= 0 else None
 
 
 def replace_file(disk: Disk, path: str, content: bytes | Iterator[bytes]) -> None:

@@ -20,12 +20,13 @@ from click.testing import CliRunner
 
 from raftstore import ClusterConfig, Node
 from raftstore.cli.main import main
-from raftstore.doctor import Check, Report, Verdict, clock, disk, examine, tcp_ports
+from raftstore.doctor import Check, Report, Verdict, clock, examine, tcp_ports
 from raftstore.doctor.certificates import check_certificate
 from raftstore.store.storage.identity import Identity, write_identity
 from raftstore.store.storage.replaced_mark import write_replaced_mark
 from raftstore.store.transport import certs
 from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
+from raftstore.system import mounts
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports, temporary_directory, write_cluster
 from raftstore.testing.waiting import until
@@ -208,7 +209,7 @@ def test_a_link_to_a_missing_data_directory_gets_a_warning(directory: Path) -> N
 def test_data_in_memory_gets_a_warning(directory: Path, monkeypatch) -> None:
     config = cluster(directory)
     (directory / "mounts").write_text(f"/dev/sda1 / ext4 rw 0 0\ntmpfs {directory} tmpfs rw 0 0\n")
-    monkeypatch.setattr(disk, "MOUNTS", directory / "mounts")
+    monkeypatch.setattr(mounts, "MOUNTS", directory / "mounts")
     assert saying(examine(config, "vpn-1"), "is on tmpfs").verdict is Verdict.WARNING
 
 

@@ -1,6 +1,6 @@
 """The metrics of a node's gateway: its fitness, its probes, its clients, their traffic and the virtual IP.
 
-A node without a gateway has none of them.
+A node without a gateway has none of them, except `raftstore_gateway_problems` while its disk is short of inodes.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ def one_of(name: str, text: str, label: str, states: Iterable[str], current: str
 def gateway_metrics(status: Status) -> Iterator[Metric]:
     """Yield the gateway metrics for this status."""
     yield from _clients(status.get("client_counts", {}))
+    if "doctor" in status:
+        problems = sum(objection["verdict"] == "problem" for objection in status["doctor"])
+        yield GaugeMetricFamily("raftstore_gateway_problems", "Problems found by `raftstore doctor`", value=problems)
     if "fitness" not in status:
         return
     ranks = (rank.name.lower() for rank in Fitness)
@@ -43,9 +46,6 @@ def gateway_metrics(status: Status) -> Iterator[Metric]:
     yield GaugeMetricFamily("raftstore_gateway_warnings", "Warnings shown by `raftstore status`", value=warnings)
     yield _refused(status)
     yield _settings(status)
-    if "doctor" in status:
-        problems = sum(objection["verdict"] == "problem" for objection in status["doctor"])
-        yield GaugeMetricFamily("raftstore_gateway_problems", "Problems found by `raftstore doctor`", value=problems)
     if "probed" in status:
         yield _probes(status)
     if "gate_closures" in status:

@@ -79,7 +79,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
     certificates = runtime.links.certificates
     in_file = Revocations() if certificates is None else certificates.revocations
     in_cluster = {} if certificates is None else certificates.revoked_in_cluster()
-    return {
+    status: Status = {
         "cluster": runtime.config.cluster,
         "members": [] if cluster_map is None else list(cluster_map.node_ids),
         "cluster_id": raft.cluster_id,
@@ -145,6 +145,10 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "strategy": runtime.config.strategy,
         "mapping": sticky_mapping(runtime.config),
     }
+    # Older commands know this key too. A gateway that runs all of doctor's checks replaces it with their findings.
+    if shortage := runtime.persistence.watch.inode_shortage:
+        status["doctor"] = [shortage]
+    return status
 
 
 def _unseated(runtime: Runtime) -> list[str]:

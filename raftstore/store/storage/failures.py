@@ -16,16 +16,21 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import suppress
 from pathlib import Path
 
+from raftstore.store.storage.inodes import FREE_INODES
 from raftstore.store.storage.values import REMEDY
 from raftstore.system.descriptors import SHORTAGE
-from raftstore.system.disk import DanglingLinkError, SyncError
+from raftstore.system.disk import DanglingLinkError, SyncError, free_inodes_in
 from raftstore.system.file_owners import advice_on_denial
 from raftstore.system.foreign_links import ForeignLinkError
+from raftstore.system.mounts import mount_of
 from raftstore.system.shell import shell_command
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
+_EXT = ("ext2", "ext3", "ext4")
+_STOPPED = ("emergency_ro", "shutdown")  # the mount options with which ext4 shows a stop, from Linux 6.15 on
 
 
 def is_disk_full(failure: BaseException | None) -> bool:
@@ -47,8 +52,10 @@ def with_remedy(error: OSError, directory: str | Path) -> str:
         return f"{error}; mount the node's volume there, or create that directory if the old disk is lost"
     if isinstance(error, PermissionError):
         return f"{error}; {advice_on_denial(error.filename or directory, directory)}"
-    if error.errno == errno.EROFS:
+    if error.errno == errno.EROFS or (error.errno == errno.EIO and is_stopped_by_error(Path(directory))):
         return f"{error}; {advice_on_read_only(Path(directory))}, and start the node again"
+    if is_disk_full(error) and _has_no_inodes(Path(directory)):
+        return f"{error}; the disk has no free inodes; {FREE_INODES}, and the node can start again with its data"
     if is_disk_full(error):
         return f"{error}; free up space or raise the quota, and the node can start again with its data"
     return (
@@ -56,11 +63,37 @@ def with_remedy(error: OSError, directory: str | Path) -> str:
     )
 
 
+def _has_no_inodes(directory: Path) -> bool:
+    for path in (directory, *directory.parents):  # The directory itself may be what could not be created.
+        with suppress(OSError):
+            return free_inodes_in(os.statvfs(path)) == 0
+    return False
+
+
+def is_stopped_by_error(directory: Path) -> bool:
+    """Return whether the mount table shows that the directory's file system has stopped writing after an error."""
+    return any(option in _STOPPED for option in mount_of(directory).options)
+
+
 def advice_on_read_only(directory: Path) -> str:
-    """Return how to make the file system of a directory writable. The kernel makes it read-only after disk errors."""
+    """Return how to make a directory's file system writable, after it has refused a write.
+
+    The kernel stops writing after an error, and no remount undoes that. Before Linux 6.12, ext4 then looks like a
+    read-only mount. Since then it still counts as writable.
+
+    The repair names the device, because the node may see other mount points than the operator does.
+    """
     real = Path(os.path.realpath(directory))
+    mount = mount_of(real)
+    repair = "unmount and repair the file system, or reboot"
+    if mount.kind in _EXT:
+        unmount, check = shell_command("umount", mount.device), shell_command("fsck", mount.device)
+        repair = f"run `{unmount}` and `{check}` and mount it again, or reboot if it cannot be unmounted"
+        if "rw" in mount.options or is_stopped_by_error(real):
+            return f"check `dmesg` for the error after which {mount.kind} has stopped writing, then {repair}"
     mount_point = next(path for path in (real, *real.parents) if _is_mount_point(path))
-    return f"check `dmesg` for disk errors, then remount it with `{shell_command('mount -o remount,rw', mount_point)}`"
+    remount = shell_command("mount -o remount,rw", mount_point)
+    return f"check `dmesg`; after a disk error, {repair}; otherwise remount it with `{remount}`"
 
 
 def _is_mount_point(path: Path) -> bool:

@@ -172,6 +172,13 @@ class PinnedDisk:
             self._free_bytes = self._disk.free_bytes(path)
         return self._free_bytes
 
+    def free_inodes(self, path: str) -> int | None:
+        """Return None after an error, which `free_bytes` forgives too."""
+        try:
+            return self._disk.free_inodes(path)
+        except OSError:
+            return None
+
     # --- the files that are being appended to
     def _follow_log(self, path: str) -> None:
         """Pin `path` if it is a segment. The log opens or names only its newest one, and deletes only older ones."""

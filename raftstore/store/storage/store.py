@@ -370,6 +370,11 @@ class Store:
         with self._guard("checking the free space"):
             return self._disk.free_bytes(self.directory)
 
+    def free_inodes(self) -> int | None:
+        """Return how many inodes are free on that disk, or None if it does not count them."""
+        with self._guard("checking the free inodes"):
+            return self._disk.free_inodes(self.directory)
+
     def close(self) -> None:
         """Make everything durable and release the directory. After a failure it only releases the directory."""
         try:

@@ -54,7 +54,7 @@ class BaseStorageWorker(ABC):
     - `post(f)` makes the event loop call `f()` soon. It keeps the order of its calls.
     - `on_durable(number)` reports that every job up to that number is durable.
     - `on_failure(error)` reports that nothing more will become durable. It is called at most once.
-    - `on_space(free_bytes)` answers `check_space`.
+    - `on_space(free_bytes)` answers `check_space`, which has then updated `free_inodes` too.
     """
 
     def __init__(
@@ -79,6 +79,7 @@ class BaseStorageWorker(ABC):
         self.submitted = 0
         self.durable = 0
         self.failure: Exception | None = None
+        self.free_inodes: int | None = None  # None if that is unknown, or if the disk does not count them
 
     # --- jobs ----------------------------------------------------------------------------------------
     @property
@@ -116,7 +117,7 @@ class BaseStorageWorker(ABC):
         if self._asking_space:
             return
         self._asking_space = True
-        self.submit(lambda store: self._post(partial(self._report_space, store.free_bytes())))
+        self.submit(lambda store: self._post(partial(self._report_space, store.free_bytes(), store.free_inodes())))
 
     # --- snapshots -----------------------------------------------------------------------------------
     def write_snapshot(
@@ -227,8 +228,9 @@ class BaseStorageWorker(ABC):
             self.failure = error
             self._on_failure(error)
 
-    def _report_space(self, free_bytes: int) -> None:
+    def _report_space(self, free_bytes: int, free_inodes: int | None) -> None:
         self._asking_space = False
+        self.free_inodes = free_inodes
         self._on_space(free_bytes)
 
     # --- how jobs get to the other threads. The simulator has its own way ---------------------------------

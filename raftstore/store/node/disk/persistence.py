@@ -28,6 +28,7 @@ from typing import Protocol, TypeVar
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import DirectoryInUseError, StorageError, Unavailable
+from raftstore.status import Objection
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import Conversion, read_conversion
 from raftstore.store.core.core import Core
@@ -44,6 +45,7 @@ from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
 from raftstore.store.storage.copy_mark import check_not_copied
 from raftstore.store.storage.failures import with_remedy
+from raftstore.store.storage.inodes import FREE_INODES, INODES_MIN, INODES_RECOVERED, about_shortage
 from raftstore.store.storage.owned_disk import OwnedDisk, is_run_for_another
 from raftstore.store.storage.pinned_disk import PinnedDisk
 from raftstore.store.storage.replaced_mark import check_not_replaced
@@ -468,6 +470,7 @@ class DiskWatch:
         self._is_short = False
         self._pause_polls = 0  # how many polls must pass before the next leadership transfer
         self.free_bytes: int | None = None
+        self.inode_shortage: Objection | None = None  # as `raftstore doctor` would report it
 
     @property
     def state(self) -> DiskState:
@@ -508,6 +511,21 @@ class DiskWatch:
             self._report("DISK_SHORT", f"{found}, {limit}; this node refuses new sessions until you free up space")
         elif was_short and not self._is_short:
             self._report("DISK_SHORT_OVER", f"{found}, so this node accepts operations again")
+        self._note_inodes(self._worker.free_inodes)
+
+    def _note_inodes(self, free_inodes: int | None) -> None:
+        """Only report a shortage. The node works until its next file is due, and refusals would free no inode."""
+        was_short = self.inode_shortage is not None
+        if free_inodes is None or free_inodes >= (INODES_RECOVERED if was_short else INODES_MIN):
+            self.inode_shortage = None
+            if was_short:
+                log.info("%s is no longer short of inodes", self._directory)
+            return
+        detail = about_shortage(self._directory, free_inodes)
+        remedy = f"{FREE_INODES.capitalize()}."
+        self.inode_shortage = Objection(name="disk", verdict="problem", detail=detail, remedy=remedy)
+        if not was_short:
+            log.warning("%s; %s", detail, FREE_INODES)
 
     def poll(self) -> None:
         """Check whether the disk is making progress. The node calls this POLLS_PER_S times a second.
