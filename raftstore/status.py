@@ -215,6 +215,7 @@ class Status(GatewayStatus):
     authority_renew_ms: NotRequired[int | None]  #: The same for the trusted CA alone.
     link_problems: NotRequired[list[str]]  #: Links that keep stalling, and sockets that cannot be reached.
     duplicates: NotRequired[list[str]]  #: The second processes with a member's id that were recently refused.
+    conntrack_full: NotRequired[list[str]]  #: The gateways whose conntrack table is full. Not in older releases.
     authority: str | None  #: The CA that signed this node's certificate. None without TLS.
     authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
     revoked: NotRequired[list[str]]  #: The names whose certificates it refuses. A long list is cut off with a count.

@@ -50,6 +50,10 @@ FAILS_PROBE = UNABLE | {"fitness": "doubtful", "probed": PASSING | {"forwarding"
 FORWARDING_CLOSED = {"probed": PASSING | {"forwarding": "closed"}}
 LEAVES_CLIENTS = {"ready": False, "not_ready": "it is broken", "warnings": []}
 REFUSES = {"clients": {"alice": {"problem": "wrong key"}}, "client_counts": {"connected": 0, "refused": 1}}
+FULL_TABLE = {
+    "conntrack_full": ["vpn-3"],
+    "nodes": [{"node": "vpn-3", "live": True, "draining": False, "sessions": 2}],
+}
 FULL_DISK = {"name": "disk", "verdict": "problem", "detail": "it is full", "remedy": ""}
 
 
@@ -162,6 +166,7 @@ def test_the_metrics_report_the_release(real):
         (Cause.NO_GATEWAY_FIT, (UNABLE, UNABLE, FAILS_PROBE)),
         (Cause.NO_GATEWAY_FIT, (FAILS_PROBE, FAILS_PROBE, FAILS_PROBE)),
         (Cause.HOLDER_FAILS_PROBE, (FAILS_PROBE, {}, {})),
+        (Cause.CONNTRACK_FULL, (FULL_TABLE, FULL_TABLE, FULL_TABLE)),
         (Cause.SESSIONS_WAIT, (without("vpn-3", 2), without("vpn-3", 2), AWAY)),
     ],
 )

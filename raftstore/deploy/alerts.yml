@@ -154,6 +154,17 @@ groups:
         annotations:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because {{ $labels.instance }} holds the virtual IP and fails a probe'
           description: '`raftstore status` shows the step and its remedy. `raftstore wireguard move --to NODE` tries another gateway.'
+      - alert: RaftstoreConntrackFull
+        # A gateway reports this for 30 s after its table was last full, so one burst does not page.
+        expr: >-
+          max by (job, cluster, owner) (
+            raftstore_conntrack_full_sessions * on (job, instance) group_left (cluster) raftstore:node
+          ) > 0
+        for: 35s
+        labels: { severity: page, cause: conntrack_full }
+        annotations:
+          summary: 'The conntrack table of {{ $labels.owner }} is full, so new connections of its clients are dropped'
+          description: 'Raise the sysctl net.netfilter.nf_conntrack_max there. Nothing moves by itself. `raftstore status` says how to move the clients.'
       - alert: RaftstoreClientsUnanswered
         # The 15 s bridge a move, after which the next gateway starts counting from zero. A gateway counts a silent
         # client for up to a minute, so `for` must be longer than both together.

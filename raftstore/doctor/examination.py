@@ -14,7 +14,7 @@ from typing import IO
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.clashes import clashes_in
-from raftstore.doctor import reserve
+from raftstore.doctor import conntrack, reserve
 from raftstore.doctor.certificates import check_certificates
 from raftstore.doctor.client_ranges import check_lan_hosts, check_ranges_are_free
 from raftstore.doctor.clock import check_clock
@@ -135,11 +135,14 @@ def jobs_for(
 
     A running node needs no `tries_write`, because it writes all the time.
     """
+    is_wireguard_gateway = config.wireguard is not None and any(node.role != WITNESS for node in own)
+    shows_table = conntrack.SHOWN_BY if is_wireguard_gateway else ""
     return [
         Job("address", partial(check_names, config, own, names, needs_others=needs_others)),
         *(Job("certificate", partial(check_certificates, config, node)) for node in own),
         *(Job("disk", partial(check_disk, config, node, tries_write=tries_write)) for node in own),
         Job("clock", check_clock),
+        Job(conntrack.NAME, partial(conntrack.check_conntrack, config, own), shows_table),
         *_gateway_jobs(
             config,
             own,

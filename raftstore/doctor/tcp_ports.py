@@ -24,6 +24,7 @@ from raftstore.doctor.report import Check, Verdict
 from raftstore.errors import TransportError
 from raftstore.store.transport.sockets import Resolved, in_words
 from raftstore.store.transport.tls import PeerName, TlsFiles, client_context, peer_node_id
+from raftstore.system import conntrack
 
 NAME = "port"
 # What reports a port's fault in `raftstore status`. A running gateway does not probe ports, because on a busy machine a
@@ -95,6 +96,8 @@ def _unanswered(port: Port, problem: OSError) -> Check:
     remedy = (
         f"Check that the machine is up and has a route, and let TCP port {port.address.port} through the firewalls."
     )
+    if conntrack.is_full():
+        remedy = f"The conntrack table of this machine is full, so first {conntrack.RAISE_LIMIT}."
     verdict = Verdict.WARNING if port.key == "api" and not port.is_own else Verdict.PROBLEM  # Nodes do not use it.
     return Check(NAME, verdict, f"{port} cannot be reached: {in_words(problem)}", remedy)
 

@@ -70,6 +70,10 @@ class DataPath(ABC):
         """Return whether such a dispute may mean that this gateway forwards nothing, even if it answers clients."""
         return self.is_disputed()
 
+    def drops_new_connections(self) -> bool:
+        """Return whether clients may go unanswered because of their own load, which would follow them anywhere."""
+        return False
+
     async def run_checks(self, poll: Work) -> None:
         """Run all checks, so that `faults` covers everything wrong at call time. `poll` re-runs `endpoints`."""
         await poll()

@@ -301,6 +301,8 @@ class DataPathHealth(GatewayHealth):
             self._changes = self._installed.changes
             self.note_progress()
         self._excuse_silence_if_fixed()
+        if self._data_path.drops_new_connections():
+            self.evidence.excuse()
         has_changed = super().check()
         if (why := self.why_give_up()) is not None:
             self._lifecycle.give_up(why)
@@ -322,6 +324,7 @@ class DataPathHealth(GatewayHealth):
             fails_probe=fails_way_in or self._data_path.is_disputed(),
             traffic=self.traffic(),
             passes_probes="virtual_ip" in probed and all(result == "passes" for result in probed.values()),
+            drops_new_connections=self._data_path.drops_new_connections(),
         )
 
     def status(self) -> GatewayStatus:

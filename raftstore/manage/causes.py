@@ -46,6 +46,8 @@ class Cause(StrEnum):
     """Every gateway fails a check or a probe, or does not serve, so the VPN may be down."""
     HOLDER_FAILS_PROBE = auto()
     """The holder of the virtual IP fails the probe at forwarding or the return path, and another gateway may be fit."""
+    CONNTRACK_FULL = auto()
+    """The conntrack table of a gateway that has clients is full, so their new connections are dropped."""
     CLIENTS_UNANSWERED = auto()
     """No gateway sends anything to any client, although clients send requests or seem to be cut off."""
     SESSIONS_WAIT = auto()

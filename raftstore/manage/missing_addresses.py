@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.manage.full_tables import with_full_table
 from raftstore.manage.views import Views, answers
 from raftstore.status import Status
 from raftstore.system.lookups import host_name
@@ -67,6 +68,8 @@ def _may_lack_address(node: NodeConfig, views: Views) -> bool:
     """Return whether the member has opened all its connections itself, and may run an older release."""
     status = answers(views).get(node.id)
     if status is not None and _waits_for_address(status):
+        return False
+    if node.id in with_full_table(views):  # That explains why it accepts no connection.
         return False
     ends = list(_far_ends(node.id, views))
     return bool(ends) and not any(end.endswith(f":{node.peer.port}") for end in ends)

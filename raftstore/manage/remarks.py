@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 
 from raftstore.manage.events import about_events
+from raftstore.manage.full_tables import about_full_owners, about_full_standbys
 from raftstore.manage.gateways import about_differences, remarks_on_machines
 from raftstore.manage.timing import remarks_on_timing
 from raftstore.manage.traffic import about_traffic
@@ -75,6 +76,7 @@ def remarks(views: Views) -> list[str]:
     notes += [f"{about_absent_since_restore(name)}." for name in not_rejoined(views)]
     notes += [f"{difference}." for difference in about_differences(statuses)]
     notes += [note for note in remarks_on_machines(statuses) if not _repeats_verdict(note, worst.sentence)]
+    notes += [f"{sentence}." for sentence in (*about_full_owners(views), *about_full_standbys(views))]
     notes += remarks_on_timing(statuses)
     notes += _about_revoked(statuses)
     if has_majority:

@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from raftstore.config.tables import FLOATING
+from raftstore.manage.full_tables import with_full_table
 from raftstore.manage.views import (
     DRAINING,
     GONE,
@@ -23,6 +24,7 @@ from raftstore.manage.views import (
 from raftstore.status import ProbeResult, Status
 
 REASON_SHOWN = 60  # characters of a fault in the table. The remarks or the verdict have the full text.
+UNREACHED = "no probe reaches it"
 STEP_NAMES = {"virtual_ip": "virtual IP", "return_path": "return path"}
 
 
@@ -57,7 +59,14 @@ def takeovers(views: Views) -> dict[str, Takeover]:
     gateways = [row for row in rows(views) if _is_gateway(row, views[row.node])]
     holder = _holder(views, gateways)
     is_alone = sum(row.state != GONE for row in gateways) == 1
-    return {row.node: _judge(row, views[row.node], holder, is_alone=is_alone) for row in gateways}
+    found = {row.node: _judge(row, views[row.node], holder, is_alone=is_alone) for row in gateways}
+    full = with_full_table(views)
+    for name, takeover in found.items():
+        if name in full and not takeover.is_unfit:
+            found[name] = Takeover(Readiness.UNKNOWN, "its conntrack table is full")
+        elif takeover.reason == UNREACHED and found.keys() - full == {name}:
+            found[name] = Takeover(Readiness.UNKNOWN, "no other gateway can probe it now")
+    return found
 
 
 def _holder(views: Views, gateways: list[Row]) -> str | None:
@@ -115,7 +124,7 @@ def _judge(row: Row, view: View, holder: str | None, *, is_alone: bool) -> Takeo
     if disputed := _steps(view, "disputed"):
         return Takeover(Readiness.UNKNOWN, f"the probe fails at {disputed[0]}, cause unclear")
     if "probed" in view and view["probed"].get("handshake") != "passes":
-        return Takeover(Readiness.UNKNOWN, "no other gateway is up to probe it" if is_alone else "no probe reaches it")
+        return Takeover(Readiness.UNKNOWN, "no other gateway is up to probe it" if is_alone else UNREACHED)
     if "probed" in view and (forwarding := view["probed"].get("forwarding")) != "passes":
         # A handshake passes immediately, but a step needs several attempts to fail. Until then it is unknown.
         why = "no gateway passes forwarding" if forwarding == "closed" else "forwarding is not proven"

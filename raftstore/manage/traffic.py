@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from raftstore.manage.full_tables import with_full_table
 from raftstore.manage.takeover import STEP_NAMES
 from raftstore.manage.views import GONE, Views, answers, rows
 from raftstore.status import Status
@@ -47,6 +48,8 @@ def about_unanswered_clients(views: Views) -> str:
     suspect = next(_suspects_for_requests(statuses), "")
     if sending >= SEVERAL_CLIENTS or suspect:
         who = counted(sending, "client sends requests and gets", "clients send requests and get")
+        if full := sorted(name for name in with_full_table(views) & statuses.keys() if _unanswered_at(statuses[name])):
+            return f"{who} no answer from any gateway. The conntrack table of {' and '.join(full)} is full"
         return _join(
             f"{who} no answer from any gateway", suspect, trials, *_what_to_check(statuses), _about_move(statuses)
         )

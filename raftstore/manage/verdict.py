@@ -15,6 +15,7 @@ from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.drained_nodes import drained_standbys, drained_survivors
 from raftstore.manage.errors import CHECK_DNS
+from raftstore.manage.full_tables import about_full_owners, about_full_standbys
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.links import about_missing_links
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
@@ -121,6 +122,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
             yield Problem(Cause.WORKER_GROUP_REFUSED, f"{name} cannot admit the group of its workers: {why}")
     yield from (Problem(Cause.CLIENTS_REFUSED, sentence) for sentence in about_refused_clients(answered))
     yield from (Problem(Cause.DOCTOR_OBJECTS, sentence) for sentence in about_machines(answered))
+    yield from (Problem(Cause.GATEWAY_WARNS, sentence) for sentence in about_full_standbys(views))
     for name, status in answered.items():
         if status.get("warnings"):
             yield Problem(
@@ -339,6 +341,7 @@ def _outages(views: Views) -> Iterator[Problem]:
         yield Problem(Cause.NO_GATEWAY_FIT, sentence)
     else:
         yield from _failing_holders(answered, gateways)
+    yield from (Problem(Cause.CONNTRACK_FULL, sentence) for sentence in about_full_owners(views))
     if unanswered := about_unanswered_clients(views):
         yield Problem(Cause.CLIENTS_UNANSWERED, unanswered)
 

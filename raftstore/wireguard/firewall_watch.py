@@ -36,6 +36,12 @@ class FirewallWatch:
         self._refuted: set[Finding] = set()
         self.findings: list[Finding] = []  # excluding those that packets have refuted
         self.check = HealthCheck(fall=2, rank=Fitness.UNABLE)
+        self.may_track_connections = False  # whether a rule may need conntrack
+
+    @property
+    def relies_on_probes(self) -> bool:
+        """Whether an alarm would return if no probe refuted it."""
+        return bool(self._refuted)
 
     def is_due(self) -> bool:
         """Return whether an inspection may find something new. Each probe may refute an alarm, or stop doing so."""
@@ -62,6 +68,7 @@ class FirewallWatch:
     async def _read_rules(self) -> tuple[list[Finding], set[Finding]]:
         listing = await asyncio.to_thread(list_firewall)
         self.schedule.pause_s = max(PAUSE_S, listing.size / LISTED_CHARS_PER_S)
+        self.may_track_connections = await asyncio.to_thread(listing.may_track_connections)
         exits = await asyncio.to_thread(inspection.exits, self._settings)
         read = await asyncio.to_thread(firewall_findings, listing, self._settings, exits)
         alarms = _alarms(read)

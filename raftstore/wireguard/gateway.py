@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftstore.config import WireguardTable
+from raftstore.config.tables import FLOATING
 from raftstore.errors import Unavailable
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
@@ -29,6 +30,7 @@ from raftstore.gateway.installed import FixedEndpoints
 from raftstore.gateway.loops import COMPARE_S, Work
 from raftstore.gateway.standby import WarmPath
 from raftstore.gateway.traffic import Traffic
+from raftstore.protocol.gateway_names import CONNTRACK_FULL
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import DataPathInfo, Fitness, Node, check_node
 from raftstore.system.clock import SystemClock
@@ -37,6 +39,7 @@ from raftstore.types import Session, Table
 from raftstore.wireguard.answers import AnswerWatch
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.comparison import Comparison
+from raftstore.wireguard.conntrack_watch import CONNTRACK, CONNTRACK_EVERY_S, ConntrackWatch
 from raftstore.wireguard.counters import CounterWatch
 from raftstore.wireguard.dialer import EndpointDialer
 from raftstore.wireguard.egress import EGRESS, EGRESS_EVERY_S, EgressCheck
@@ -116,7 +119,8 @@ class WireguardGateway(Gateway, DataPath):
         self._answers = AnswerWatch(self._counters.initiations)
         self._sweeps = 0  # the peer watch's sweep count when the counters were last compared
         self._egress = EgressCheck(settings, lambda: self.clients, self._engine.sessions.get)
-        self._health_address = HealthAddress(settings.health_address)
+        self._conntrack = ConntrackWatch(node.node_id, self._needs_conntrack, is_floating=settings.mode == FLOATING)
+        self._health_address = HealthAddress(settings.health_address, self._conntrack.is_full_now)
         self._membership = MembershipWatch(self._engine.store)
         self._own_addresses = ""  # for the report
         self._status = GatewayStatus()  # replaced as a whole, because any thread may read it
@@ -145,8 +149,12 @@ class WireguardGateway(Gateway, DataPath):
             is_holder=self._is_holder,
             is_gate_open=lambda: engine.deadline.why_shut() is None,
             has_own_fault=lambda: any(self._local_faults()),
+            is_table_full=self._conntrack.is_full_now,
             hurry_report=partial(self._loops.hurry, REPORT),
         )
+
+    def _needs_conntrack(self) -> bool:
+        return self._settings.masquerade or self._firewall.may_track_connections
 
     def _is_holder(self) -> bool:
         address = self._engine.mode.status().get("address")
@@ -177,6 +185,7 @@ class WireguardGateway(Gateway, DataPath):
         self._loops.repeat("the review of its clients", self._guard.watch, ASK_EVERY_S)
         self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
         self._loops.repeat("the expiry of clients", self._expirer.expire, EXPIRE_EVERY_S)
+        self._loops.repeat(CONNTRACK, self._conntrack.poll, CONNTRACK_EVERY_S)
         if not self._settings.masquerade:
             self._loops.repeat("the announcement of its clients", self._refresh_addresses, REFRESH_EVERY_S)
         if self._settings.probe:
@@ -451,7 +460,8 @@ class WireguardGateway(Gateway, DataPath):
         await self._loops.once_more(INSPECTION)
 
     async def _inspect_if_due(self) -> None:
-        if self._firewall.is_due():
+        lacks_probes = self._conntrack.is_full or self._probes.is_anyone_withdrawn
+        if not (lacks_probes and self._firewall.relies_on_probes) and self._firewall.is_due():
             await self._inspect()
 
     async def _inspect(self) -> None:
@@ -475,6 +485,10 @@ class WireguardGateway(Gateway, DataPath):
     def is_forwarding_disputed(self) -> bool:
         """Return whether a disputed probe may mean that this gateway is not forwarding."""
         return self._probes.is_forwarding_disputed
+
+    def drops_new_connections(self) -> bool:
+        """Return whether the conntrack table is full."""
+        return self._conntrack.is_full
 
     async def run_checks(self, poll: Work) -> None:
         """Run all checks concurrently, and read the latest probe results."""
@@ -510,7 +524,8 @@ class WireguardGateway(Gateway, DataPath):
 
     def peer_info(self) -> DataPathInfo:
         """Report this machine's addresses, the settings that gateways must agree on, and the probe results."""
-        return DataPathInfo(self._own_addresses, self._comparison.terms, self._probes.notice_text)
+        notice = CONNTRACK_FULL if self._conntrack.is_full else self._probes.notice_text
+        return DataPathInfo(self._own_addresses, self._comparison.terms, notice)
 
     def status(self) -> GatewayStatus:
         """Return the result of the last poll."""
@@ -525,6 +540,7 @@ class WireguardGateway(Gateway, DataPath):
         """Report missing rules and routes that affect some client traffic, and problems with individual clients."""
         findings = (*self._firewall.findings, *self._path.findings())
         warnings = [str(finding) for finding in findings if finding.severity is Impact.WARNS]
+        warnings += self._conntrack.warnings()
         warnings += self._probes.disputes
         if problem := self._announce_problem():
             warnings.append(f"it may be unable to announce the virtual IP, so a failover could stop the VPN: {problem}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from functools import partial
 
 from raftstore.gateway.checks import HealthCheck
@@ -17,10 +18,11 @@ log = logging.getLogger("raftstore.gateway")
 
 
 class HealthAddress:
-    """Pings one host. Use it from the event loop."""
+    """Pings one host. Use it from the event loop. While `is_table_full`, a lost ping starts no fault."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, is_table_full: Callable[[], bool]) -> None:
         self._address = address
+        self._is_table_full = is_table_full
         self.check = HealthCheck(fall=3)
 
     async def ping(self) -> None:
@@ -36,7 +38,7 @@ class HealthAddress:
         count = PINGS_WHILE_UNSURE if self.check.failures else 1
         results = await asyncio.gather(*(asyncio.to_thread(ping) for _ in range(count)), return_exceptions=True)
         errors = [result for result in results if isinstance(result, BaseException)]
-        if len(errors) < count:
+        if len(errors) < count or (self.check.fault is None and self._is_table_full()):
             return None
         if not self.check.failures:  # The cause may also be local, such as a missing `ping`.
             log.info("a ping to %s failed: %s", self._address, errors[0])

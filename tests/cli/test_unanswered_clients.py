@@ -8,6 +8,7 @@ from tests.support.fake_node import first_map
 
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
 UNMEASURED = {"clients": {}, "fitness": "healthy", "trouble": None, "probed": PASSING}
+FULL_TABLE = {"conntrack_full": ["vpn-1"]}
 WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path."
 HANDSHAKES = "Compare their preshared keys, and check whether a filter drops the gateways' responses."
 FILTERS = "With proxy ARP, also check for address filters in the switch or the hypervisor."
@@ -224,3 +225,31 @@ def test_after_a_failover_the_verdict_says_what_is_known_about_the_vpn(cluster, 
     assert lines[1].strip().endswith("unknown: no other gateway is up to probe it")
     assert lines[-1] == f"{news}vpn-2 is gone. Start it again."
     assert causes_of(cluster)[0] == "node_away"
+
+
+@pytest.mark.parametrize(
+    ("mode", "command"), [("floating", "wireguard move --to vpn-2"), ("balanced", "drain --node vpn-1")]
+)
+def test_a_full_conntrack_table_is_named_instead_of_other_suspects(cluster, mode, command):
+    arrange(cluster, gateway(5) | FULL_TABLE | {"mode": mode}, gateway() | FULL_TABLE | {"mode": mode})
+    assert causes_of(cluster) == ["conntrack_full", "clients_unanswered"]
+    *_, verdict = lines = lines_of(cluster)
+    assert "net.netfilter.nf_conntrack_max" in verdict and f"`raftstore {command}`" in verdict
+    assert "Check the servers" not in " ".join(lines)
+
+
+def test_one_node_that_knows_of_a_full_table_is_enough(cluster):
+    arrange(cluster, gateway() | holding(), gateway() | FULL_TABLE)
+    assert causes_of(cluster) == ["conntrack_full"]
+
+
+def test_no_move_is_advised_if_all_tables_are_full(cluster):
+    arrange(cluster, gateway() | {"conntrack_full": ["vpn-1", "vpn-2"]}, gateway())
+    said = " ".join(lines_of(cluster))
+    assert "table of vpn-1 is full" in said and "table of vpn-2 is full" in said and "To move" not in said
+
+
+def test_a_full_table_at_a_standby_is_no_outage(cluster):
+    arrange(cluster, gateway() | FULL_TABLE, gateway() | FULL_TABLE, sessions=(0, 2))
+    assert causes_of(cluster) == ["gateway_warns"]
+    assert "after a takeover" in lines_of(cluster)[-1]

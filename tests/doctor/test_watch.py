@@ -23,6 +23,7 @@ SHOWN_BY = {
     "the gateway's link check": "tests/wireguard/kernel/test_address_conflicts.py",
     "the gateway that answers for the virtual IP": "tests/wireguard/kernel/test_address_conflicts.py",
     "the gateway's firewall check": "tests/wireguard/kernel/test_firewalls.py",
+    "the gateway's conntrack check": "tests/wireguard/test_conntrack.py",
     "the stalls of the node's loop": "tests/manage/test_remarks.py",
     "the gateway's return path check": "tests/wireguard/test_restoring.py",
     OWN_PORT: "tests/wireguard/test_health_port.py",

@@ -98,6 +98,20 @@ async def test_a_deaf_gateway_hands_its_clients_back_each_time_that_they_have_an
 
 
 @both_modes
+async def test_silence_at_a_full_conntrack_table_is_not_held_against_the_gateway(mode):
+    async with pair(mode) as paths:
+        names, first, full = await known_clients(paths)
+        full.hears = False
+        full.drops_new_connections = lambda: True
+        await move(names, first, full)
+        found = full.engine.health.evidence
+        due_ns = SystemClock.now_ns() + 2 * (evidence.REPEATED_NS + evidence.SILENT_NS) + full.engine.mode.detour_ns
+        await until(lambda: found._polled_ns > due_ns)
+        assert serves_all(paths, names) is full and full.node.status()["fitness"] == "healthy"
+        assert full.engine.health.standing().drops_new_connections
+
+
+@both_modes
 async def test_clients_that_left_before_a_move_are_reported_as_silent_unless_they_send(mode):
     async with pair(mode) as paths:
         names, first, second = await known_clients(paths, 4)

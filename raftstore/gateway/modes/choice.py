@@ -10,7 +10,8 @@ Checks and probes cannot detect every fault, and cannot always attribute one. Cl
   itself by replying to a client. While the holder's forwarding is disputed, a reply counts only during a trial, because
   a broken gateway may still send replies of its own, for example from a DNS resolver.
 
-A holder with a fault of its own gives the address to a healthier gateway, as in every mode (`health.py`).
+A holder with a fault of its own gives the address to a healthier gateway, as in every mode (`health.py`). One whose
+conntrack table is full keeps it, because the same clients would fill the next table too.
 
 A silent client counts as unanswered here, although it may simply have left, because a needless move costs nothing while
 no client is served. An alarm needs more evidence (`raftstore/manage/traffic.py`).
@@ -127,6 +128,7 @@ class Situation(NamedTuple):
     passes_probes: bool = False  # whether every probe step is measured, and passes
     stuck: int = 0  # how many of the asking clients repeat their initiations without completing a handshake
     is_arriving: bool = False  # whether the network may still be applying the announcement
+    drops_new_connections: bool = False  # whether its conntrack table is full
 
 
 class NextMove(NamedTuple):
@@ -149,7 +151,7 @@ def choose(situation: Situation, memory: Memory) -> NextMove:
         guess = _guess_after_reply(situation, memory)
         memory = memory._replace(home=home, tried=(), is_trial=False, checks=0, guess=guess)
 
-    if situation.is_arriving:
+    if situation.is_arriving or situation.drops_new_connections:
         return NextMove(memory)
 
     if _is_starving(situation) and (memory.home == holder or memory.tried or not _may_return(situation, memory)):

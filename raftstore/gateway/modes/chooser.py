@@ -116,6 +116,7 @@ class Chooser:
             passes_probes=standing.passes_probes,
             stuck=len(traffic.stuck),
             is_arriving=reached_ns is None,
+            drops_new_connections=standing.drops_new_connections,
         )
 
     async def _store(self, session: Session, memory: Memory) -> Session:

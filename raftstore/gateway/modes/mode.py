@@ -44,6 +44,7 @@ class HealthSummary(NamedTuple):
     fails_probe: bool
     traffic: Traffic | None  # None if the data path does not measure it
     passes_probes: bool = False
+    drops_new_connections: bool = False
 
 
 @dataclass(frozen=True, slots=True)

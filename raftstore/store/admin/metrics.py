@@ -125,6 +125,17 @@ def _duplicates(status: Status) -> Iterator[Metric]:
         yield GaugeMetricFamily("raftstore_duplicate_nodes", text, value=len(status["duplicates"]))
 
 
+def _full_tables(status: Status) -> Iterator[Metric]:
+    """Every node reports this, because a gateway with a full table may accept no scrape."""
+    if "conntrack_full" in status:
+        text = "Sessions of each gateway whose conntrack table is full. Every node with a majority reports the same"
+        metric = GaugeMetricFamily("raftstore_conntrack_full_sessions", text, labels=["owner"])
+        for lease in status.get("nodes", []):
+            if lease["node"] in status["conntrack_full"]:
+                metric.add_metric([lease["node"]], lease["sessions"])
+        yield metric
+
+
 def _leases(status: Status) -> Iterator[Metric]:
     """Yield the metrics for drains and leases.
 
@@ -215,6 +226,7 @@ class ApiMetrics(Collector):
         yield from _leases(status)
         yield from _worker_group(status)
         yield from _duplicates(status)
+        yield from _full_tables(status)
         yield from _peers(status["peers"])
         yield from gateway_metrics(status)
         yield from _counters(status["counters"])
@@ -237,6 +249,7 @@ def describe_metrics() -> list[Metric]:
         "peers": [],
         "worker_group_problem": None,
         "duplicates": [],
+        "conntrack_full": [],
         "fitness": "healthy",
         "doctor": [],
         "probed": {},

@@ -336,9 +336,13 @@ class GatewayApi:
         return self._others(without, lambda report: report.fitness > Fitness.UNABLE)
 
     def healthy_others(self) -> list[str]:
-        """Return the other gateways that hold their leases, are not drained, and have been healthy for a while."""
+        """Return the other gateways that hold their leases, are not drained, and have been healthy for a while.
+
+        One whose conntrack table is full is left out, because it is not worth a trial.
+        """
         steady_ms = self._runtime.machine.clock_ms - HEALTHY_FOR_MS
-        return sorted(n for n, report in self.reports_of_others().items() if 0 < report.well_since_ms <= steady_ms)
+        reports = self.reports_of_others().items()
+        return sorted(n for n, report in reports if 0 < report.well_since_ms <= steady_ms and not report.is_table_full)
 
     def _others(self, without: Collection[str], counts: Callable[[GatewayReport], bool]) -> Placement:
         def find(runtime: Runtime) -> Placement:

@@ -18,6 +18,7 @@ from raftstore.store.core.proposals import BEFORE_PROPOSAL
 from raftstore.store.node.intake import holds
 from raftstore.store.node.intake.session_lists import living, swept
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.store.ownership.nodes import FORMER_CLUSTER
 from raftstore.store.ownership.records import is_lost, may_act_ms
 from raftstore.store.ownership.ungated import Hold, may_serve
@@ -128,6 +129,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "authority_renew_ms": None if certificates is None else _unix_ms(certificates.checked.authority_renew_at),
         "link_problems": runtime.links.problems(),
         "duplicates": runtime.links.duplicates(),
+        "conntrack_full": _with_full_table(runtime),
         "authority": None if certificates is None else certificates.checked.authority,
         "authorities": None if certificates is None else list(certificates.checked.trusted),
         "revoked": in_file.shown_names(also=in_cluster),
@@ -157,6 +159,19 @@ def _unseated(runtime: Runtime) -> list[str]:
     running = {peer: raft.peers[peer].store_id for peer in raft.peer_ids if raft.is_connected(peer)}
     running[runtime.node_id] = raft.store_id
     return sorted(voter for voter, store_id in raft.seats.items() if running.get(voter, store_id) != store_id)
+
+
+def _with_full_table(runtime: Runtime) -> list[str]:
+    """Return the live gateways that report a full conntrack table. Without a majority, the reports may be stale."""
+    machine = runtime.machine
+    if not runtime.core.raft.has_quorum:
+        return []
+    reports = {node_id: GatewayReport.read(machine.table, node_id) for node_id in sorted(machine.nodes)}
+    return [
+        node_id
+        for node_id, report in reports.items()
+        if report.is_table_full and report.is_from(machine.nodes[node_id].incarnation) and runtime.is_node_live(node_id)
+    ]
 
 
 def _unix_ms(time: datetime) -> int:

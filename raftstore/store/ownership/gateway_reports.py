@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import orjson
 
 from raftstore.errors import InvalidArgument
+from raftstore.protocol.gateway_names import CONNTRACK_FULL
 from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.types import Table
 
@@ -58,6 +59,11 @@ class GatewayReport(NamedTuple):
         if self.well_since_ms > 0:
             return Fitness.HEALTHY
         return Fitness(self.rank) if Fitness.UNABLE < self.rank < Fitness.HEALTHY else Fitness.UNABLE
+
+    @property
+    def is_table_full(self) -> bool:
+        """Whether its conntrack table is full, which does not affect its fitness."""
+        return self.probes == CONNTRACK_FULL
 
     @property
     def since_ms(self) -> int:

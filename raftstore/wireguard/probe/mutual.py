@@ -1,7 +1,8 @@
 """A gateway's role in the probes: it accepts probes, probes the others, and judges itself by what they report.
 
 Only processes that have a lease and a notice take part. So the result is unknown for a gateway that is down, starting
-or running an older release, and for one whose probers are.
+or running an older release, and for one whose probers are. A gateway with a full conntrack table withdraws its notice,
+because it would drop probes in both directions, and accuse the others too.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ class ProbeContext(NamedTuple):
     is_holder: Callable[[], bool]  # whether it holds the virtual IP, and has announced it
     is_gate_open: Callable[[], bool]
     has_own_fault: Callable[[], bool]  # whether a check other than the probes fails
+    is_table_full: Callable[[], bool]  # whether its conntrack table is
     hurry_report: Callable[[], None]
 
 
@@ -98,6 +100,7 @@ class MutualProbes:
         self.faults: tuple[Fault, ...] = ()  # the failed steps that are this gateway's own fault
         self.disputes: tuple[str, ...] = ()  # warnings about failed steps that either gateway may have caused
         self.is_forwarding_disputed = False  # See `Judge`.
+        self.is_anyone_withdrawn = False  # whether another gateway reports a full conntrack table
         self.notice_text = ""  # for the gateway's report
         self.status = GatewayStatus()  # Any thread may read this.
         self.explanation = ""  # an inspection finding that may explain a failure
@@ -150,6 +153,7 @@ class MutualProbes:
     def _read_participants(self) -> None:
         has_lease = self._store.node.lease_until_ns > self._store.now_ns()
         reports = self._store.reports_of_others() if has_lease else {}
+        self.is_anyone_withdrawn = any(report.is_table_full for report in reports.values())
         notices = ((node_id, report, read_notice(report.probes)) for node_id, report in reports.items())
         self._participants = {
             node_id: Participant(_name_in(report), notice) for node_id, report, notice in notices if notice
@@ -203,7 +207,8 @@ class MutualProbes:
         self._has_opened |= self._context.is_gate_open()
         places = self._path.places
         peer = self._path.probe_peer
-        if places.outer is None or not self._has_opened or (peer.admitted is None and self._notice is None):
+        can_take_part = self._has_opened and not self._context.is_table_full()
+        if places.outer is None or not can_take_part or (peer.admitted is None and self._notice is None):
             self._notice = None
         else:
             is_changing = peer.admitted is None and peer.wanted is not None

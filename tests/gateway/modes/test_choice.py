@@ -226,6 +226,12 @@ def test_the_better_the_probes_vouch_for_the_holder_the_more_clients_a_trial_tak
     assert starting == [None] * needed + ["b"] * (12 - needed)
 
 
+@pytest.mark.parametrize("home", ["a", "b"], ids=["trial", "return"])
+def test_a_holder_with_a_full_conntrack_table_keeps_the_address(home):
+    assert choose(STARVING, Memory(home)).to == "b"
+    assert choose(STARVING._replace(drops_new_connections=True), Memory(home)).to is None
+
+
 def test_three_clients_that_complete_no_handshake_start_a_trial_although_the_probes_pass():
     assert choose(STARVING._replace(asking=3, stuck=3, passes_probes=True), Memory("a")).to == "b"
 

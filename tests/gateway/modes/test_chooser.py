@@ -7,7 +7,8 @@ import pytest
 from raftstore.gateway.modes import announcement, choice, chooser, floating
 from raftstore.gateway.modes.choice import Memory
 from raftstore.gateway.traffic import Traffic
-from raftstore.protocol.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS, CONNTRACK_FULL
+from raftstore.store.node.gateway_api import DataPathInfo
 from raftstore.testing.waiting import until
 from tests.gateway.floating_rig import NAMES, Cloud, holder, move_address
 from tests.support.data_path import cut_off, drain, gateways, now, serve, until_session
@@ -54,6 +55,13 @@ async def site():
 async def until_memory(path, condition):
     session = await until_session(path, ADDRESS, lambda session: condition(Memory.decode(session.value)))
     return Memory.decode(session.value)
+
+
+async def test_a_gateway_with_a_full_conntrack_table_is_not_worth_a_trial():
+    async with site() as (_, (first, full, other)):
+        full.peer_info = lambda: DataPathInfo(probes=CONNTRACK_FULL)
+        await until(lambda: first.engine.store.healthy_others() == [other.node.node_id])
+        assert full.node.status()["fitness"] == "healthy"
 
 
 async def lose_and_regain(cloud, paths, lost):

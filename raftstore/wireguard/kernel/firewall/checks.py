@@ -25,6 +25,11 @@ _GUIDE = 'see "Firewalls" in the manual to make that permanent'
 # Other versions of these tools may print unexpected output. That must not keep a gateway from serving.
 _UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
 _NFTABLES = 0  # marks an nftables listing, where an iptables listing has its IP version
+# A listing with one of these has a rule that makes the kernel track all connections.
+_TRACKING = (
+    *('"ct":', '"ct count":', '"snat":', '"dnat":', '"masquerade":', '"redirect":'),
+    *("-m conn", "-m state", "-j SNAT", "-j DNAT", "-j MASQUERADE", "-j REDIRECT", "-j NETMAP", "-j CONNMARK"),
+)
 
 
 class Drop(NamedTuple):
@@ -47,6 +52,15 @@ class Listing(NamedTuple):
     def size(self) -> int:
         """The number of characters, which determines the cost of a check."""
         return sum(len(text) for _, text in self.texts)
+
+    def may_track_connections(self) -> bool:
+        """Return False only if all rules could be read, and none needs conntrack."""
+        listed = {version for version, _ in self.texts}
+        if self.unread or _NFTABLES not in listed or iptables.has_legacy_tables():
+            return True
+        if listed == {_NFTABLES} and '"xt":' in self.texts[0][1]:  # Only `iptables-save` could tell what that is.
+            return True
+        return any(word in text for _, text in self.texts for word in _TRACKING)
 
     def parse(self) -> tuple[list[RuleTable], list[Finding]]:
         """Return the tables, and a finding if some cannot be parsed."""
