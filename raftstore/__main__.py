@@ -4,18 +4,27 @@ import io
 import sys
 
 from raftstore import calm_collector
-from raftstore.system.signals import exit_on_sigterm, survive_routine_signals
+from raftstore.system.signals import ending_like_ctrl_c, exit_on_sigterm, survive_routine_signals
+from raftstore.system.standard_streams import checked_streams
 
 
 def run() -> None:
-    """Run the command given on the command line, and exit.
+    """Run the command given on the command line, and exit."""
+    if sys.argv[1:2] == ["run"]:
+        exit_on_sigterm()
+        survive_routine_signals()
+        _run_command()
+    else:
+        with checked_streams(), ending_like_ctrl_c():
+            _run_command()
+
+
+def _run_command() -> None:
+    """Import and run the command.
 
     By default, the garbage collector scans all imported modules several times during the imports and again at exit,
     which accounts for a fifth of a short command's run time.
     """
-    if sys.argv[1:2] == ["run"]:
-        exit_on_sigterm()
-        survive_routine_signals()
     from raftstore.cli.main import main  # only now, because a signal may arrive during the imports
 
     calm_collector()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
@@ -27,8 +26,8 @@ from raftstore.members import WITNESS
 from raftstore.store.storage.owned_disk import OwnedDisk
 from raftstore.store.storage.start_mark import StartMark, is_unused, write_mark
 from raftstore.store.transport.certs import create_ca
-from raftstore.system.file_owners import FileOwner, give
-from raftstore.system.foreign_links import located, real_path
+from raftstore.system.atomic_files import WantedFile, write_together
+from raftstore.system.foreign_links import real_path, remove_file
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.server_files.model import Server
 
@@ -76,7 +75,7 @@ def create_cluster(
     progress: Progress = silent,
     worker_group: str = "",
 ) -> NewCluster:
-    """Check everything, and then write the files into the directory. No file is overwritten.
+    """Check everything, and then write the files into the directory: all or none. No file is overwritten.
 
     `nodes` are the [[node]] tables. `wireguard` has keys of [wireguard], and `private_key` is the gateways' key.
     Anything that these two omit comes from `old_server`, if the gateways replace one. Without `timing`, gateways get
@@ -99,14 +98,9 @@ def create_cluster(
         if not clash.may_be_meant:
             raise ConfigError(str(clash))
         progress(f"Warning: {clash}")
-    for existing in (
-        path for ending in (CONFIG_NAME, "*.pem", "*.key", f"*{ENDING}") for path in directory.glob(ending)
-    ):
+    for existing in _cluster_files_in(directory):
         raise ProcedureError(f"{existing} already exists. Choose another directory, or move the file away.")
     _write(directory, config, timing, private_key)
-    for node_id in config.node_ids:
-        if has_own_machine(config, node_id):
-            write_bundle(directory / CONFIG_NAME, node_id)
     return NewCluster(config, _is_on_one_machine(config) and not config.is_sticky and _leave_marks(config, progress))
 
 
@@ -155,26 +149,40 @@ def _addresses_in_use(config: ClusterConfig, given: Mapping[str, Any]) -> set[Ho
     return used
 
 
+def _cluster_files_in(directory: Path) -> list[Path]:
+    return [path for pattern in (CONFIG_NAME, "*.pem", "*.key", f"*{ENDING}") for path in directory.glob(pattern)]
+
+
 def _write(directory: Path, config: ClusterConfig, timing: Timing | None, private_key: str | None) -> None:
-    """Write the certificates first and cluster.conf last, so that a directory with a cluster.conf is complete."""
+    """Write all files, or remove them again so that the command can be repeated. No node uses them yet.
+
+    The CA comes first, so that only one of two concurrent commands goes on. cluster.conf follows the keys, so that even
+    after SIGKILL a directory with a cluster.conf lacks at most its bundles.
+    """
     real_path(directory).mkdir(parents=True, exist_ok=True)
     ca = create_ca(config.cluster)
     ca.write(config.ca_path, config.ca_path.with_suffix(".key"), for_node=True)
-    for name in (*config.node_ids, OPERATOR):
-        certify(ca, config, name)
-    if config.wireguard is not None:
-        _create(Path(config.wireguard.key), f"{private_key or new_key()}\n", 0o600)
-    _create(directory / CONFIG_NAME, _text_of(config, timing), 0o666)
+    try:
+        for name in (*config.node_ids, OPERATOR):
+            certify(ca, config, name)
+        files = [WantedFile(directory / CONFIG_NAME, _text_of(config, timing).encode(), 0o666)]
+        if config.wireguard is not None:
+            files.insert(0, WantedFile(Path(config.wireguard.key), f"{private_key or new_key()}\n".encode(), 0o600))
+        write_together(files, overwrite=False, apply_umask=True)
+        for node_id in config.node_ids:
+            if has_own_machine(config, node_id):
+                write_bundle(directory / CONFIG_NAME, node_id)
+    except BaseException:  # also Ctrl-C
+        _remove_own_files(directory, config)
+        raise
 
 
-def _create(path: Path, text: str, mode: int) -> None:
-    """Write a new file for the owner of its directory. Raises FileExistsError."""
-    with (
-        located(path, follow=False) as place,
-        open(place.open(os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file,
-    ):
-        give(file.fileno(), FileOwner.of(place.parent_status()))
-        file.write(text.encode())
+def _remove_own_files(directory: Path, config: ClusterConfig) -> None:
+    stems = (CA_NAME, OPERATOR, *config.node_ids)
+    for path in _cluster_files_in(directory):
+        is_server_key = config.wireguard is not None and path.name == Path(config.wireguard.key).name
+        if path.name == CONFIG_NAME or path.stem in stems or is_server_key:
+            remove_file(path)
 
 
 def _leave_marks(config: ClusterConfig, progress: Progress) -> bool:

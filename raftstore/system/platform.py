@@ -31,6 +31,7 @@ else:
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)  # On macOS, fsync leaves the data in the drive's cache.
 NAME_ONLY: int = getattr(os, "O_PATH", 0)  # opens a name without its content. Only Linux has it.
 _MFD_CLOEXEC = 1
+_FALLOC_FL_KEEP_SIZE = 1
 _PEER_CREDENTIALS = struct.Struct("iII")  # process, user and group
 
 
@@ -69,6 +70,22 @@ def sync_file(descriptor: int) -> None:
         if problem.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):  # as on a network file system
             raise
         os.fsync(descriptor)
+
+
+def reserve_room(descriptor: int, offset: int, size: int) -> None:
+    """Allocate disk space for a later write, without changing the file's content or length.
+
+    Raises OSError if the disk or the quota is full. Does nothing where the system cannot reserve space.
+    """
+    if not IS_LINUX:
+        return
+    import ctypes  # Most commands start without it.
+
+    libc = ctypes.CDLL(None, use_errno=True)
+    allocate = getattr(libc, "fallocate64", None) or libc.fallocate  # musl has only the second, with 64 bits.
+    has_failed = allocate(descriptor, _FALLOC_FL_KEEP_SIZE, ctypes.c_int64(offset), ctypes.c_int64(size)) != 0
+    if has_failed and (number := ctypes.get_errno()) in (errno.ENOSPC, errno.EDQUOT):
+        raise OSError(number, os.strerror(number))
 
 
 def sync_data(descriptor: int) -> None:

@@ -1,9 +1,48 @@
-"""What signals do to a node before its event loop runs, and afterwards."""
+"""What signals do to a command, and to a node before its event loop runs and afterwards."""
 
 from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NoReturn
+
+CLEANUP_MAX_S = 5  # After SIGTERM or SIGHUP, a command that has not cleaned up within this time ends anyway.
+
+
+@contextmanager
+def ending_like_ctrl_c() -> Iterator[None]:
+    """Make SIGTERM and SIGHUP raise KeyboardInterrupt in the block, so that it cleans up and reports as for Ctrl-C.
+
+    The process then dies of that signal, as its parent expects. A signal that is ignored, as under nohup, stays so.
+    """
+    received: int | None = None
+
+    def interrupt(number: int, _frame: object) -> None:
+        nonlocal received
+        if received is None:  # `timeout` and a closing terminal send two signals. The second must not end the cleanup.
+            received = number
+            signal.signal(signal.SIGALRM, lambda _number, _frame: _die_of(number))
+            signal.alarm(CLEANUP_MAX_S)
+            raise KeyboardInterrupt
+
+    numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) is signal.SIG_DFL]
+    try:
+        for number in numbers:
+            signal.signal(number, interrupt)
+        yield
+    finally:
+        if received is not None:
+            _die_of(received)
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
+
+
+def _die_of(number: int) -> NoReturn:
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+    os._exit(128 + number)  # The kernel ignores the default action for process 1 of a container.
 
 
 def exit_on_sigterm() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import ssl
 from functools import cache
@@ -13,7 +14,6 @@ import pytest
 
 from raftstore.cli.target import Target
 from raftstore.manage.members.node_files import forget
-from raftstore.store.transport import certs
 from raftstore.store.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, certificates_in, short
 from tests.support.fake_node import first_map
@@ -115,16 +115,16 @@ def test_the_nodes_stay_connected_throughout(machines: Machines, has_old_key: bo
 
 @pytest.mark.parametrize("written", [1, 2, 3, 7, 13])
 def test_an_interrupted_step_can_be_rerun(machines: Machines, monkeypatch: pytest.MonkeyPatch, written: int) -> None:
-    """Steps 1 and 2 write 14 files. The operator presses Ctrl-C after this many of them, and reruns the command."""
-    old, left, write = certificates_in(machines.here / "ca.pem")[0], [written], certs._write
+    """Steps 1 and 2 write 14 files. The command dies after this many of them, and the operator reruns it."""
+    old, left, replace = certificates_in(machines.here / "ca.pem")[0], [written], os.replace
 
-    def interrupted(path: Path, content: bytes, mode: int, **options) -> None:
+    def interrupted(source: str, target: str, **directories) -> None:
         left[0] -= 1
         if left[0] == -1:
-            raise KeyboardInterrupt
-        write(path, content, mode, **options)
+            raise SystemExit(1)  # Ctrl-C would not separate a key from its certificate, but SIGKILL can.
+        replace(source, target, **directories)
 
-    monkeypatch.setattr(certs, "_write", interrupted)
+    monkeypatch.setattr(os, "replace", interrupted)
     said = ""
     for _ in range(5):
         said = machines.type()[1]

@@ -1,11 +1,12 @@
 """Atomic writes of keys, certificates and installed files."""
 
+import errno
 import os
 import stat
 
 import pytest
 
-from raftstore.system.atomic_files import write_atomically
+from raftstore.system.atomic_files import WantedFile, private_file, write_atomically, write_together
 
 
 @pytest.mark.parametrize(("apply_umask", "mode"), [(False, 0o644), (True, 0o600)])
@@ -41,3 +42,67 @@ def test_a_failed_call_leaves_the_old_file_and_nothing_else(tmp_path, monkeypatc
     with pytest.raises(OSError, match="the disk is broken"):
         write_atomically(tmp_path / "ca.pem", b"new", 0o644)
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"ca.pem": b"old"}
+
+
+def contents(directory):
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+@pytest.fixture(params=["hard links", "no hard links"])
+def any_file_system(request, monkeypatch):
+    def refuse(*_, **__):
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    if request.param == "no hard links":
+        monkeypatch.setattr(os, "link", refuse)
+
+
+@pytest.mark.usefixtures("any_file_system")
+@pytest.mark.parametrize("name", ["monday.snap", "é" * 127], ids=["short", "longest"])
+def test_a_private_file_gets_its_name_when_it_is_complete(tmp_path, name):
+    with private_file(tmp_path / name) as file:
+        file.write(b"new")
+        assert not (tmp_path / name).exists()
+    assert (contents(tmp_path), stat.S_IMODE((tmp_path / name).stat().st_mode)) == ({name: b"new"}, 0o600)
+
+
+@pytest.mark.usefixtures("any_file_system")
+def test_a_file_that_appears_meanwhile_is_not_overwritten(tmp_path):
+    with pytest.raises(FileExistsError), private_file(tmp_path / "a"):
+        (tmp_path / "a").write_bytes(b"other")
+    assert contents(tmp_path) == {"a": b"other"}
+
+
+@pytest.mark.parametrize("make", [os.mkfifo, lambda path: path.symlink_to("nowhere")], ids=["FIFO", "dangling link"])
+def test_a_name_of_any_kind_is_refused_before_the_work(tmp_path, make):
+    make(tmp_path / "a")
+    with pytest.raises(FileExistsError), private_file(tmp_path / "a"):
+        pytest.fail("the block has run")
+
+
+def test_an_error_names_the_file_instead_of_its_part(tmp_path):
+    with pytest.raises(FileNotFoundError) as raised, private_file(tmp_path / "missing" / "a"):
+        pytest.fail("the block has run")
+    assert raised.value.filename == str(tmp_path / "missing" / "a")
+
+
+@pytest.mark.usefixtures("any_file_system")
+def test_a_new_key_does_not_stay_without_its_certificate(tmp_path):
+    (tmp_path / "a.pem").write_bytes(b"other")
+    with pytest.raises(FileExistsError):
+        write_together([WantedFile(tmp_path / name, b"new", 0o600) for name in ("a.key", "a.pem")], overwrite=False)
+    assert contents(tmp_path) == {"a.pem": b"other"}
+
+
+def test_ctrl_c_between_two_renames_leaves_a_matching_pair(tmp_path, monkeypatch):
+    replace = os.replace
+
+    def replace_and_interrupt(*names, **directories):
+        monkeypatch.setattr(os, "replace", replace)
+        replace(*names, **directories)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(os, "replace", replace_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        write_together([WantedFile(tmp_path / name, b"new", 0o600) for name in ("a.key", "a.pem")], overwrite=True)
+    assert contents(tmp_path) == {"a.key": b"new", "a.pem": b"new"}

@@ -6,7 +6,7 @@ import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 from raftstore.config import NodeConfig
 from raftstore.errors import CorruptionError, FormatError
@@ -29,8 +29,8 @@ from raftstore.store.storage.snapshot_format import check_file, check_format, re
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import Entry, Limits, without_remedy
 from raftstore.store.storage.wal_format import digest16
-from raftstore.system.disk import Disk, OsDisk, ReadOnlyFile
-from raftstore.system.platform import sync_file
+from raftstore.system.atomic_files import private_file
+from raftstore.system.disk import Disk, OsDisk, OsFile, ReadOnlyFile
 
 if TYPE_CHECKING:
     from raftstore.client import Client
@@ -67,8 +67,8 @@ async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> S
     """Save all sessions, nodes and settings to a new file that only this user can read, and return what it holds.
 
     The read is linearizable, so it needs a majority. With `local`, the node saves its own copy, which may be stale. If
-    there is no majority, the node with the newest log is used. After an error, the file is removed. The exception is
-    FormatError: the node runs another release, which can use the file, so it is kept.
+    there is no majority, the node with the newest log is used. The file gets its name only when it is verified, so an
+    error leaves none. The exception is FormatError: the node runs another release, which can use the file.
     """
     saved = await download_backup(cluster, file, local=local)
     if isinstance(saved, UnreadBackup):
@@ -83,7 +83,7 @@ async def download_backup(
 
     FormatError then means that even the framing is unknown, so nothing proves that the download is complete.
     """
-    with _new_file(file) as output, closing(DISK.open(str(file), read_only=True)) as written:
+    with private_file(file) as output, closing(OsFile(os.dup(output.fileno()))) as written:
         async with cluster.connect() as client:
             async for piece in _pieces(client, local, progress):
                 output.write(piece)
@@ -243,17 +243,3 @@ def _apply_all(machine: StateMachine, entries: list[Entry], trail: AuditTrail | 
             if trail is not None:
                 trail.append(index, first_event, applied.events, applied.head)
     return entries[-1][1:] if entries else None
-
-
-@contextmanager
-def _new_file(path: Path) -> Iterator[BinaryIO]:
-    """Write a file that only this user can read. It is synced on success, and removed on failure."""
-    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-        try:
-            yield file
-            file.flush()
-            sync_file(file.fileno())
-        except BaseException:
-            path.unlink()
-            raise
-    DISK.sync_dir(str(path.absolute().parent))

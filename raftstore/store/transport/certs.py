@@ -38,7 +38,7 @@ from raftstore.store.transport.pem import certificates_in, foreign_key, key_bloc
 from raftstore.store.transport.revocations import read_revocations, with_lines
 from raftstore.store.transport.revocations import revoked_path as revoked_path
 from raftstore.store.transport.signatures import SigningKey, belongs_to, sign_certificate
-from raftstore.system.atomic_files import write_atomically
+from raftstore.system.atomic_files import WantedFile, write_together
 from raftstore.system.foreign_links import copying, real_path
 from raftstore.system.text_files import expanded
 
@@ -80,7 +80,7 @@ def read_revoked(ca_path: str | Path) -> dict[str, float]:
 def add_revoked(ca_path: str | Path, names: Iterable[str], now: datetime) -> None:
     """Add a line for each of these names to the list. The file is replaced atomically."""
     lines = [f"{name} {now:%Y-%m-%dT%H:%M:%SZ}" for name in names]
-    _write(real_path(revoked_path(ca_path)), with_lines(ca_path, lines), 0o644)
+    _write(WantedFile(real_path(revoked_path(ca_path)), with_lines(ca_path, lines), 0o644))
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +94,7 @@ class Issued:
     def write(
         self, cert_path: str | Path, key_path: str | Path, *, overwrite: bool = False, for_node: bool = False
     ) -> None:
-        """Write both files. Raises FileExistsError if one exists, unless `overwrite` is set.
+        """Write both files or neither. Raises FileExistsError if one exists, unless `overwrite` is set.
 
         Each file is replaced atomically, but a running node may read one of them before the other is replaced. It then
         logs that the two do not match, keeps the previous pair, and reads both again for its next connection.
@@ -108,12 +108,11 @@ class Issued:
             for path in (cert_path, key_path):
                 if os.path.lexists(path):
                     raise FileExistsError(f"{path} exists. Choose another name or directory, or move the file away.")
-        keep_owner = overwrite or for_node
         if cert_path == key_path:
-            _write(key_path, self.cert_pem + self.key_pem, 0o600, keep_owner=keep_owner)
+            files = [WantedFile(key_path, self.cert_pem + self.key_pem, 0o600)]
         else:
-            _write(key_path, self.key_pem, 0o600, keep_owner=keep_owner)
-            _write(cert_path, self.cert_pem, 0o644, keep_owner=keep_owner)
+            files = [WantedFile(key_path, self.key_pem, 0o600), WantedFile(cert_path, self.cert_pem, 0o644)]
+        _write(*files, overwrite=overwrite, keep_owner=overwrite or for_node)
 
     @classmethod
     @copying()
@@ -171,7 +170,7 @@ def has_name_of_our_ca(cert: x509.Certificate) -> bool:
 
 def write_certificates(path: Path, certificates: Iterable[x509.Certificate]) -> None:
     """Replace a file of certificates atomically."""
-    _write(path, pem_of(certificates), 0o644)
+    _write(WantedFile(path, pem_of(certificates), 0o644))
 
 
 def issue_node(
@@ -295,6 +294,6 @@ def _host_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _write(path: Path, data: bytes, mode: int, *, keep_owner: bool = True) -> None:
-    """Replace a file atomically. The umask of the user who runs the command applies."""
-    write_atomically(path, data, mode, apply_umask=True, sync_directory=False, keep_owner=keep_owner)
+def _write(*files: WantedFile, overwrite: bool = True, keep_owner: bool = True) -> None:
+    """Write files atomically. The umask of the user who runs the command applies."""
+    write_together(files, overwrite=overwrite, apply_umask=True, sync_directory=False, keep_owner=keep_owner)
