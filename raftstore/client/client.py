@@ -368,8 +368,11 @@ class Client(SessionOps):
     async def events(self, after: int = 0, *, follow: bool = True) -> AsyncIterator[dict[str, Any]]:
         """The audit events after number `after`. With `follow`, keep waiting for new ones.
 
+        Without `follow`, this raises NoAnswer if the stream ends before the node's newest event. Nodes up to 0.7.0 do
+        not report that, so for them compare the last `number` with `event_seq` in an earlier `status`.
+
         A quiet trail looks like a dead connection, so a follower reconnects after each silence, and continues after its
-        last event. It raises NoAnswer if that fails.
+        last event. It raises NoAnswer if that fails, and ends when the node shuts down.
         """
         tries_left: int | None = None  # until the first stream is open
         while True:

@@ -3,6 +3,9 @@
 The server reads the next event from the node only after the connection has accepted the previous one. A slow reader
 therefore costs a small write buffer and one of READERS_MAX slots, and memory use does not grow. A reader that stalls is
 disconnected. It can reconnect and continue after the last event number that it received.
+
+Without `follow`, the regular end of the response means that the trail is complete. In every other case the server
+aborts the connection, which HTTP clients report as an error.
 """
 
 from __future__ import annotations
@@ -49,7 +52,8 @@ class AuditStream(Handlers):
         "/v1/audit",
         READ,
         ApiAnswer(200, "A stream with one JSON object per line.", media_type=JSON_LINES, line=bodies.AuditEvent),
-        description="A caller that stops reading is disconnected. It can resume from the last `number` it received.",
+        description="Without `follow`, the node aborts the connection if it cannot send its newest event. It also "
+        "disconnects a caller that stops reading. A caller can resume from the last `number` it received.",
         takes={
             "after": Argument(number_text(0), "Only return events with a greater `number`.", default=0),
             "follow": Argument(values.FLAG_TEXT, "Whether to keep streaming new events.", default=False),
@@ -67,33 +71,37 @@ class AuditStream(Handlers):
         last = None if follow else self._node.audit_end()
         response = web.StreamResponse(headers={"Content-Type": JSON_LINES, "X-Accel-Buffering": "no"})
         self._readers.add(reader)
+        ends_regularly = False
         try:
             await response.prepare(request)
-            if last is None or after < last:
-                await self._copy(reader, response, after, last)
-        except TimeoutError:  # A regular end would wait for the stalled caller, and make the trail look complete.
-            reader.hang_up()
+            sent = await self._copy(reader, response, after, last)
+            ends_regularly = last is None or sent >= last
+        except TimeoutError:  # A regular end would wait for the stalled caller.
+            pass
         except (ConnectionError, Unavailable):  # The caller is gone, or the node stopped.
-            response.force_close()  # The caller remembers the last number it received.
+            response.force_close()
+            ends_regularly = follow
         finally:
             self._readers.remove(reader)
+            if not ends_regularly:
+                reader.hang_up()
         return response
 
-    async def _copy(self, reader: ApiConnection, response: web.StreamResponse, after: int, last: int | None) -> None:
-        """Send events up to number `last`, or if that is None, until the caller disconnects or the server stops."""
+    async def _copy(self, reader: ApiConnection, response: web.StreamResponse, after: int, last: int | None) -> int:
+        """Send events up to number `last`, or until the caller disconnects or the server stops. Returns how far."""
         events = self._node.events(after)
-        while True:
+        while last is None or after < last:
             coming = asyncio.ensure_future(anext(events))
             quiet_max_s = None if last is None else QUIET_MAX_S
             try:
                 await asyncio.wait({coming, reader.left}, timeout=quiet_max_s, return_when=asyncio.FIRST_COMPLETED)
                 if not coming.done():
-                    return
+                    break
             finally:
                 coming.cancel()
             event = coming.result()
             line = json.dumps(event, separators=(",", ":")) + "\n"
             async with asyncio.timeout(READER_STALL_MAX_S):
                 await response.write(line.encode())
-            if last is not None and event["number"] >= last:
-                return
+            after = event["number"]
+        return after

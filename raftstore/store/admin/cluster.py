@@ -162,6 +162,10 @@ class ClusterHandlers(Handlers):
                     await self._turns.next()
         except (ConnectionError, TimeoutError):
             caller.hang_up()  # A regular end would wait for a stalled caller.
+        except Exception:
+            if response.prepared:  # It is too late for an error response, whose bytes would follow those of the file.
+                caller.hang_up()
+            raise
         return response
 
 

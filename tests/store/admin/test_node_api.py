@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import pytest
 
+from raftstore.client import Client, NoAnswer
 from raftstore.errors import Unavailable
 from raftstore.store.admin import audit_stream
 from raftstore.testing.waiting import until
@@ -154,12 +157,38 @@ async def test_audit_ends_with_a_gap_that_reaches_the_newest_event(tmp_path: Pat
 async def test_audit_does_not_wait_forever_for_events_not_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The stream waits only a bounded time for events that are not readable yet."""
+    """The stream waits only a bounded time for events that are not readable yet, and then fails."""
     monkeypatch.setattr(audit_stream, "QUIET_MAX_S", 0.02)
     async with serving(tmp_path) as served:
         served.node.add_event()
         served.node.extra_status = {"event_seq": 2}
-        assert [e["number"] for e in await lines(served, "")] == [1]
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await lines(served, "")
+
+
+@pytest.mark.parametrize("cause", ["server stops", "node stops", "disk fails"])
+async def test_a_client_is_told_that_the_trail_is_incomplete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    has_arrived = asyncio.Event()
+
+    async def events(_after: int) -> AsyncIterator[dict[str, Any]]:
+        yield {"number": 1}
+        await has_arrived.wait()
+        if cause == "server stops":
+            await asyncio.Event().wait()
+        raise Unavailable(Reason.NODE_STOPPING) if cause == "node stops" else OSError("the disk is broken")
+
+    async with serving(tmp_path) as served, Client(f"unix:{served.path}") as client:
+        monkeypatch.setattr(served.node, "events", events)
+        served.node.extra_status = {"event_seq": 2}
+        stream = client.events(follow=False)
+        assert await anext(stream) == {"number": 1}
+        has_arrived.set()
+        if cause == "server stops":
+            await served.server.stop()
+        with pytest.raises(NoAnswer):
+            await anext(stream)
 
 
 async def test_followers_get_events_as_they_come_and_leak_nothing(tmp_path: Path) -> None:
