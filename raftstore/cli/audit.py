@@ -15,7 +15,7 @@ from raftstore.cli.audit_owner import owner, who_asked
 from raftstore.cli.audit_verify import head, verify
 from raftstore.cli.exits import Failure
 from raftstore.cli.notes import warn_if_stale
-from raftstore.cli.output import shown
+from raftstore.cli.output import print_step, shown
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, api_command, common_options
 from raftstore.client import NoAnswer
@@ -54,6 +54,8 @@ def tail(
     fast on the machine that has the audit files. Anywhere else, the node has to send the whole trail. For a
     WireGuard client, `--session` also shows who added, changed or removed it.
 
+    If the node stops sending before its newest event, the exit status is 1, and the message says how to resume.
+
     \b
       raftstore audit tail --follow
       raftstore audit tail --session alice --since 2h
@@ -89,15 +91,17 @@ def tail(
                             start = event["from"] - 1
                         else:
                             print_event(event)
-            try:
+            with suppress(NoAnswer):  # The numbers decide, because an older node ends a partial stream like any other.
                 async for event in client.events(start, follow=follow):
                     start = event["number"]
                     print_event(event)
-            except NoAnswer:
-                if not follow:
-                    raise
+            resume = f"Resume with --after {start}."
             if follow:
-                raise Failure(f"{status['node']} stopped answering. Resume with --after {start}.")
+                raise Failure(f"{status['node']} stopped answering. {resume}")
+            if start < status["event_seq"]:
+                problem = f"the output is incomplete, because {status['node']} stopped sending before event"
+                problem += f" {status['event_seq']}. {resume}"
+                raise Failure(problem, body={"outcome": "error", "problem": problem})
 
     try:
         asyncio.run(run())
@@ -151,6 +155,6 @@ def archive(target: Target, directory: Path | None) -> None:
     for node in target.nodes:
         if node.audit_dir.is_dir():
             moved = archive_files(node.audit_dir, place / node.id)
-            click.echo(f"{counted(moved, 'file')} moved to {place / node.id}")
+            print_step(f"{counted(moved, 'file')} moved to {place / node.id}")
     if directory:
         click.echo(f'To let other commands find them, set archive = "{place}" under [audit] in cluster.conf.')

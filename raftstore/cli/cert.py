@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 
 from raftstore.cli.exits import USAGE, Failure
-from raftstore.cli.output import print_progress
+from raftstore.cli.output import print_progress, print_step
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, node_option, timeout_option
 from raftstore.compat.options import ca_key_option
@@ -73,7 +73,7 @@ def renew(target: Target, names: Sequence[str], renew_all: bool, ca_key: Path | 
         whose = "everyone who uses them" if name == OPERATOR else f"node {name}"
         command = None if name == OPERATOR else offer_bundle(target.config_path, name)
         also = f" Or install its new bundle, which contains them: {command}" if command else ""
-        click.echo(f"{cert_path} and {key_path} are new. Copy both to {whose}.{also}")
+        print_step(f"{cert_path} and {key_path} are new. Copy both to {whose}.{also}")
 
 
 def _check_renewable(config: ClusterConfig, name: str) -> None:
@@ -89,7 +89,7 @@ def _check_renewable(config: ClusterConfig, name: str) -> None:
 
 def _refresh_bundles(target: Target) -> None:
     if note := refresh_bundles(target.config_path):
-        click.echo(note)
+        print_step(note)
 
 
 @cert.command("client")
@@ -158,7 +158,7 @@ def revoke(target: Target, names: tuple[str, ...], require_cluster: bool, from_f
     else:
         raise click.UsageError("Give the names to revoke, or use --from-file.")
     for line in _report(target.config, done):
-        click.echo(line)
+        print_step(line)
     _refresh_bundles(target)
     if require_cluster and done.problem is not None:
         raise Failure(f"the cluster has not confirmed the revocation: {done.problem}")
@@ -173,7 +173,7 @@ def _warn_of_unknown(config: ClusterConfig, names: tuple[str, ...]) -> None:
             near = " or ".join(get_close_matches(name, known))
             hint = f" Did you mean {near}?" if near else ""
             why = "in case a certificate exists elsewhere"
-            click.echo(f"No node or local file is named {name}.{hint} It is revoked anyway, {why}.", err=True)
+            print_progress(f"No node or local file is named {name}.{hint} It is revoked anyway, {why}.")
 
 
 def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
@@ -252,5 +252,5 @@ def rotate_ca(target: Target, lost: tuple[str, ...]) -> None:
       raftstore cert rotate-ca
       raftstore cert rotate-ca --lost vpn-1
     """
-    click.echo(rotate(target, lost))
+    print_step(rotate(target, lost))
     _refresh_bundles(target)

@@ -5,12 +5,16 @@ rejected operation and 5 for an unknown outcome. Status 6 means a partial succes
 degraded cluster, `raftstore audit` if not all nodes could confirm the answer, `raftstore wireguard import` if it
 skipped peers, and `raftstore wireguard probe` if a ping fails after the handshake. With `-o json`, the outcome is also
 printed as an object on stdout, so that scripts need not parse messages.
+
+If the reader of stdout leaves early, as `head` does, the command exits silently with 141. A command that thereby loses
+something, such as a private key or a backup, raises a Failure instead.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import IO, Any
 
 import click
@@ -40,8 +44,10 @@ from raftstore.system.shell import shell_command
 from raftstore.types import Reason
 
 OUTPUT = "raftstore.output"  # the key under which click's context stores the value of --output
+UNPRINTED = "raftstore.unprinted"  # the same for an error of stdout that must wait until the work is done
 OK, ERROR, USAGE, NO_QUORUM, REJECTED, UNKNOWN, DEGRADED = range(7)
 TRY_AGAIN = 75  # only from `raftstore run`, for a cause that may be temporary. It is EX_TEMPFAIL of sysexits.h.
+READER_LEFT = 141  # what a shell reports for a program that SIGPIPE has ended
 
 _UNPROVEN = (Reason.NO_QUORUM, Reason.LEASE_LOST)  # the node cannot currently prove that it may act
 
@@ -82,8 +88,10 @@ class Failure(click.ClickException):
 
     def show(self, file: IO[Any] | None = None) -> None:
         if self.body is not None:
-            click.echo(json.dumps(self.body))
-        click.echo(f"raftstore: {self.message}", err=True, file=file)
+            with suppress(OSError):  # The message and the status matter more.
+                click.echo(json.dumps(self.body))
+        with suppress(OSError):
+            click.echo(f"raftstore: {self.message}", err=True, file=file)
 
 
 class Commands(TaskGroup):
@@ -92,17 +100,31 @@ class Commands(TaskGroup):
     Any other error is a bug in raftstore and shows its traceback.
     """
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Read the top-level options. This prints the answer to --help and --version."""
+        with _exiting(ctx):
+            return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
         """Run the chosen command."""
-        try:
-            return super().invoke(ctx)
-        except BrokenPipeError:
-            raise  # The reader closed the pipe, as `head` does. click then exits silently.
-        except (Failure, RaftstoreError, OSError) as problem:
-            failure = failure_of(problem)
-            if ctx.meta.get(OUTPUT) != "json":
-                failure.body = None
-            raise failure from None
+        with _exiting(ctx):
+            result = super().invoke(ctx)
+            if UNPRINTED in ctx.meta:
+                raise ctx.meta[UNPRINTED]
+            return result
+
+
+@contextmanager
+def _exiting(ctx: click.Context) -> Iterator[None]:
+    try:
+        yield
+    except BrokenPipeError:
+        raise click.exceptions.Exit(READER_LEFT) from None
+    except (Failure, RaftstoreError, OSError) as problem:
+        failure = failure_of(problem)
+        if ctx.meta.get(OUTPUT) != "json":
+            failure.body = None
+        raise failure from None
 
 
 def failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:

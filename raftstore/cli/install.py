@@ -10,7 +10,7 @@ import click
 
 import raftstore.install as library
 from raftstore.cli.doctor import check_lines
-from raftstore.cli.output import print_progress
+from raftstore.cli.output import print_progress, print_step
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.run import gateway_options
 from raftstore.cli.target import STDIN, Target, common_options, file_or_stdin
@@ -38,7 +38,7 @@ def bundle(target: Target, names: tuple[str, ...]) -> None:
     nodes = [target.config.node(name) for name in names or target.config.node_ids]
     for node in nodes:
         path = write_bundle(target.config_path, node.id)
-        click.echo(f"{path} is up to date. Install it: {how_to_install(target.config, node.id)}")
+        print_step(f"{path} is up to date. Install it: {how_to_install(target.config, node.id)}")
 
 
 @click.command()
@@ -105,7 +105,7 @@ def install(
         interface=interface,
         start=not no_start,
         dry_run=dry_run,
-        progress=click.echo,
+        progress=print_step,
         examined=_show_checks,
     )
     for note in installed.notes:
@@ -121,8 +121,8 @@ def install(
 
 def _show_checks(report: Report) -> None:
     for line in check_lines([check for check in report.checks if check.verdict is not Verdict.OK]):
-        click.echo(line)
-    click.echo(f"{report.count(Verdict.OK)} of {len(report.checks)} checks of `raftstore doctor` are ok.")
+        print_step(line)
+    print_step(f"{report.count(Verdict.OK)} of {len(report.checks)} checks of `raftstore doctor` are ok.")
 
 
 @click.command()
@@ -140,7 +140,7 @@ def uninstall(dry_run: bool) -> None:
       sudo raftstore uninstall
     """
     require_linux()
-    removed = library.uninstall(dry_run=dry_run, progress=click.echo)
+    removed = library.uninstall(dry_run=dry_run, progress=print_step)
     if removed.node_id is None:
         click.echo("`raftstore install` has not installed a node on this machine, so nothing was changed.")
     elif not removed.steps:

@@ -125,6 +125,7 @@ Exit status:
      wireguard probe: the handshake succeeded, but a ping got no reply.
      wireguard import: some peers were skipped.
   75 run: the gateway gave up, possibly for a temporary reason. Restart it.
+  141 The reader of standard output left early, as `head` does. That cuts no change short.
 """
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import zip_longest
 
 import click
@@ -13,6 +14,7 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
+from raftstore.cli.exits import UNPRINTED
 from raftstore.system.durations import format_duration
 from raftstore.types import Session, SessionState
 
@@ -24,11 +26,17 @@ Cells = dict[str, list[str]]  # the cells of each column, by heading
 Widths = dict[str, int]  # the width of each column, by heading
 
 
+class _Console(Console):
+    def on_broken_pipe(self) -> None:
+        """Leave the exit status to `exits.py`. rich would exit with 1."""
+        raise BrokenPipeError
+
+
 def console() -> Console:
     """A console on the current stdout. It uses color and limits the width only if stdout is a terminal."""
     if sys.stdout.isatty():
-        return Console(highlight=False)
-    return Console(highlight=False, width=PIPED_WIDTH, color_system=None)
+        return _Console(highlight=False)
+    return _Console(highlight=False, width=PIPED_WIDTH, color_system=None)
 
 
 def show(output: str, data: object, *parts: str | Table | Group) -> None:
@@ -44,8 +52,17 @@ def show(output: str, data: object, *parts: str | Table | Group) -> None:
 
 
 def print_progress(message: str) -> None:
-    """Print a progress message. It goes to stderr, because programs read stdout."""
-    click.echo(message, err=True)
+    """Print a progress message. It goes to stderr, because programs read stdout. Failing to print it stops nothing."""
+    with suppress(OSError):
+        click.echo(message, err=True)
+
+
+def print_step(line: str) -> None:
+    """Print a line in the middle of a change. If that fails, the change goes on, and the command fails at its end."""
+    try:
+        click.echo(line)
+    except OSError as problem:
+        click.get_current_context().meta.setdefault(UNPRINTED, problem)
 
 
 def table_of(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:

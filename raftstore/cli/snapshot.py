@@ -48,9 +48,10 @@ _file = click.argument("file", type=TypedPath(dir_okay=False, allow_dash=True))
 def save(target: Target, file: str, local: bool) -> None:
     """Save all sessions, nodes and settings of the cluster to FILE, which must not exist.
 
-    The file contains client addresses, so only you can read it. If FILE is -, the backup goes to standard output once
-    it is verified, and the report goes to standard error. Your shell then creates the file, so set `umask 077`, and use
-    `set -o pipefail` in a script.
+    The file gets its name once it is verified. It contains client addresses, so only you can read it.
+
+    If FILE is -, the backup goes to standard output once it is verified, and the report goes to standard error. Your
+    shell then creates the file, so set `umask 077`, and use `set -o pipefail` in a script.
 
     This also works if the cluster runs a later release. The command then verifies the checksums, and warns about what
     it cannot check and about unknown keys in cluster.conf. It still refuses a value that it does not accept for a known
@@ -69,8 +70,7 @@ def save(target: Target, file: str, local: bool) -> None:
     try:
         saved = asyncio.run(stream_backup(target, stream, "standard output", local=local, progress=print_progress))
     except BrokenPipeError:
-        print_progress("raftstore: the backup is incomplete, because the program reading it closed the pipe.")
-        raise
+        raise Failure("the backup is incomplete, because the program reading it closed the pipe.") from None
     with redirect_stdout(sys.stderr):
         _show_saved(target, saved)
 

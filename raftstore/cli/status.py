@@ -6,8 +6,9 @@ import asyncio
 import itertools
 import sys
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
 
 import click
 from rich.console import Group
@@ -31,7 +32,9 @@ HEAD_SHOWN = 12  # digits of the chain head, enough to compare nodes by eye
 
 
 @click.command()
-@click.option("--watch", "-w", is_flag=True, help="Refresh the table until you press Ctrl-C.")
+@click.option(
+    "--watch", "-w", is_flag=True, help="Refresh the table until Ctrl-C. A pipe gets each one, JSON only one."
+)
 @click.option("--wide", is_flag=True, help="Add columns about the log, the connections and the audit chain.")
 @interval_option
 @rounds_option
@@ -79,12 +82,23 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
 
 
 def _watch(target: Target, wide: bool, interval_s: float, rounds: int | None) -> None:
-    with suppress(KeyboardInterrupt), Live(console=console(), auto_refresh=False) as live:
+    with suppress(KeyboardInterrupt), _showing_rounds() as show_round:
         for shown in itertools.count(1):
-            live.update(_render(asyncio.run(check_health(target)), wide), refresh=True)
+            show_round(_render(asyncio.run(check_health(target)), wide))
             if shown == rounds:
                 return
             time.sleep(interval_s)
+
+
+@contextmanager
+def _showing_rounds() -> Iterator[Callable[[Group], None]]:
+    """Yield a function that shows a round: in place of the last one on a terminal, and below it anywhere else."""
+    screen = console()
+    if screen.file.isatty() and screen.is_interactive:
+        with Live(console=screen, auto_refresh=False) as live:
+            yield partial(live.update, refresh=True)
+    else:
+        yield lambda report: screen.print(Group(report, ""))
 
 
 def _as_json(view: View) -> Mapping[str, object]:

@@ -149,6 +149,9 @@ def add(
 
     The gateways serve the client within timing.lease_ttl_ms. The configuration contains its private key, which is not
     stored anywhere else. If it is lost, `raftstore wireguard set --new-key` generates a new one.
+
+    --file is written before the client is added, and stays if the outcome is unknown. Without it, the configuration is
+    printed afterwards, also if the outcome is unknown.
     """
     if qr and public_key:
         raise click.UsageError("A QR code needs the private key, so use either --qr or --public-key.")
@@ -167,8 +170,8 @@ def add(
         expires_at=expires,
         progress=print_progress,
     )
-    with client_output(target.output, qr=qr, path=path) as output:
-        output.deliver(asyncio.run(adding())._asdict())
+    with client_output(target.output, qr=qr, path=path, has_new_key=not public_key) as output:
+        output.deliver(asyncio.run(adding(before_commit=output.before_commit)))
 
 
 @wireguard.command("set")
@@ -203,8 +206,9 @@ def set_(
     label or date does not interrupt the tunnel. Any other change does, for up to timing.lease_ttl_ms. A new date
     re-enables an expired client.
 
-    On a terminal, a new key is printed or saved before it takes effect. If you are logged in with SSH through this
-    client, the command asks before it interrupts the tunnel or brings its expiry forward.
+    A new key is in its --file, or on the terminal, before it takes effect. A pipe gets it afterwards, also if the
+    outcome is unknown. If you are logged in with SSH through this client, the command asks before it interrupts the
+    tunnel or brings its expiry forward.
 
     \b
       raftstore wireguard set alice --label "Alice's phone"
@@ -235,7 +239,7 @@ def set_(
         new_key=new_key,
         preshared_key=False if no_preshared_key else secret or None,
     )
-    with client_output(target.output, qr=qr, path=path) as output:
+    with client_output(target.output, qr=qr, path=path, has_new_key=new_key) as output:
         set_client(target, name, change, output, yes=yes)
 
 

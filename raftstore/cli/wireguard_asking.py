@@ -7,11 +7,9 @@ import sys
 
 import click
 
-from raftstore.cli.exits import UNKNOWN, failure_of
 from raftstore.cli.output import print_progress, show
 from raftstore.cli.target import Target
 from raftstore.cli.wireguard_output import ClientOutput
-from raftstore.errors import RaftstoreError
 from raftstore.manage.wireguard.changing import ClientChange, Draft, apply_change, draft_change
 from raftstore.manage.wireguard.login import is_login_client, login_address
 from raftstore.system.times import format_time
@@ -40,34 +38,27 @@ def set_client(target: Target, name: str, change: ClientChange, output: ClientOu
         if shows_key or draft.interrupts:
             _deliver_and_apply(target, change, draft, output, asks=is_own)
             return
-    changed = asyncio.run(apply_change(target, name, change, progress=print_progress))
+    applying = apply_change(target, name, change, progress=print_progress, before_commit=output.before_commit)
+    changed = asyncio.run(applying)
     if changed.configuration:
-        output.deliver(changed._asdict())
+        output.deliver(changed)
     else:
         show(target.output, changed._asdict(), f"Updated {name}.")
 
 
 def _deliver_and_apply(target: Target, change: ClientChange, draft: Draft, output: ClientOutput, *, asks: bool) -> None:
     name = draft.changed.client
-    may_be_in_effect = False
-    try:
-        output.deliver(draft.changed._asdict())
-        if asks:
-            _ask(
-                name,
-                "This interrupts its tunnel, which may then need the new configuration. Copy that to the device now, "
-                "and switch to it after you have answered.",
-            )
-        may_be_in_effect = True
-        asyncio.run(apply_change(target, name, change, basis=draft.basis, progress=print_progress))
-    except BaseException as problem:  # also Ctrl-C
-        is_refusal = isinstance(problem, RaftstoreError) and failure_of(problem).exit_code != UNKNOWN
-        if may_be_in_effect and not is_refusal:
-            print_progress(f"The new configuration of {name} may be in effect. Keep both, and try the new one first.")
-        else:
-            output.discard()
-            print_progress(f"The new configuration of {name} is not in effect, and is discarded.")
-        raise
+    output.deliver_draft(draft.changed)
+    if asks:
+        _ask(
+            name,
+            "This interrupts its tunnel, which may then need the new configuration. Copy that to the device now, "
+            "and switch to it after you have answered.",
+        )
+    applying = apply_change(
+        target, name, change, basis=draft.basis, progress=print_progress, before_commit=output.before_commit
+    )
+    asyncio.run(applying)
     print_progress(f"The new configuration of {name} is in effect.")
 
 

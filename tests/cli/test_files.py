@@ -9,8 +9,6 @@ import shutil
 import signal
 import socket
 import stat
-import subprocess
-import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,7 +27,6 @@ from raftstore.service.process import LATE_POLLS, _notify_when_ready, serve
 from raftstore.store.storage.store import Store
 from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.disk import OsDisk
-from raftstore.testing.child import python_environment
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.effort import SMALL_LOG
@@ -426,13 +423,3 @@ async def test_a_node_that_is_slow_to_become_ready_logs_why(
     node: Any = SimpleNamespace(node_id="vpn-1", status=lambda: answers.pop(0))
     await asyncio.wait_for(_notify_when_ready(node), WAIT_S)
     assert "vpn-1 is not ready yet: it waits for others" in caplog.text
-
-
-def test_a_closed_pipe_causes_no_error(tmp_path: Path) -> None:
-    """This is normal for `raftstore ... | head`."""
-    reading, writing = os.pipe()
-    os.close(reading)
-    with open(writing, "wb") as pipe:
-        command = [sys.executable, "-m", "raftstore", "init", str(tmp_path / "new")]
-        done = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, check=False, env=python_environment())
-    assert (done.returncode, done.stderr) == (1, b"")

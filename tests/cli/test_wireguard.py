@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import re
 import stat
 import time
@@ -17,7 +16,7 @@ import pytest
 import segno
 from click.testing import CliRunner
 
-from raftstore.cli import output, wireguard_output
+from raftstore.cli import output
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.config.timings import BUSY
@@ -562,16 +561,6 @@ def test_a_client_file_is_private_and_never_overwritten(gateways, tmp_path):
     assert gateways.run("wireguard", "set", "alice", "--label", "x", "--file", str(renewed)).exit_code == 2
     assert gateways.run("wireguard", "set", "alice", "--new-key", "--file", str(renewed)).exit_code == 0
     assert entries(gateways)["alice"].key == public_key(re.findall("PrivateKey = (.*)", renewed.read_text())[0])
-
-
-def test_the_key_is_printed_if_its_file_cannot_be_written(gateways, tmp_path, monkeypatch):
-    def fail(descriptor):
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(wireguard_output, "sync_file", fail)
-    result = gateways.run("wireguard", "add", "alice", "--file", str(tmp_path / "alice.conf"))
-    assert (result.exit_code, "No space left" in result.stderr, (tmp_path / "alice.conf").exists()) == (1, True, False)
-    assert entries(gateways)["alice"].key == public_key(re.findall("PrivateKey = (.*)", result.stdout)[0])
 
 
 @pytest.mark.parametrize(("own", "words"), [("198.51.100.2/24", "dev ens3"), ("192.0.2.2/24", 'Replace "auto"')])

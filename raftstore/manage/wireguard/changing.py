@@ -12,7 +12,7 @@ configuration beforehand, and stores nothing. `apply_change` then refuses the dr
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from raftstore.client import Client
@@ -101,6 +101,7 @@ async def set_wireguard_client(
     preshared_key: str | bool | None = None,
     expires_at: int | None = None,
     progress: Progress = silent,
+    before_commit: Callable[[ChangedWireguardClient], None] | None = None,
 ) -> ChangedWireguardClient:
     """Change a client, with the checks of `add_wireguard_client`. A disabled client stays disabled.
 
@@ -110,7 +111,7 @@ async def set_wireguard_client(
     A client that is disabled only because it has expired is enabled by a new `expires_at`.
 
     A new label or date does not interrupt the tunnel. Any other change does, for up to one logged lease, and needs the
-    gateways' key file if the client has a preshared key.
+    gateways' key file if the client has a preshared key. `before_commit` is as for `add_wireguard_client`.
     """
     change = client_change(
         label=label,
@@ -123,7 +124,7 @@ async def set_wireguard_client(
         preshared_key=preshared_key,
         expires_at=expires_at,
     )
-    return await apply_change(cluster, name, change, progress=progress)
+    return await apply_change(cluster, name, change, progress=progress, before_commit=before_commit)
 
 
 def client_change(
@@ -174,16 +175,29 @@ async def draft_change(cluster: Cluster, name: str, change: ClientChange) -> Dra
 
 
 async def apply_change(
-    cluster: Cluster, name: str, change: ClientChange, *, basis: str | None = None, progress: Progress = silent
+    cluster: Cluster,
+    name: str,
+    change: ClientChange,
+    *,
+    basis: str | None = None,
+    progress: Progress = silent,
+    before_commit: Callable[[ChangedWireguardClient], None] | None = None,
 ) -> ChangedWireguardClient:
     """Make a change. With the `basis` of its draft, raise RefusedError if the client has changed since then.
 
     A draft with a new key can be applied again, which tells whether an attempt without an answer has succeeded.
     """
     edit = _ClientEdit(cluster, name, change, basis)
+
+    def announced_edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
+        changes = edit(entries)
+        if before_commit is not None:
+            before_commit(edit.result())
+        return changes
+
     async with cluster.connect() as client:
         await edit.prepare(client)
-        written = await change_table(client, edit)
+        written = await change_table(client, announced_edit)
     if change.expires_at is not None:
         progress(about_expiry(name, change.expires_at))
     if DISABLED + name in written:

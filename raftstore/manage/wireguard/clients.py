@@ -74,6 +74,7 @@ async def add_wireguard_client(
     keepalive: int | None = None,
     expires_at: int | None = None,
     progress: Progress = silent,
+    before_commit: Callable[[NewWireguardClient], None] | None = None,
 ) -> NewWireguardClient:
     """Add a client to all gateways, and return its configuration.
 
@@ -83,6 +84,10 @@ async def add_wireguard_client(
     client is disabled at the Unix time `expires_at`, in seconds, which needs level 3.
 
     The gateways serve the client within one logged lease. `progress` is notified if that wait is noticeable.
+
+    `before_commit` gets the result before it takes effect, so that you can save a private key that a lost answer would
+    take with it. If it raises, nothing is changed. After a concurrent change it is called again, perhaps with other
+    addresses, and only that call counts.
 
     The gateways' key file must be on this machine. Raises RefusedError if they have a different key, or if another
     client has the same name or key.
@@ -104,11 +109,11 @@ async def add_wireguard_client(
         endpoint=None if endpoint is None else check_endpoint(endpoint),
         keepalive=keepalive,
     )
-    others: Mapping[str, ClientEntry] = {}
+    added: NewWireguardClient | None = None
 
     def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
-        nonlocal others
-        others = all_clients_in(entries)
+        nonlocal added
+        others = all_clients_in(entries).values()
         roster = Roster(entries, cluster.config, hosts)
         try:
             roster.check_is_new(name, wanted)
@@ -116,7 +121,12 @@ async def add_wireguard_client(
             raise RefusedError(clash.problem) from None
         entry = roster.admit(name, wanted._replace(addresses=wanted.addresses or roster.free_addresses()))
         expiry = Expiry(key, expires_at) if expires_at else None
-        return _without_label(entries, name) | storing(entries, name, expiry) | {CLIENTS + name: entry.pack()}
+        changes = _without_label(entries, name) | storing(entries, name, expiry) | {CLIENTS + name: entry.pack()}
+        text = client_file(in_file, entry, others, endpoints, private_key=private_key, preshared_key=secret)
+        added = NewWireguardClient(name, entry.addresses, key, text)
+        if before_commit is not None:
+            before_commit(added)
+        return changes
 
     async with cluster.connect() as client:
         applied = await client.cluster_map()
@@ -128,7 +138,7 @@ async def add_wireguard_client(
         in_file = for_files(gateways, table.entries)
         endpoints = await addresses_of(Address.parse(in_file.public_endpoint))
         hosts = await hosts_in_use(cluster, gateways, applied, statuses)
-        entry = clients_in(await change_table(client, edit))[name]
+        await change_table(client, edit)
     if expires_at:
         progress(about_expiry(name, expires_at))
     settings = {} if applied is None else dict(applied.settings)
@@ -138,8 +148,8 @@ async def add_wireguard_client(
             f"The gateways accept {name} within {lease_s:g} s. WireGuard retries every {_HANDSHAKE_RETRY_S} s, so "
             f"connecting can take up to {lease_s + _HANDSHAKE_RETRY_S:g} s."
         )
-    text = client_file(in_file, entry, others.values(), endpoints, private_key=private_key, preshared_key=secret)
-    return NewWireguardClient(name, entry.addresses, key, text)
+    assert added is not None
+    return added
 
 
 async def show_wireguard_client(cluster: Cluster, name: str) -> str:
