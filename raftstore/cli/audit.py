@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -92,9 +92,10 @@ def tail(
                         else:
                             print_event(event)
             with suppress(NoAnswer):  # The numbers decide, because an older node ends a partial stream like any other.
-                async for event in client.events(start, follow=follow):
-                    start = event["number"]
-                    print_event(event)
+                async with aclosing(client.events(start, follow=follow)) as events:  # type: ignore[type-var]
+                    async for event in events:
+                        start = event["number"]
+                        print_event(event)
             resume = f"Resume with --after {start}."
             if follow:
                 raise Failure(f"{status['node']} stopped answering. {resume}")

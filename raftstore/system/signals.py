@@ -13,7 +13,7 @@ CLEANUP_MAX_S = 5  # After SIGTERM or SIGHUP, a command that has not cleaned up 
 
 @contextmanager
 def ending_like_ctrl_c() -> Iterator[None]:
-    """Make SIGTERM and SIGHUP raise KeyboardInterrupt in the block, so that it cleans up and reports as for Ctrl-C.
+    """Make SIGTERM and SIGHUP act like Ctrl-C in the block, so that it cleans up and reports what it has done.
 
     The process then dies of that signal, as its parent expects. A signal that is ignored, as under nohup, stays so.
     """
@@ -25,7 +25,7 @@ def ending_like_ctrl_c() -> Iterator[None]:
             received = number
             signal.signal(signal.SIGALRM, lambda _number, _frame: _die_of(number))
             signal.alarm(CLEANUP_MAX_S)
-            raise KeyboardInterrupt
+            _press_ctrl_c()
 
     numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) is signal.SIG_DFL]
     try:
@@ -37,6 +37,13 @@ def ending_like_ctrl_c() -> Iterator[None]:
             _die_of(received)
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
+
+
+def _press_ctrl_c() -> None:
+    """Use SIGINT's handler. asyncio's cancels the task at an `await`, and does not break into the loop's own code."""
+    if not callable(signal.getsignal(signal.SIGINT)):  # A script's background job ignores it.
+        raise KeyboardInterrupt
+    signal.raise_signal(signal.SIGINT)
 
 
 def _die_of(number: int) -> NoReturn:

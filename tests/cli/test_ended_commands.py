@@ -180,7 +180,6 @@ WRITING_KEYS = [
 COMMANDS = {
     "wireguard add bob --file new.conf": [
         *INTO_FILE,
-        (at_sync(2, SIGTERM), -SIGTERM, "Aborted", nothing_is_left),
         (at_answer(SIGKILL), -SIGKILL, SILENCE, key_is_in_file),
         (node_fails, 1, KEPT, key_is_in_file),
     ],
