@@ -180,7 +180,7 @@ def _could_refuse(peer: Process, clone: Clone) -> bool:
     """
     if clone.links is None or peer.node_id not in _dials(clone):
         return False
-    return peer.core.known_map().newest >= clone.links.local.known().newest
+    return bool(peer.core.known_map().newest >= clone.links.local.known().newest)
 
 
 def _role(process: Process) -> str:

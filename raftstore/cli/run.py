@@ -80,7 +80,7 @@ def gateway_options(command: Callable[..., None]) -> Callable[..., None]:
     envvar="RAFTSTORE_HEALTH_PORT",
     show_default=False,
     metavar="PORT",
-    help="Serve /livez and /readyz over plain HTTP on this port, on all addresses. [default: RAFTSTORE_HEALTH_PORT]",
+    help="Serve the health checks over plain HTTP on this port, on all addresses. [default: RAFTSTORE_HEALTH_PORT]",
 )
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
 @click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="The log level.")

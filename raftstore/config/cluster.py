@@ -55,6 +55,7 @@ class ClusterConfig(Tables):
     )  # deprecated keys and values in the file
     stall_limit_follows: bool = field(default=False, compare=False)  # whether the file leaves out `loop_stall_max_ms`
     worker_group: str = ""  # the Unix group whose members may be workers, or empty
+    socket_dir: str = ""  # where the directories of the sockets are, relative to `base_dir`
 
     digest = compat.digest
     machine_params = compat.machine_params
@@ -231,7 +232,7 @@ class ClusterConfig(Tables):
         for name in settings:
             table, _, key = name.partition(".")
             is_in_table = table in TABLES and key in (f.name for f in fields(TABLES[table]))
-            if name not in shared and (is_in_table or name == "worker_group"):
+            if name not in shared and (is_in_table or name in ("worker_group", "socket_dir")):
                 problem = "each node has its own value of this key"
                 raise reader.fail(name, problem, "Change it in cluster.conf, and restart the node.")
         reader.known("", settings, tuple(shared))

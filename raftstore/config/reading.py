@@ -44,7 +44,7 @@ SHOWN_VALUE_CHARS_MAX = 200  # in a message
 NODE_ID = re.compile(r"[a-z0-9-]{1,32}\Z")
 CLUSTER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
 _GROUP = re.compile(r"(?![0-9]{10,}\Z)\w[\w.@-]{0,63}\Z", re.ASCII)  # a name, or a number that fits a group id
-_PLAIN_TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES, "worker_group")
+_PLAIN_TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES, "worker_group", "socket_dir")
 _TOP_KEYS = (*_PLAIN_TOP_KEYS, "node", "wireguard", *TABLES)
 _NODE_KEYS = ("id", "peer", "bind", "api", "public_address", "role", "weight", "data_dir", "cert", "key")
 _PATH_KEYS = ("data_dir", "dir", "archive", "ca", "cert", "key")  # in whichever table
@@ -130,6 +130,7 @@ class ConfigReader:
         values["strategy"] = self.choice(data, "strategy", STRATEGIES)
         values |= self.shared_choices(data)
         values["worker_group"] = self.worker_group(data)
+        values["socket_dir"] = self.socket_dir(data)
         for name, kind in TABLES.items():
             values[name] = self.table(name, kind, data.get(name, {}))
         if "heartbeat_interval_ms" not in data.get("timing", {}):
@@ -210,6 +211,10 @@ class ConfigReader:
             return group
         remedy = 'Write the name or the number of one group in quotes, as in worker_group = "www-data".'
         raise self.refuse("worker_group", group, remedy)
+
+    def socket_dir(self, data: Mapping[str, object]) -> str:
+        """Return the directory that holds `run` and `run-workers`, or an empty string for that of the file."""
+        return self._with_home("socket_dir", self.text("socket_dir", data.get("socket_dir", ""), empty=True))
 
     def choice(self, data: Mapping[str, object], key: str, allowed: tuple[str, ...], where: str = "") -> str:
         """Return the value of a key that allows only a few words. The first one is the default."""
@@ -318,16 +323,17 @@ class ConfigReader:
             remedy = "Give at least one node a positive weight."
             raise self.fail("node.weight", "it is 0 for every node, so no session could start anywhere", remedy)
         apis = {node.api.path for node in nodes}
-        return tuple(self.with_worker_sockets(node, apis, values["worker_group"]) for node in nodes)
+        return tuple(self.with_worker_sockets(node, apis, values) for node in nodes)
 
-    def with_worker_sockets(self, node: NodeConfig, apis: set[Path | None], group: str) -> NodeConfig:
+    def with_worker_sockets(self, node: NodeConfig, apis: set[Path | None], values: dict[str, Any]) -> NodeConfig:
         """Return the node with the sockets that it opens besides its `api`. They never take the path of any `api`."""
-        local_socket = self.base_dir / "run" / f"{node.id}.sock"
+        sockets = self.base_dir / values["socket_dir"]
+        local_socket = sockets / "run" / f"{node.id}.sock"
         if node.api.path is None and local_socket not in apis:
             node = replace(node, local_socket=local_socket)
-        if not group or node.role == WITNESS:
+        if not values["worker_group"] or node.role == WITNESS:
             return node
-        group_socket = self.base_dir / "run-workers" / f"{node.id}.sock"
+        group_socket = sockets / "run-workers" / f"{node.id}.sock"
         if group_socket in apis:
             raise self.fail("worker_group", f"its socket {group_socket} is the api of a node", "Change that api.")
         return replace(node, group_socket=group_socket)
@@ -355,7 +361,7 @@ class ConfigReader:
             bind=self.parsed(f"{where}.bind", table["bind"], Address.parse, form) if "bind" in table else peer,
             api=self.parsed(
                 f"{where}.api",
-                table.get("api", f"unix:run/{node_id}.sock"),
+                table.get("api", f"unix:{Path(values['socket_dir'], 'run', node_id)}.sock"),
                 lambda text: ApiEndpoint.parse(text, self.base_dir),
                 '"unix:PATH" or "tcp:host:port"',
             ),

@@ -28,6 +28,8 @@ def file_places(config: ClusterConfig, node: NodeConfig) -> dict[str, Path]:
 def written_directories(config: ClusterConfig, node: NodeConfig) -> dict[str, Path]:
     """Return the directories into which the node writes, by their keys in cluster.conf."""
     places = {"data_dir": node.data_dir, "audit.dir": node.audit_dir, "audit.archive": config.archive_of(node.id)}
+    if config.socket_dir:
+        places["socket_dir"] = config.base_dir / config.socket_dir
     return places if node.api.path is None else places | {"api": node.api.path.parent}
 
 

@@ -20,8 +20,8 @@ from raftstore.service.boot import Boot
 from raftstore.service.resumer import Resumer
 from raftstore.service.signals import Signals
 from raftstore.status import GatewayStatus
-from raftstore.store.admin.health_port import HealthPort
 from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
+from raftstore.store.node.health_port import HealthPort, ports_of_service
 from raftstore.store.node.node import Node
 from raftstore.store.node.service_api import extend_status, has_stopped_on_full_disk, resume_arrivals_with
 from raftstore.store.storage.failures import is_disk_full
@@ -63,8 +63,8 @@ async def serve(
     collector. So call it once, in the main thread. With `drain` the sessions move away before the node stops.
 
     `beside` returns a context manager that stays entered while the node runs. `gateway` creates the gateway that serves
-    the node's clients, and `devices` are the network devices that it needs. If `health_port` is set, it serves `/livez`
-    and `/readyz` over plain HTTP.
+    the node's clients, and `devices` are the network devices that it needs. If `health_port` is set, it serves the
+    health checks over plain HTTP.
     """
     stop = asyncio.Event()
     signals = Signals(stop)
@@ -72,7 +72,7 @@ async def serve(
     raise_descriptor_limit()
     boot = Boot(node_id, stop, lambda status: _notify(f"STATUS={status}"))
     watchdog = asyncio.create_task(_feed_watchdog())
-    probes = HealthPort(config, node_id, health_port)
+    probes = HealthPort(node_id, ports_of_service(config, node_id, health_port))
     own = config.node(node_id)
     try:
         await probes.open()  # first, so that a port conflict aborts the start before anything is changed

@@ -1,11 +1,16 @@
 """`worker_group`, and the paths of the sockets for workers."""
 
+import os
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
+from raftstore import Binding, Node, WorkerHost
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
+from raftstore.install import places
+from raftstore.testing.files import loopback_nodes, write_config
 from tests.config.scenes import config, problem_of, three_nodes
 from tests.support.fake_cluster import cli
 
@@ -27,6 +32,43 @@ def nodes(*tables):
 )
 def test_each_node_names_its_socket_for_workers(group, table, path):
     assert config(worker_group=group, node=nodes(table, {})).nodes[0].worker_socket == Path("/etc/raftstore", path)
+
+
+@pytest.mark.parametrize(
+    ("group", "table", "path"),
+    [
+        ("", {}, "/run/vpn/run/vpn-1.sock"),
+        ("", {"api": "tcp:h:9"}, "/run/vpn/run/vpn-1.sock"),
+        ("app", {"api": "tcp:h:9"}, "/run/vpn/run-workers/vpn-1.sock"),
+        ("", {"api": "unix:api.sock"}, "/etc/raftstore/api.sock"),
+    ],
+)
+def test_socket_dir_moves_the_sockets_that_the_file_does_not_name(group, table, path):
+    made = config(socket_dir="/run/vpn", worker_group=group, node=nodes(table, {}))
+    assert made.nodes[0].worker_socket == Path(path)
+
+
+def test_socket_dir_is_a_path_of_each_node_that_install_checks():
+    assert "socket_dir" in problem_of(three_nodes() | {"socket_dir": 7})
+    with pytest.raises(ConfigError, match="each node has its own"):
+        config().check_settings({"socket_dir": "/run/vpn"})
+    made = config(socket_dir="/usr/lib", node=nodes({"api": "tcp:h:9"}))
+    assert places.paths_of(made, made.nodes[0])["socket_dir"] == Path("/usr/lib")
+
+
+async def test_workers_get_their_socket_below_a_socket_dir_that_did_not_exist(tmp_path):
+    (tmp_path / "read-only").mkdir()
+    keys = {"socket_dir": str(tmp_path / "new/sockets"), "worker_group": str(os.getegid())}
+    made = write_config(tmp_path / "read-only/cluster.conf", loopback_nodes(["vpn-1"]), **keys)
+    async with AsyncExitStack() as stack:
+        node = Node(made, "vpn-1", insecure=True, api=True)
+        stack.push_async_callback(node.stop)
+        await node.start(wait_ms=None)
+        await node.bootstrap()
+        await node.wait_ready(30_000)
+        host = await stack.enter_async_context(WorkerHost(tmp_path / "new/sockets/run-workers/vpn-1.sock"))
+        assert await host.login("alice", binding=Binding("t", "udp", "198.51.100.7:1"))
+    assert not list((tmp_path / "read-only").glob("run*"))
 
 
 def test_a_socket_for_workers_never_takes_the_path_of_an_api():

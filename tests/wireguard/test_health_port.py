@@ -11,8 +11,8 @@ from jepsen_like.tunnel.user import ARRIVES_S
 from raftstore.doctor import Verdict
 from raftstore.doctor.gateway import check_health_port
 from raftstore.errors import TransportError
-from raftstore.store.admin import health_port
-from raftstore.store.admin.health_port import PROBE_BYTES_MAX, PROBES_AT_ONCE_MAX, HealthPort
+from raftstore.store.node import health_port
+from raftstore.store.node.health_port import PROBE_BYTES_MAX, PROBES_AT_ONCE_MAX, HealthPort, ports_of_service
 from raftstore.testing.files import loopback_nodes, write_config
 from raftstore.testing.namespace import Namespace
 from tests.wireguard.rig import Loop
@@ -32,7 +32,7 @@ class Machine(Loop):
         nodes["witness"]["role"] = "witness"
         wireguard = {"address": "192.0.2.1", "clients": ["10.8.0.0/24"], "health_port": port}
         config = write_config(self._directory / "cluster.conf", nodes, wireguard=wireguard)
-        made = HealthPort(config, node_id, own_port)
+        made = HealthPort(node_id, ports_of_service(config, node_id, own_port))
         self._stack.callback(lambda: self.run(made.close()))
         self.run(made.open())
         return made

@@ -9,7 +9,6 @@
     answers.py        turns outcomes and errors into responses, whose types are in `bodies.py`
     openapi.py        generates the OpenAPI document from the routes, with schemas from `components.py`
     metrics.py        the Prometheus metrics
-    health_port.py    `/livez` and `/readyz` over plain HTTP, on a separate port
 
 The routes and their handlers are in `sessions.py`, `nodes.py`, `cluster.py`, `audit_stream.py` and `audit_files.py`.
 

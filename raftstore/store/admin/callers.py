@@ -37,7 +37,7 @@ COMMANDS_MAX = 8  # concurrent commands of operators when no slot is free; furth
 CONFIGURED_LIMIT = "limits.api_connections_max"
 DESCRIPTOR_LIMIT = "the node's limit on open files (ulimit -n, or LimitNOFILE)"
 
-_HEALTH_CHECK = re.compile(rb"(GET|HEAD) /(livez|readyz|metrics|v1/status)[ ?]")
+_HEALTH_CHECK = re.compile(rb"(GET|HEAD) /(livez|readyz|settledz|metrics|v1/status)[ ?]")
 _COMMAND = re.compile(rb"(GET|POST) /v1/(node/(un)?drain|leader/transfer|failover|snapshot|bootstrap|map|table)[ ?]")
 
 

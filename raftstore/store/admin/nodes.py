@@ -155,6 +155,22 @@ class HealthHandlers(Handlers):
         return _health(self._node.ready(), verbose)
 
     @route(
+        "getSettled",
+        "GET",
+        "/settledz",
+        READ,
+        _HEALTHY,
+        description="This check is for the readiness probe of an orchestrator. Until it has passed once, it needs "
+        "`/readyz`, the node's seat, and a link to each voter that runs. Afterwards it equals `/readyz`. A witness "
+        "needs only a majority and a current log instead of `/readyz`.",
+        takes=_VERBOSE,
+        errors=(_UNHEALTHY,),
+    )
+    async def settledz(self, request: web.Request, verbose: bool) -> web.Response:
+        """Check whether the next node may be stopped."""
+        return _health(self._node.settled(), verbose)
+
+    @route(
         "getMetrics",
         "GET",
         "/metrics",

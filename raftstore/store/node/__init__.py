@@ -2,7 +2,8 @@
 
 An application calls `Node` in `node.py`, or `BlockingNode` in `blocking.py` if it uses threads instead of an event
 loop. `runtime.py` starts and stops the parts below, and `environment.py` creates what the simulator replaces. Gateways
-use `gateway_api.py`, and `raftstore run` uses `service_api.py`.
+use `gateway_api.py`, and `raftstore run` uses `service_api.py`. `status.py` and `settling.py` have the health checks,
+and `health_port.py` serves them.
 
 Each part imports only those below it, even for its annotations:
 

@@ -70,8 +70,11 @@ class BlockingNode:
         insecure: bool = False,
         api: bool = False,
         wait_for_address: bool = False,
+        health_port: int = 0,
     ) -> None:
-        self._node = Node(config, node_id, insecure=insecure, api=api, wait_for_address=wait_for_address)
+        self._node = Node(
+            config, node_id, insecure=insecure, api=api, wait_for_address=wait_for_address, health_port=health_port
+        )
         self._calls = LoopThread(f"raftstore-{node_id}-calls")
         self._callbacks = CallbackThreads(f"raftstore-{node_id}-callbacks")
         self._node._runtime.dispatcher.threads = self._callbacks
@@ -192,6 +195,7 @@ class BlockingNode:
     explain = _same(Node.explain)
     outcome = _same(Node.outcome)
     ready = _same(Node.ready)
+    settled = _same(Node.settled)
     alive = _same(Node.alive)
     audit_end = _same(Node.audit_end)
     successors = _same(Node.successors)

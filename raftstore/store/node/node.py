@@ -31,6 +31,7 @@ from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.store.node import cluster_changes, status
 from raftstore.store.node.disk.backup import Backup
 from raftstore.store.node.environment import PRODUCTION, Environment
+from raftstore.store.node.health_port import HealthPort
 from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.intake.bridge import INBOX_MAX, Bridge
 from raftstore.store.node.intake.session_lists import get_session, peek_session
@@ -51,6 +52,7 @@ from raftstore.store.node.serving.dispatch import (
     TableCallback,
 )
 from raftstore.store.node.serving.serving_node import ServingNode
+from raftstore.store.node.settling import Settling
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.gateway_reports import check_names
 from raftstore.store.table_limits import operation_for
@@ -98,9 +100,13 @@ class Node(Caller):
 
     With `wait_for_address`, the node starts even if its machine does not have the node's address yet, for example after
     a power failure. It logs this, and starts listening as soon as the address appears.
+
+    With `health_port`, the node answers `/livez`, `/readyz` and `/settledz` over plain HTTP on that port, on all
+    addresses, from the beginning of `start` until it has stopped.
     """
 
     _runtime: Runtime
+    _settling: Settling
 
     def __init__(
         self,
@@ -111,6 +117,7 @@ class Node(Caller):
         own_thread: bool = True,
         api: bool = False,
         wait_for_address: bool = False,
+        health_port: int = 0,
         clock: Clock | None = None,
         environment: Environment = PRODUCTION,
         surroundings: Environment | None = None,  # deprecated
@@ -120,6 +127,8 @@ class Node(Caller):
             advice = "read the file with ClusterConfig.load(path)"
             raise InvalidArgument("config", f"must be a ClusterConfig, not {type(config).__name__}; {advice}")
         config.node(node_id)  # This raises ConfigError if cluster.conf has no such node.
+        if type(health_port) is not int or not 0 <= health_port <= 65_535:
+            raise InvalidArgument("health_port", f"must be an int from 1 to 65535, or 0 for none, not {health_port!r}")
         compat.log_deprecated_keys(config)
         environment = compat.environment_of(environment, surroundings)
         if wait_for_address:
@@ -130,6 +139,7 @@ class Node(Caller):
         self._server_class = _import_server() if api else None
         self._wait_for_address = wait_for_address
         self._server: AdminServer | None = None
+        self._health_port = HealthPort(node_id, {health_port: "health_port"}) if health_port else None
         self._group_problem: str | None = None
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
         self._requests = self._runtime.requests
@@ -164,7 +174,12 @@ class Node(Caller):
             self._bridge = Bridge(loop, thread, runtime.end_of_inputs)
             runtime.answers_ready = self._bridge.send_answers
             runtime.dispatcher.loop = caller_loop
+            self._settling = Settling(runtime)
+            if self._health_port is not None:
+                await self._bridge.run(self._health_port.open())
             await self._bridge.run(runtime.open(until_ns))
+            if self._health_port is not None:
+                self._health_port.node = self
             if self._server_class is not None:
                 await self._bridge.run(self._serve_api(self._server_class))
             if wait_ms is not None:
@@ -185,6 +200,8 @@ class Node(Caller):
         if runtime.dispatcher.loop is not None and not self._bridge.has_ended:
             with suppress(Unavailable):  # The node's loop has already ended, for example in another stop.
                 await self._bridge.run(runtime.stop(drain=drain, may_say_goodbye=runtime.gateway.may_say_goodbye))
+                if self._health_port is not None:
+                    await self._bridge.run(self._health_port.close())
             await self._bridge.close()
         await LOG_QUEUE.close(runtime)
 
@@ -490,6 +507,14 @@ class Node(Caller):
         """Check whether this node can serve now. Returns a (name, passed, detail) tuple for each check."""
         why_not_serving = self._runtime.gateway.why_not_serving()
         return self._call(lambda runtime: status.ready(runtime, why_not_serving))
+
+    def settled(self) -> list[tuple[str, bool, str]]:
+        """Check whether the next node may be stopped, as in a rolling update. Returns the same format as `ready`.
+
+        Until that has passed once, it also needs this node's seat, and a link to each voter that runs.
+        """
+        why_not_serving = self._runtime.gateway.why_not_serving()
+        return self._call(lambda _: self._settling.checks(why_not_serving))
 
     def alive(self) -> list[tuple[str, bool, str]]:
         """Check whether this process is alive, regardless of the cluster. Returns the same format as `ready`."""

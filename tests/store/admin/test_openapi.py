@@ -34,7 +34,8 @@ OPERATION_IDS = """
     attachSession bootstrapCluster changeMap changeMapping changeTable connectWorker createSession detachSession
     drainNode explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping
     getMetrics getOpenApi
-    getOutcome getReadiness getSession getSnapshot getStatus isolateNode listAuditFiles listSessions migrateSession
+    getOutcome getReadiness getSession getSettled getSnapshot getStatus
+    isolateNode listAuditFiles listSessions migrateSession
     newSession ownsSession readAuditFile readTable reattachSession renewSession resumeSession setSessionValue
     streamAudit terminateSession transferLeadership undrainNode
 """.split()  # noqa: SIM905
@@ -221,9 +222,10 @@ def statuses_at(api, node, socket, requests):
 
 def test_the_responses_before_the_bootstrap_and_the_audit_stream_are_described(api, tmp_path):
     node = Node(config_in(tmp_path), "vpn-1", insecure=True, api=True)
-    before = [("GET", "/v1/map"), ("GET", "/v1/status"), ("GET", "/readyz"), ("POST", "/v1/sessions")]
+    before = [("GET", "/v1/map"), ("GET", "/v1/status"), ("GET", "/readyz"), ("GET", "/settledz")]
+    before += [("POST", "/v1/sessions")]
     after = [("POST", "/v1/bootstrap"), ("GET", "/v1/audit")]
-    assert statuses_at(api, node, tmp_path / "api.sock", before + after) == [200, 200, 503, 503, 200, 200]
+    assert statuses_at(api, node, tmp_path / "api.sock", before + after) == [200, 200, 503, 503, 503, 200, 200]
 
 
 def test_the_responses_of_a_sticky_node_are_described(api, tmp_path):

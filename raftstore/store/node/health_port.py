@@ -1,4 +1,4 @@
-"""Serves `GET /livez` and `GET /readyz` over plain HTTP, for load balancers and probes that have no certificate.
+"""Serves the health checks over plain HTTP, for load balancers and probes that have no certificate.
 
 Anyone who can reach the port can query it, so the response only says whether the check passes, and each connection gets
 a single request. The `Listener` treats all of them as unauthenticated, and limits their number and rate.
@@ -10,15 +10,14 @@ import asyncio
 import logging
 import re
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import cast
+from typing import Protocol, cast
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError
 from raftstore.members import WITNESS
-from raftstore.store.node.node import Node
 from raftstore.store.transport.counters import Notices
 from raftstore.store.transport.interfaces import Accepted, AcceptLimits, Endpoint
 from raftstore.store.transport.listener import Listener
@@ -29,24 +28,42 @@ PROBE_TIMEOUT_S = 3.0  # A connection to `health_port` is closed after this time
 BODIES = {HTTPStatus.OK: "ok\n", HTTPStatus.SERVICE_UNAVAILABLE: "not ok\n"}
 
 _LIVEZ = b"/livez"
-_REQUEST = re.compile(rb"(?:GET|HEAD) (/livez|/readyz)(\?\S*)? HTTP/1\.[01]\r?\n")
+_REQUEST = re.compile(rb"(?:GET|HEAD) (/livez|/readyz|/settledz)(\?\S*)? HTTP/1\.[01]\r?\n")
 _END_OF_HEAD = re.compile(rb"\n\r?\n")
 
 log = logging.getLogger("raftstore.admin")
 
 
-class HealthPort:
-    """Listens on all addresses, on `own_port` and, unless the node is a witness, on `wireguard.health_port`.
+class Checked(Protocol):
+    """What the port asks of a `Node`."""
 
-    Port 0 disables a listener. Until `node` is set, the process is alive but not ready, because restarting a node that
-    is waiting at boot would not help.
+    def alive(self) -> list[tuple[str, bool, str]]:
+        """Return the checks of `/livez`."""
+
+    def ready(self) -> list[tuple[str, bool, str]]:
+        """Return the checks of `/readyz`."""
+
+    def settled(self) -> list[tuple[str, bool, str]]:
+        """Return the checks of `/settledz`."""
+
+
+def ports_of_service(config: ClusterConfig, node_id: str, own_port: int) -> dict[int, str]:
+    """Return the ports of `raftstore run`: `own_port` and, unless the node is a witness, `wireguard.health_port`."""
+    ports = {own_port: "--health-port"}
+    if config.wireguard is not None and config.node(node_id).role != WITNESS:
+        ports[config.wireguard.health_port] = "wireguard.health_port"
+    return ports
+
+
+class HealthPort:
+    """Listens on all addresses. `ports` has the name of each port's setting, for messages. Port 0 is skipped.
+
+    Until `node` is set, the process is alive but not ready, because restarting a node that is waiting at boot would not
+    help.
     """
 
-    def __init__(self, config: ClusterConfig, node_id: str, own_port: int = 0) -> None:
-        self.node: Node | None = None
-        settings = {own_port: "--health-port"}
-        if config.wireguard is not None and config.node(node_id).role != WITNESS:
-            settings[config.wireguard.health_port] = "wireguard.health_port"
+    def __init__(self, node_id: str, ports: Mapping[int, str]) -> None:
+        self.node: Checked | None = None
         self._listeners = [
             Listener(
                 f"the health port of {node_id}",
@@ -59,7 +76,7 @@ class HealthPort:
                 notices=Notices(log),
                 stranger_notices=Notices(log),
             )
-            for port, setting in settings.items()
+            for port, setting in ports.items()
             if port
         ]
 
@@ -77,10 +94,16 @@ class HealthPort:
         if self.node is None:
             return path == _LIVEZ
         try:
-            checks = self.node.alive() if path == _LIVEZ else self.node.ready()
+            checks = _checks(self.node, path)
         except RaftstoreError:  # The node has stopped.
             return False
         return all(is_good for _, is_good, _ in checks)
+
+
+def _checks(node: Checked, path: bytes) -> list[tuple[str, bool, str]]:
+    if path == _LIVEZ:
+        return node.alive()
+    return node.ready() if path == b"/readyz" else node.settled()
 
 
 class _HealthConnection(Accepted):
@@ -109,7 +132,7 @@ class _HealthConnection(Accepted):
         return HTTPStatus.OK if self._passes(request[1]) else HTTPStatus.SERVICE_UNAVAILABLE
 
     def _answer(self, status: HTTPStatus) -> None:
-        body = BODIES.get(status, "this port answers only GET /livez and GET /readyz\n")
+        body = BODIES.get(status, "this port answers only GET /livez, GET /readyz and GET /settledz\n")
         fields = f"Content-Type: text/plain\r\nContent-Length: {len(body)}\r\nConnection: close"
         if self._head.startswith(b"HEAD "):
             body = ""
