@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import re
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -146,9 +147,10 @@ class _Part:
 def _part_for(place: Place, mode: int) -> Iterator[_Part]:
     name = os.fsencode(Path(place.name).name)[:_NAME_BYTES_IN_PART_MAX].decode(errors="ignore")
     prefix = f".{name}.part"
+    part_name = re.compile(re.escape(prefix) + "(-[0-9a-f]{8})?")  # The directory may be full of the user's own files.
     with _naming(place.path):
         for left in _names_beside(place):
-            if left.startswith(prefix) and not _is_being_written(place.sibling(left)):
+            if part_name.fullmatch(left) and not _is_being_written(place.sibling(left)):
                 _remove(place.sibling(left))
     aside = place.sibling(f"{prefix}-{os.urandom(4).hex()}")  # unique, so that concurrent calls cannot collide
     try:

@@ -33,6 +33,14 @@ def test_leftovers_of_an_interrupted_write_to_the_same_file_are_removed(tmp_path
     assert set(os.listdir(tmp_path)) == {"[a].key", ".a.key.part-01234567"}
 
 
+@pytest.mark.parametrize("name", [".backup.partial", ".backup.parts.txt", ".backup.part-1", ".backup.part-01234567.gz"])
+def test_a_file_whose_name_only_resembles_a_part_stays(tmp_path, name):
+    (tmp_path / name).write_bytes(b"of the user")
+    with private_file(tmp_path / "backup") as file:
+        file.write(b"new")
+    assert contents(tmp_path) == {name: b"of the user", "backup": b"new"}
+
+
 def test_a_failed_call_leaves_the_old_file_and_nothing_else(tmp_path, monkeypatch):
     def fail(descriptor):
         raise OSError("the disk is broken")
