@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator
 
 from raftstore.cli.output import print_progress
@@ -17,7 +18,12 @@ def warn_if_stale(status: Status, what: str) -> None:
 
 
 def explain_placeholders(sessions: Iterable[Session]) -> None:
-    """Explain each id and binding among these sessions that has a special meaning to gateways, once."""
+    """Explain each id and binding among these sessions that has a special meaning to gateways, once.
+
+    Only a terminal gets this. Nothing is wrong, and cron would mail it after each run.
+    """
+    if not sys.stdout.isatty():
+        return
     for note in dict.fromkeys(note for session in sessions for note in _notes_on(session)):
         print_progress(note)
 

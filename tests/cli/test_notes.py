@@ -1,7 +1,10 @@
 """Commands say on stderr that rows may be stale, and what the gateways' placeholders mean. Stdout stays the same."""
 
+import sys
+
 import pytest
 
+from raftstore.cli.main import main
 from raftstore.protocol.gateway_names import ADDRESS, ASLEEP, DIALLED, NOWHERE, UNANSWERED
 from raftstore.types import Binding, Session, SessionState
 
@@ -11,6 +14,16 @@ SEEN = Binding("gateway", "udp", "203.0.113.9:4500")
 def put(cluster, name, binding):
     for node in cluster.nodes.values():
         node.sessions[name] = Session(name, SessionState.ATTACHED, "vpn-1", 1, 1, binding, 0, 0)
+
+
+@pytest.fixture
+def at_terminal(cluster, capsys, monkeypatch):
+    def run(*words):
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+        main([*words, "--config", str(cluster.path)], standalone_mode=False)
+        return capsys.readouterr()
+
+    return run
 
 
 def lose_majority(cluster):
@@ -49,17 +62,26 @@ def test_the_absence_of_a_session_may_be_stale_too(cluster, command):
         ("bob", SEEN._replace(proto=UNANSWERED), '"udp-unanswered" means'),
     ],
 )
-def test_a_table_explains_its_placeholders(cluster, name, binding, note):
+def test_a_table_explains_its_placeholders(cluster, at_terminal, name, binding, note):
     put(cluster, "alice", SEEN)
     put(cluster, name, binding)
     for command in (["session", "list"], ["session", "get", name]):
-        result = cluster.run(*command)
-        [line] = result.stderr.splitlines()
-        assert line.startswith(note) and note not in result.stdout
-        assert cluster.run(*command, "-o", "json").stderr == ""
+        result = at_terminal(*command)
+        [line] = result.err.splitlines()
+        assert line.startswith(note) and note not in result.out
+        assert at_terminal(*command, "-o", "json").err == ""
 
 
-def test_a_placeholder_is_explained_once(cluster):
+@pytest.mark.parametrize("command", ["session list", "session get bob"])
+def test_a_script_gets_no_note_from_a_healthy_cluster(cluster, command):
+    """cron would mail it after each run."""
+    put(cluster, ADDRESS, NOWHERE)
+    put(cluster, "bob", NOWHERE)
+    result = cluster.run(*command.split())
+    assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_a_placeholder_is_explained_once(cluster, at_terminal):
     put(cluster, "alice", NOWHERE)
     put(cluster, "bob", NOWHERE)
-    assert cluster.run("session", "list").stderr.count("\n") == 1
+    assert at_terminal("session", "list").err.count("\n") == 1
