@@ -26,7 +26,9 @@ Cells = dict[str, list[str]]  # the cells of each column, by heading
 Widths = dict[str, int]  # the width of each column, by heading
 
 
-class _Console(Console):
+class CommandConsole(Console):
+    """A console whose command ends like any other if its reader leaves."""
+
     def on_broken_pipe(self) -> None:
         """Leave the exit status to `exits.py`. rich would exit with 1."""
         raise BrokenPipeError
@@ -35,8 +37,8 @@ class _Console(Console):
 def console() -> Console:
     """A console on the current stdout. It uses color and limits the width only if stdout is a terminal."""
     if sys.stdout.isatty():
-        return _Console(highlight=False)
-    return _Console(highlight=False, width=PIPED_WIDTH, color_system=None)
+        return CommandConsole(highlight=False)
+    return CommandConsole(highlight=False, width=PIPED_WIDTH, color_system=None)
 
 
 def show(output: str, data: object, *parts: str | Table | Group) -> None:

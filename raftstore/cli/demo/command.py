@@ -16,6 +16,7 @@ from rich.table import Table
 from raftstore.cli.demo.scenes import LEASE_TTL_MS, Demo, Promise, SharedDemo, StickyDemo, TerminateDemo
 from raftstore.cli.demo.wireguard import WireguardDemo
 from raftstore.cli.exits import Failure
+from raftstore.cli.output import CommandConsole
 from raftstore.cli.target import strategy_option
 from raftstore.errors import RaftstoreError
 from raftstore.system.platform import require_node_platform
@@ -63,7 +64,7 @@ def demo(strategy: str, policy: str, wireguard: bool) -> None:
         if why := why_no_tunnel():
             raise Failure(f"this demo cannot run here: {why}.")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    console = Console(width=SCENE_WIDTH, highlight=False)
+    console = CommandConsole(width=SCENE_WIDTH, highlight=False)
     started = time.monotonic()
     try:
         promises = asyncio.run(_run(console, strategy, policy, wireguard))
