@@ -29,6 +29,7 @@ from raftstore.manage.wireguard.moves import move_wireguard_address
 from raftstore.members import WITNESS
 from raftstore.page.file_names import file_name
 from raftstore.system.programs import CommandError
+from raftstore.system.shell import shell_command
 from raftstore.system.time_options import ComingTime
 from raftstore.wireguard.clients.client_file import qr_modules
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, Host, check_name
@@ -103,7 +104,7 @@ class Changes:
             await self._check_answer_can_arrive(order)
             result = await _ACTIONS[order.action](cluster, order, notes.append)
         except (RaftstoreError, OSError) as problem:
-            return self._explain(problem)
+            return _with_repair(order, self._explain(problem))
         finally:
             self._running.remove(subject)
         if result.expires_ms:
@@ -121,6 +122,15 @@ class Changes:
                 f"you are logged in through {order.name}, so its new key could not reach you. Use draft-key, and then "
                 "commit-key. Nothing was changed."
             )
+
+
+def _with_repair(order: Order, failure: Result) -> Result:
+    """Say how to get a working key if `replace-key` may have taken effect, because its only copy is gone."""
+    if order.action != "replace-key" or failure.outcome != "unknown":
+        return failure
+    repair = shell_command("raftstore wireguard set", order.name, options="--new-key")
+    loss = f"If the key of {order.name} was replaced, the new one is lost. Replace it again, or run: {repair}"
+    return failure._replace(message=f"{failure.message} {loss}")
 
 
 async def _at_a_gateway(cluster: Cluster) -> Cluster:

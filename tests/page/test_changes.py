@@ -139,6 +139,17 @@ def test_without_a_majority_nothing_is_changed(gateways, managed):
     assert "NO_QUORUM" in result["message"] and "Nothing was changed" in result["message"]
 
 
+def test_a_new_key_that_may_be_lost_names_its_repair(gateways, managed, monkeypatch):
+    async def lose(*_):
+        raise OutcomeUnknown(OpId("vpn-1", 1, 1), Reason.NO_QUORUM)
+
+    change(managed, "add")
+    monkeypatch.setattr(gateways.nodes["vpn-1"], "change_table", lose)
+    result = change(managed, "replace-key")
+    assert (result["outcome"], result["configuration"]) == ("unknown", None)
+    assert result["message"].endswith("Replace it again, or run: raftstore wireguard set alice --new-key")
+
+
 def test_a_private_key_is_sent_once_and_neither_cached_nor_logged(managed, caplog):
     caplog.set_level(logging.DEBUG)
     _, text, headers = post(managed, ADD)
