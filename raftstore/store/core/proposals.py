@@ -34,6 +34,7 @@ from raftstore.members import ClusterMap
 from raftstore.protocol import ops
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.batches import pack_op
+from raftstore.system.wording import is_a_witness
 from raftstore.types import OpId, Reason
 
 if TYPE_CHECKING:
@@ -535,7 +536,7 @@ def why_refused(core: Core) -> Unavailable | None:
     if core.stopped is not None or not core.raft.has_quorum:
         return _out_of_service(core)
     if core.is_witness:
-        detail = f"{node_id} is a witness, which votes and owns no sessions, so ask another node"
+        detail = f"{is_a_witness(node_id)} and owns no sessions, so ask another node"
         return Unavailable(Reason.LEASE_LOST, detail)
     if not core.lease.is_held and core.lease.why_withheld is not None:
         return Unavailable(Reason.LEASE_LOST, f"{node_id}: {core.lease.why_withheld}")

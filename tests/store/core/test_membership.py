@@ -123,6 +123,15 @@ def with_witness(config: ClusterConfig) -> ClusterConfig:
     return replace(config, nodes=tuple(nodes))
 
 
+def test_the_refusal_of_a_witness_does_not_repeat_its_name() -> None:
+    config = with_witness(make_config(3))
+    world = World(7, config=replace(config, nodes=(*config.nodes[:2], replace(config.nodes[2], id="witness"))))
+    world.start_all()
+    core = world.nodes["witness"].cor
+    assert world.run_until(lambda: core.raft.has_quorum and core.is_witness)
+    assert "witness only votes and owns no sessions, so ask another node" in str(core.why_refused())
+
+
 def test_a_witness_hands_the_leadership_to_a_node_that_has_caught_up() -> None:
     """Another node responds too, but is busy loading a snapshot. A transfer to it would stall the cluster."""
     world = World(7, config=with_witness(make_config(3)))
