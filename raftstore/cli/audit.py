@@ -100,8 +100,11 @@ def tail(
             if follow:
                 raise Failure(f"{status['node']} stopped answering. {resume}")
             if start < status["event_seq"]:
-                problem = f"the output is incomplete, because {status['node']} stopped sending before event"
-                problem += f" {status['event_seq']}. {resume}"
+                problem = (
+                    f"the output is incomplete, because {status['node']} stopped sending before event "
+                    f"{status['event_seq']}. A healthy node does that too if a pager or another reader pauses for "
+                    f"long. {resume}"
+                )
                 raise Failure(problem, body={"outcome": "error", "problem": problem})
 
     try:

@@ -243,7 +243,7 @@ COMMANDS = {
     "audit tail": [
         *READ_ONLY,
         (at_answer(SIGINT), 1, "Aborted", nothing_changed),
-        (lost_answer, 1, "incomplete", can_be_resumed),
+        (lost_answer, 1, "if a pager", can_be_resumed),
         (node_stops, 1, "incomplete", can_be_resumed),
         (old_node_stops, 1, "incomplete", can_be_resumed),
     ],
