@@ -27,7 +27,8 @@ def check_conntrack(config: ClusterConfig, own: Sequence[NodeConfig]) -> Iterato
     remedy = f"To raise the limit, {conntrack.how_to_raise(usage.limit)}."
     if owner is not None:
         is_floating = settings is not None and settings.mode == FLOATING
-        remedy += f" To move the clients, {conntrack.how_to_move(owner.id, is_floating=is_floating)}."
+        move = conntrack.how_to_move(owner.id, is_floating=is_floating)
+        remedy += f" To move the clients, if `raftstore status` shows that another gateway is healthy, {move}."
     is_full = usage.share >= conntrack.FULL_SHARE
     verdict = Verdict.PROBLEM if is_full else Verdict.WARNING
     yield Check(NAME, verdict, conntrack.about_table(usage.limit, is_full=is_full), remedy)

@@ -21,9 +21,8 @@ FULL_FOR_S = 30.0  # A conntrack table counts as full for this long after it las
 class ConntrackWatch:
     """Use it from the event loop. `is_needed` returns whether connections are tracked on this machine."""
 
-    def __init__(self, node_id: str, is_needed: Callable[[], bool], *, is_floating: bool) -> None:
+    def __init__(self, is_needed: Callable[[], bool]) -> None:
         self._is_needed = is_needed
-        self._how_to_move = conntrack.how_to_move(node_id, is_floating=is_floating)
         self._full_until_s = 0.0
         self._is_nearly_full = False
         self._limit = 0
@@ -47,8 +46,8 @@ class ConntrackWatch:
         return self.is_full
 
     def warnings(self) -> list[str]:
-        """Warn of a table that is full, or nearly."""
+        """Warn of a table that is full, or nearly. `status` advises a move, because it knows who could take over."""
         if not self.is_full and not self._is_nearly_full:
             return []
         problem = conntrack.about_table(self._limit, is_full=self.is_full)
-        return [f"{problem}; {conntrack.how_to_raise(self._limit)}; to move the clients, {self._how_to_move}"]
+        return [f"{problem}; {conntrack.how_to_raise(self._limit)}"]

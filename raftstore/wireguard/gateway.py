@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftstore.config import WireguardTable
-from raftstore.config.tables import FLOATING
 from raftstore.errors import Unavailable
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
@@ -119,7 +118,7 @@ class WireguardGateway(Gateway, DataPath):
         self._answers = AnswerWatch(self._counters.initiations)
         self._sweeps = 0  # the peer watch's sweep count when the counters were last compared
         self._egress = EgressCheck(settings, lambda: self.clients, self._engine.sessions.get)
-        self._conntrack = ConntrackWatch(node.node_id, self._needs_conntrack, is_floating=settings.mode == FLOATING)
+        self._conntrack = ConntrackWatch(self._needs_conntrack)
         self._health_address = HealthAddress(settings.health_address, self._conntrack.is_full_now)
         self._membership = MembershipWatch(self._engine.store)
         self._own_addresses = ""  # for the report

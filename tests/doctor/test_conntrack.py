@@ -34,7 +34,7 @@ def test_the_table_is_reported_if_a_rule_depends_on_it(host, config, entries, ru
     assert [check["verdict"] for check in found] == verdicts
     for check in found:
         assert "sysctl -w net.netfilter.nf_conntrack_max=2000" in check["remedy"]
-        assert "To move the clients" in check["remedy"]
+        assert "To move the clients, if `raftstore status` shows that another" in check["remedy"]
 
 
 def test_a_full_table_is_blamed_for_unreachable_ports(host, tmp_path):

@@ -15,7 +15,7 @@ from raftstore.wireguard.probe.notice import read_notice
 def read(tmp_path, monkeypatch):
     """A function that returns whether the table counts as full, and the warnings, after one reading."""
     monkeypatch.setattr(conntrack, "SYSCTLS", tmp_path)
-    watch = ConntrackWatch("vpn-1", lambda: True, is_floating=False)
+    watch = ConntrackWatch(lambda: True)
 
     def read(entries, limit=100, at_s=0.0):
         monkeypatch.setattr(conntrack_watch, "time", SimpleNamespace(monotonic=lambda: at_s))
@@ -34,9 +34,16 @@ def test_a_missing_or_unlimited_or_roomy_table_is_no_cause_for_a_warning(read, e
 
 def test_the_warning_does_not_flap_near_its_threshold(read):
     is_full, [warning] = read(80)
-    assert not is_full and "nf_conntrack_max=200" in warning and "raftstore drain --node vpn-1" in warning
+    assert not is_full and "nf_conntrack_max=200" in warning
     assert [read(entries) for entries in (79, 94, 70)] == [(False, [warning])] * 3
     assert [read(entries) for entries in (69, 79)] == [(False, [])] * 2
+
+
+@pytest.mark.parametrize("entries", [80, 100])
+def test_the_warning_advises_only_a_higher_limit(read, entries):
+    """This may be the last gateway, or a standby. Only `status` knows whether a move or a stop would help."""
+    _, [warning] = read(entries)
+    assert warning.endswith(conntrack.how_to_raise(100))
 
 
 def test_a_table_counts_as_full_for_a_while_after_the_limit_is_raised(read):
