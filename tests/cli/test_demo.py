@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import subprocess
-import sys
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -23,7 +20,6 @@ from raftstore.errors import Unavailable
 from raftstore.system.programs import CommandError
 from raftstore.testing import devices
 from raftstore.types import Reason
-from tests.support.fake_cluster import WAIT_S
 
 PATIENCE_S = 120.0
 NODES = ("vpn-1", "vpn-2", "vpn-3")
@@ -92,15 +88,6 @@ def test_exit_status(monkeypatch: pytest.MonkeyPatch, kept: bool, status: int) -
     result = CliRunner().invoke(main, ["demo", "--strategy", "sticky"])
     assert result.exit_code == status
     assert ("NO" in result.output) is not kept
-
-
-def test_a_reader_that_has_left_ends_the_demo_quietly() -> None:
-    reading, writing = os.pipe()
-    os.close(reading)
-    with open(writing, "wb") as pipe:
-        words = [sys.executable, "-m", "raftstore", "demo"]
-        ended = subprocess.run(words, stdout=pipe, stderr=subprocess.PIPE, check=False, timeout=WAIT_S)
-    assert (ended.returncode, ended.stderr) == (141, b"")
 
 
 async def test_failed_scene() -> None:

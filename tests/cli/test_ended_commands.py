@@ -257,6 +257,7 @@ COMMANDS = {
     "status": READ_ONLY,
     "status --watch": [QUIET_END],
     "example alerts.yml": READ_ONLY,
+    "demo": [QUIET_END],
     "openapi": [QUIET_END],
     "--help": [QUIET_END],
     "session get nobody -o json": [(closed_pipe, 4, "SESSION_NOT_FOUND", nothing_changed)],
