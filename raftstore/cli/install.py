@@ -1,4 +1,4 @@
-"""`raftstore bundle` writes one file for each machine, and `install` and `uninstall` run on that machine."""
+"""`raftstore bundle` writes one file for each machine, on which `install`, `unpack` and `uninstall` run."""
 
 from __future__ import annotations
 
@@ -20,6 +20,20 @@ from raftstore.manage.bundles.writing import how_to_install, write_bundle
 from raftstore.system.platform import require_linux, require_node_platform
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be done. This does not need root.")
+allow_path_option = click.option(
+    "--allow-path",
+    "allowed",
+    multiple=True,
+    metavar="DIR",
+    type=TypedPath(path_type=Path, readable=False),
+    help="Allow paths in the bundle's cluster.conf, such as data_dir, to be in this directory.",
+)
+allow_older_option = click.option(
+    "--allow-older", is_flag=True, help="Install the bundle even if it has older files or a stale key."
+)
+interface_option = click.option(
+    "--interface", metavar="NAME", help='The interface to use for "auto" in cluster.conf. [default: detected]'
+)
 
 
 @click.command()
@@ -45,18 +59,9 @@ def bundle(target: Target, names: tuple[str, ...]) -> None:
 @click.argument("file", metavar="BUNDLE")
 @dry_run_option
 @click.option("--no-start", is_flag=True, help="Only put the files and the unit in place. This needs no systemd.")
-@click.option(
-    "--allow-path",
-    "allowed",
-    multiple=True,
-    metavar="DIR",
-    type=TypedPath(path_type=Path, readable=False),
-    help="Allow paths in the bundle's cluster.conf, such as data_dir, to be in this directory.",
-)
-@click.option("--allow-older", is_flag=True, help="Install the bundle even if it has older files or a stale key.")
-@click.option(
-    "--interface", metavar="NAME", help='The interface to use for "auto" in cluster.conf. [default: detected]'
-)
+@allow_path_option
+@allow_older_option
+@interface_option
 @gateway_options
 @click.option("--no-options", is_flag=True, help="Run the service without the five options above from now on.")
 def install(
@@ -94,9 +99,7 @@ def install(
     if no_options and options.words():
         raise click.UsageError(f"Use --no-options or {options.words()[0]}, but not both.")
     logging.getLogger("raftstore").addHandler(logging.NullHandler())  # The checks report everything they would log.
-    if file == STDIN and sys.stdin.isatty():
-        print_progress("Paste the bundle.")
-    found = library.read_bundle(file_or_stdin(file))
+    found = _read_bundle(file)
     installed = library.install(
         found,
         options=options if no_options or options.words() else None,
@@ -108,15 +111,57 @@ def install(
         progress=print_step,
         examined=_show_checks,
     )
-    for note in installed.notes:
+    _show_result(found, installed, "installed", dry_run)
+
+
+@click.command()
+@click.argument("file", metavar="BUNDLE")
+@click.argument("directory", type=TypedPath(path_type=Path, readable=False))
+@dry_run_option
+@allow_path_option
+@allow_older_option
+@interface_option
+def unpack(
+    file: str, directory: Path, dry_run: bool, allowed: tuple[Path, ...], allow_older: bool, interface: str | None
+) -> None:
+    """Unpack a bundle for a program that embeds its node. Use "-" to read the bundle from stdin.
+
+    Run this as that program's user. It starts nothing and writes no unit, and the node's data goes to DIRECTORY too. A
+    newer bundle updates the files, but keeps your local edits.
+
+    \b
+      sudo -u app raftstore unpack - /var/lib/app/node < vpn-2.bundle
+    """
+    require_node_platform()
+    found = _read_bundle(file)
+    unpacked = library.unpack(
+        found,
+        directory,
+        allowed=allowed,
+        allow_older=allow_older,
+        interface=interface,
+        dry_run=dry_run,
+        progress=print_step,
+    )
+    _show_result(found, unpacked, "unpacked", dry_run)
+
+
+def _read_bundle(file: str) -> library.Bundle:
+    if file == STDIN and sys.stdin.isatty():
+        print_progress("Paste the bundle.")
+    return library.read_bundle(file_or_stdin(file))
+
+
+def _show_result(found: library.Bundle, result: library.Installed, done: str, dry_run: bool) -> None:
+    for note in result.notes:
         click.echo(note)
     who = f"{found.node_id} of the cluster {found.cluster}"
-    if not installed.steps:
-        click.echo(f"{who} is already installed, so nothing was changed.")
+    if not result.steps:
+        click.echo(f"{who} is already {done}, so nothing was changed.")
     else:
-        click.echo("Nothing was changed, because this is a dry run." if dry_run else f"{who} is installed.")
-    if installed.next_steps:
-        click.echo(installed.next_steps)
+        click.echo("Nothing was changed, because this is a dry run." if dry_run else f"{who} is {done}.")
+    if result.next_steps:
+        click.echo(result.next_steps)
 
 
 def _show_checks(report: Report) -> None:

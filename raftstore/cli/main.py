@@ -66,6 +66,7 @@ TASKS = {
         LazyCommand("cert", "raftstore.cli.cert", "Issue, renew and revoke certificates."),
         LazyCommand("bundle", "raftstore.cli.install", "Pack each node's files for `install`."),
         LazyCommand("example", "raftstore.cli.example", "Print a sample file, such as the alert rules."),
+        LazyCommand("unpack", "raftstore.cli.install", "Unpack a bundle for a program that embeds its node."),
         LazyCommand("uninstall", "raftstore.cli.install", "Remove the node from this machine, but keep its data."),
     ),
     "Back up, recover and investigate": (

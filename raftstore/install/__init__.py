@@ -4,12 +4,13 @@
     uninstall(progress=print)
 
 Both check everything and plan their steps first, so a refusal changes nothing. After any step, the same call can resume
-the work. Start reading at `installing.py`.
+the work. Start reading at `installing.py`. `unpack` serves a program that embeds its node.
 """
 
 from raftstore.install.installing import Installed, install
 from raftstore.install.machine import InstallError, Machine
 from raftstore.install.uninstalling import Uninstalled, uninstall
+from raftstore.install.unpacking import unpack
 from raftstore.manage.bundles.file_format import Bundle, BundleError, read_bundle
 from raftstore.service.options import RunOptions
 
@@ -24,4 +25,5 @@ __all__ = [
     "install",
     "read_bundle",
     "uninstall",
+    "unpack",
 ]

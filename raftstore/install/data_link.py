@@ -18,7 +18,8 @@ from raftstore.system.steps import PlannedStep
 
 def is_needed(node: NodeConfig, machine: Machine) -> bool:
     """Return whether the node's data would be in /etc/raftstore/data, and nothing is there yet."""
-    return node.data_dir.parent == _link(machine) and not os.path.lexists(_link(machine))
+    link = _link(machine)
+    return node.data_dir.parent == link != machine.state_directory and not os.path.lexists(link)
 
 
 def as_linked(config: ClusterConfig, machine: Machine) -> ClusterConfig:
