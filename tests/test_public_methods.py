@@ -22,6 +22,7 @@ NOT_FOR_CLIENTS = {
     "wait_failed": "GET /livez is polled",
     "ready": "GET /readyz is for supervisors",
     "alive": "GET /livez is for supervisors",
+    "settled": "GET /settledz is for supervisors",
     "successors": "`status` shows which nodes are live, and the table how gateways are",
     "audit_end": "`status` says it as event_seq",
     "not_running": "makes an error of the node itself",
