@@ -19,6 +19,7 @@ def example(name: str | None) -> None:
       raftstore example
       raftstore example alerts.yml > /etc/prometheus/raftstore.yml
       raftstore example openvpn/hook > hook && chmod +x hook
+      raftstore example kubernetes/embedded.yaml > vpn.yaml
     """
     if name is not None:
         click.echo(deploy.text(name), nl=False)

@@ -34,7 +34,8 @@ a packet for alice: tunnel-1 drops it \\(MOVED\\), tunnel-2 drops it \\(DETACHED
 
 def test_every_example_is_run() -> None:
     """A new program in examples/ needs an entry above. The servers there have their own tests."""
-    assert {path.name for path in EXAMPLES.glob("*.py")} == {*SAID, "tcp_server.py", "web_worker.py"}
+    servers = {"pod_server.py", "tcp_server.py", "web_worker.py"}
+    assert {path.name for path in EXAMPLES.glob("*.py")} == {*SAID, *servers}
 
 
 @pytest.mark.real_clock

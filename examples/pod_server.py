@@ -1,0 +1,39 @@
+"""The server of tcp_server.py in a pod of Kubernetes, whose manifest sets RAFTSTORE_CONFIG and NODE_ID."""
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+from functools import partial
+
+from tcp_server import last_value, serve
+
+from raftstore import ClusterConfig, Node, SessionHost
+
+PORT = 4500
+HEALTH_PORT = 7600
+
+
+async def main(config_file: str, node_id: str) -> None:
+    # A pod that only waits, for its name or for the other nodes, must stay up and answer its probes.
+    node = Node(ClusterConfig.load(config_file), node_id, api=True, wait_for_address=True, health_port=HEALTH_PORT)
+    host = SessionHost(node, keep_alive=True, on_release=last_value, release_veto=False)
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    server = await asyncio.start_server(partial(serve, host), port=PORT)
+
+    await node.start(wait_ms=None)
+    failure = asyncio.create_task(node.wait_failed())
+    await asyncio.wait([failure, asyncio.create_task(stop.wait())], return_when=asyncio.FIRST_COMPLETED)
+    cause = failure.result() if failure.done() else None
+    failure.cancel()
+    server.close()
+    await node.stop(drain=cause is None)
+    if cause is not None:
+        sys.exit(cause)
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level="INFO")
+    asyncio.run(main(os.environ["RAFTSTORE_CONFIG"], os.environ["NODE_ID"]))
