@@ -35,9 +35,9 @@ os.environ["SSL_CERT_FILE"] = os.environ["SSL_CERT_DIR"] = os.devnull
 calm_collector()  # This makes the imports of all tests faster.
 
 TESTS = Path(__file__).parent
-# These run only if they are named. The tests against released versions take minutes, and the others need
-# tests/systemd/run.
-collect_ignore = ["released", "systemd"]
+# These run only if they are named. The tests against released versions take minutes, and the others need the script
+# `run` in their folder.
+collect_ignore = ["kubernetes", "released", "systemd"]
 PROCESSES_PER_CPU = 2  # More would import more, and make nodes on the real clock miss heartbeats.
 PROCESSES_MAX = 12  # More would not help, because the slowest file then determines the total time.
 # These files and folders are slow, so they run first. Files that mostly wait on the real clock alternate with files

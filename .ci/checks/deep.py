@@ -8,7 +8,7 @@ The newest supported Python comes from PATH, or from the variable NEWEST_PYTHON.
 import sys
 
 from checks.common import CODE, COMPILED, INSTALL, NOTES, PAGES, PROGRAMS, TESTS, check, part
-from checks.machine import ENVIRONMENT, NEWEST, PROJECT, newest_python, root, x86_64
+from checks.machine import ENVIRONMENT, NEWEST, PROJECT, cgroup_v1, micromamba, newest_python, root, x86_64
 from checks.record import Record, Step
 from checks.runner import main
 from checks.source import Source
@@ -133,6 +133,14 @@ STEPS = [
         "tests/systemd/run -q --part systemd",
         needs=["programs"],
         checks=[root],
+        ignores=[*NOTES, *SIMULATOR, *CHECKERS],
+    ),
+    check(
+        "kubernetes",
+        "follow the manual on a real Kubernetes",
+        "tests/kubernetes/run -v --part kubernetes",
+        needs=["programs"],
+        checks=[root, cgroup_v1, micromamba],
         ignores=[*NOTES, *SIMULATOR, *CHECKERS],
     ),
     check(

@@ -31,6 +31,16 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in 
 }
 
 
+def cgroup_v1() -> str | None:
+    return None if Path("/sys/fs/cgroup/memory").is_dir() else "it needs cgroup v1, and this machine has only v2"
+
+
+def micromamba() -> str | None:
+    return (
+        None if shutil.which("micromamba", path=PATH) else "put micromamba in PATH, for the programs from conda-forge"
+    )
+
+
 def newest_python() -> str | None:
     """Check that it starts and has the right version, because pyenv's shims are in PATH even if they do not work."""
     advice = f"put python{NEWEST} in PATH, or its path in NEWEST_PYTHON"

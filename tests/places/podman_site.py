@@ -150,6 +150,9 @@ class Builder:
     def _attempt(self, script):
         return bash(f"{OWN_STATE}\n{script}", self._within)
 
+    def type(self, script):
+        return succeeded(self._attempt(script))
+
     def why_no_containers(self):
         trial = self._attempt("unshare --net podman run --rm --network host localhost/base true")
         return trial.stderr.strip() or "no message" if trial.returncode else None

@@ -1,0 +1,13 @@
+"""The commands of docs/run/kubernetes.md."""
+
+from tests.places.podman_site import blocks
+
+PAGE = "kubernetes.md"
+[BUILD_SERVER] = blocks(PAGE, "Choose a shape")
+HELPERS, SET_UP = blocks(PAGE, "Set up")
+[UPDATE] = blocks(PAGE, "Update")
+[REPLACE_VOLUME] = blocks(PAGE, "Replace a lost volume")
+[RENEW] = blocks(PAGE, "Renew the certificates")
+BACK_UP, RESTORE = blocks(PAGE, "Back up and restore")
+
+REGISTRY = "registry.example.org"
