@@ -299,6 +299,63 @@ def test_the_advice_fixes_the_firewall_behind_a_balancer_with_nat_and_dns(lone, 
     assert gateway.host.inside(lambda: inspection.check_firewall(settings)) == []
 
 
+@pytest.fixture
+def only_nft(monkeypatch):
+    """The gateway finds no iptables, as in a container whose host has it."""
+    monkeypatch.setattr(
+        "raftstore.wireguard.kernel.firewall.checks.which", lambda name: which(name) if name == "nft" else None
+    )
+
+
+def advice_with_nat(gateway):
+    settings = replace(gateway.settings, clients=("10.8.0.0/24",), mode="floating", masquerade=True)
+    found = gateway.host.inside(lambda: inspection.check_firewall(settings))
+    return [command for finding in found for command in re.findall("`(.*?)`", finding.remedy)]
+
+
+@pytest.mark.parametrize(
+    ("rules", "beginning"),
+    [
+        (DOCKER, "iptables -I DOCKER-USER "),
+        (
+            "iptables -P FORWARD DROP; iptables -A FORWARD -i eth9 -m state --state NEW -j ACCEPT",
+            "iptables -I FORWARD ",
+        ),
+    ],
+    ids=["Docker", "an extension"],
+)
+def test_a_table_of_iptables_gets_its_commands_without_that_program(lone, only_nft, rules, beginning):
+    gateway = lone.first
+    switch_on(gateway, "iptables")
+    gateway.sh(rules)
+    commands = advice_with_nat(gateway)
+    assert [command.startswith(beginning) for command in commands] == [True, True]
+    gateway.sh("\n".join(commands))
+    assert advice_with_nat(gateway) == []
+    assert "-P FORWARD DROP" in gateway.sh("iptables -S FORWARD")
+
+
+def test_a_table_of_ufw_gets_its_commands_without_iptables(lone, only_nft):
+    switch_on(lone.first, "ufw")
+    lone.first.sh("ufw logging off; iptables -F ufw-before-forward")  # For `nft`, these rules might accept anything.
+    assert advice_with_nat(lone.first) == ["ufw route allow in on wg0"]
+
+
+@pytest.mark.parametrize(
+    ("table", "chain", "beside"),
+    [("ip filter", "FORWARD", ""), ("inet filter", "FORWARD", DOCKER), ("ip filter", "forward", DOCKER)],
+    ids=["the names of iptables", "another family", "in Docker's table"],
+)
+def test_a_native_chain_gets_commands_for_nft(lone, only_nft, table, chain, beside):
+    gateway = lone.first
+    switch_on(gateway, "iptables")
+    gateway.sh(f"nft flush ruleset\n{beside.replace('-P FORWARD DROP', '-P FORWARD ACCEPT')}")
+    rules = "type filter hook forward priority 0; policy drop; iifname eth9 ct state new counter accept"
+    gateway.host.run("nft", f"table {table} {{ chain {chain} {{ {rules}; }}; }}")
+    commands = advice_with_nat(gateway)
+    assert [command.startswith(f"nft insert rule {table} {chain} ") for command in commands] == [True, True]
+
+
 FIREWALLD = """table inet firewalld {
     chain filter_INPUT {
         type filter hook input priority filter + 10; policy accept;

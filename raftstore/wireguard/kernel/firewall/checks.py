@@ -38,8 +38,13 @@ class Drop(NamedTuple):
     table: RuleTable
     chain: str
 
+    @property
+    def program(self) -> str:
+        """The command that adds rules there. It may exist only on the host, if this runs in a container."""
+        return self.table.program_for(self.chain)
+
     def __str__(self) -> str:
-        return f"the firewall (chain {self.chain} of {self.table.program})"
+        return f"the firewall (chain {self.chain} of {self.program})"
 
 
 class Listing(NamedTuple):
@@ -325,13 +330,13 @@ def _drop(tables: Sequence[RuleTable], packets: Sequence[Packet]) -> Drop | None
     return drops[0] if drops and all(drops) else None
 
 
-def _is_ufw(table: RuleTable) -> bool:
-    return any(name.startswith(("ufw-", "ufw6-")) for name in table.chains)
+def _is_ufw(drop: Drop) -> bool:
+    return drop.program != "nft" and any(name.startswith(("ufw-", "ufw6-")) for name in drop.table.chains)
 
 
-def _is_firewalld(table: RuleTable) -> bool:
+def _is_firewalld(drop: Drop) -> bool:
     """firewalld rewrites its rules on each reload. Since version 2.2, the kernel lets only firewalld change them."""
-    return table.name == "inet firewalld" or (table.program != "nft" and "INPUT_ZONES" in table.chains)
+    return drop.table.name == "inet firewalld" or (drop.program != "nft" and "INPUT_ZONES" in drop.table.chains)
 
 
 def _firewall_cmd(*changes: str) -> str:
@@ -348,16 +353,16 @@ def _port_rule(drop: Drop, protocol: str, port: int, arrives_at: str, *, only_th
     """Return the command that opens a port on one interface, and possibly on all others too."""
     table, chain = drop
     device = arrives_at if only_there else ""
-    if _is_firewalld(table):
+    if _is_firewalld(drop):
         return _firewall_cmd(f"--zone={_zone_of(arrives_at)} --add-port={port}/{protocol}")
-    if _is_ufw(table):
+    if _is_ufw(drop):
         what = f"in on {device} to any port {port} proto {protocol}" if device else f"{port}/{protocol}"
         return f"`ufw allow {what}`"
-    if table.program == "nft":
+    if drop.program == "nft":
         only = f"iifname {device} " if device else ""
         return f"`nft insert rule {table.name} {chain} {only}{protocol} dport {port} accept`"
     only = f"-i {device} " if device else ""
-    return f"`{table.program} -I {chain} {only}-p {protocol} --dport {port} -j ACCEPT`"
+    return f"`{drop.program} -I {chain} {only}-p {protocol} --dport {port} -j ACCEPT`"
 
 
 def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
@@ -370,7 +375,7 @@ def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
     tunnel = settings.device
     inner = settings.inner
     needs_inwards = not settings.masquerade or settings.mode != FLOATING
-    if _is_firewalld(table):  # It accepts replies by default.
+    if _is_firewalld(drop):  # It accepts replies by default.
         policy = f"--policy={_POLICY}"
         to_tunnel = (
             f"--zone={_zone_of(inner)} --change-interface={inner}",  # A policy ignores a device that has no zone.
@@ -380,17 +385,17 @@ def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
             f"{policy} --add-egress-zone=trusted",
         )
         return _firewall_cmd(f"--zone=trusted --change-interface={tunnel}", *(to_tunnel if needs_inwards else ()))
-    if _is_ufw(table):
+    if _is_ufw(drop):
         outwards = f"ufw route allow in on {tunnel}"
         inwards = f"ufw route allow in on {inner} out on {tunnel}"
         answers = None
-    elif table.program == "nft":
+    elif drop.program == "nft":
         begin = f"nft insert rule {table.name} {chain}"
         outwards = f"{begin} iifname {tunnel} accept"
         inwards = f"{begin} iifname {inner} oifname {tunnel} accept"
         answers = f"{begin} ct state established,related oifname {tunnel} accept"
     else:
-        begin = f"{table.program} -I {'DOCKER-USER' if 'DOCKER-USER' in table.chains else chain}"
+        begin = f"{drop.program} -I {'DOCKER-USER' if 'DOCKER-USER' in table.chains else chain}"
         outwards = f"{begin} -i {tunnel} -j ACCEPT"
         inwards = f"{begin} -i {inner} -o {tunnel} -j ACCEPT"
         answers = f"{begin} -m conntrack --ctstate RELATED,ESTABLISHED -o {tunnel} -j ACCEPT"

@@ -86,6 +86,11 @@ class RuleTable:
     versions: tuple[int, ...]  # IP versions
     chains: dict[str, Chain] = field(default_factory=dict)
     has_dnat: bool = False  # whether a rule here, or in the iptables "nat" table, does DNAT
+    shared_with: str = ""  # "iptables" or "ip6tables", if `nft` has listed a table that this program uses
+
+    def program_for(self, chain: str) -> str:
+        """Return the command that adds rules to a base chain. iptables refuses a chain that has a rule of `nft`."""
+        return self.shared_with if self.shared_with and chain in ("INPUT", "FORWARD") else self.program
 
     def dropping_chain(self, packet: Packet) -> str | None:
         """Return the base chain that definitely drops this packet, or None."""

@@ -36,6 +36,8 @@ _VERDICTS = {
     "goto": RuleVerdict.GOTO,
 }
 _WITHOUT_EFFECT = {"counter", "log", "comment"}
+_IPTABLES = {"ip filter": "iptables", "ip6 filter": "ip6tables"}  # Native tables can have these names too.
+_CHAINS_OF_IPTABLES = ("DOCKER", "ufw-", "ufw6-")  # how their names begin
 _PROTOCOLS: dict[int | str, str] = {6: "tcp", 17: "udp"}  # `nft` prints numbers if there is no /etc/protocols.
 
 
@@ -47,14 +49,23 @@ def parse_tables(listed: str) -> list[RuleTable]:
         family = item.get("family")
         if kind == "table" and family in _VERSIONS and "dormant" not in item.get("flags", ()):
             tables[family, item["name"]] = RuleTable("nft", f"{family} {item['name']}", _VERSIONS[family])
-        elif (table := tables.get((family, item.get("table")))) is None:
+        if (table := tables.get((family, item.get("table")))) is None:
             continue
-        elif kind == "chain":
+        if kind == "chain":
             table.chains[item["name"]] = Chain(item.get("hook", ""), _VERDICTS[item.get("policy", "accept")])
         elif kind == "rule":
             table.chains[item["chain"]].rules += _rules(item["expr"])
             table.has_dnat |= any(map(_is_dnat, item["expr"]))
+        if _is_from_iptables(kind, item):
+            table.shared_with = _IPTABLES.get(table.name, "")
     return list(tables.values())
+
+
+def _is_from_iptables(kind: str, item: dict[str, Any]) -> bool:
+    """Return whether this is a chain of Docker or ufw, or a rule with an extension that only iptables has."""
+    if kind == "chain":
+        return bool(item["name"].startswith(_CHAINS_OF_IPTABLES))
+    return kind == "rule" and any(not isinstance(each, dict) or "xt" in each for each in item["expr"])
 
 
 def _is_dnat(statement: object) -> bool:
