@@ -179,7 +179,7 @@ def uninstall(dry_run: bool) -> None:
     from the cluster, run `raftstore member remove` first. Without systemd, stop the node yourself beforehand.
 
     The gate of a node with --hook stays closed until its VPN is stopped, because other gateways may be serving its
-    clients.
+    clients. It names any other gate, such as a container's, and fails if that is all it finds.
 
     \b
       sudo raftstore uninstall

@@ -14,13 +14,17 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from raftstore.gate import FOR_GOOD, Gate
-from raftstore.gate.order import USES
+from raftstore.gate.links import pinned_links
+from raftstore.gate.order import USES, show_filters
 from raftstore.install.machine import locked
+from raftstore.system.programs import run, which
 from raftstore.system.steps import PlannedStep
 from raftstore.wireguard.kernel.gate_filters import gated_devices
 
@@ -68,6 +72,22 @@ class GateRemains:
         # The deadline of a node with an id such as "vpn-tunnel" looks like a program of "vpn", but it has a lock.
         left = [path for path in programs if not _lock_of(path).exists()]
         return [path for path in (*left, self._pin, _lock_of(self._pin)) if os.path.exists(path)]
+
+
+def attached_gates(bpffs: str) -> list[str]:
+    """Return the names of the gates on this machine's devices, as far as this user can see them."""
+    names: set[str] = set()
+    devices = dict(socket.if_nameindex())
+    with suppress(PermissionError):  # Any user may ask what `uninstall` would do.
+        names.update(link.gate for link in pinned_links(bpffs) if link.device_number in devices)
+    if which("tc") is None:  # A container's host need not have it. Then a node's gate is known only by its lock.
+        with suppress(PermissionError, FileNotFoundError):
+            names.update(re.findall(r"^raftstore-(.+)\+lock$", "\n".join(os.listdir(bpffs)), re.MULTILINE))
+        return sorted(names)
+    for device in re.findall(r"^qdisc clsact \S+ dev (\S+) ", run("tc", "qdisc", "show"), re.MULTILINE):
+        filters = show_filters(device, "ingress") + show_filters(device, "egress")
+        names.update(re.findall(rf" raftstore-(\S+)-(?:{USES}):", filters))
+    return sorted(names)
 
 
 def _lock_of(pin: Path) -> Path:

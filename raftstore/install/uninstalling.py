@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.file import ConfigFile
 from raftstore.install.files import WantedFile, content_of
-from raftstore.install.gate_remains import GateRemains
+from raftstore.install.gate_remains import GateRemains, attached_gates
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.places import directories_outside
 from raftstore.install.record import InstallRecord, read_record, record_path
@@ -45,7 +45,8 @@ def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress
     """Shut the installed node down gracefully, and remove its kernel state and its systemd unit.
 
     It stays a member of its cluster, and `install` brings it back. Raises InstallError if its gate has to stay, because
-    a VPN still runs behind it. Everything else has been removed by then.
+    a VPN still runs behind it. Everything else has been removed by then. It also raises InstallError if no node is
+    installed but there is a gate, such as a container's. It removes only the gate of the installed node.
 
     Without systemd, as in a container, the caller must stop the node first, and may be any user who can change its
     files.
@@ -56,7 +57,10 @@ def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress
     with machine.changing("uninstall", dry_run=dry_run, needs_systemd=False):
         record = read_record(machine)
         if record is None:
-            return Uninstalled(None)
+            others = _other_gates(machine, None)
+            if others and not dry_run:
+                raise InstallError(" ".join(["No node is installed on this machine, so nothing was changed.", *others]))
+            return Uninstalled(None, notes=others)
         taken = take_steps(_service_steps(machine, Service(machine, record.node_id)), progress, dry_run=dry_run)
         config = _config_with_node(machine, record)  # The node stops even if this file is broken.
         node = config.node(record.node_id)
@@ -64,7 +68,17 @@ def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress
             taken += clear_kernel(config, node, machine.bpffs, record.sysctls, progress, dry_run=dry_run)
         if record.sysctls and not dry_run:  # From now on their values are the operator's.
             WantedFile(record_path(machine), replace(record, sysctls={}).as_bytes()).write()
-        return Uninstalled(node.id, tuple(taken), tuple(_notes(machine, config, node)))
+        return Uninstalled(node.id, tuple(taken), (*_notes(machine, config, node), *_other_gates(machine, node.id)))
+
+
+def _other_gates(machine: Machine, node_id: str | None) -> tuple[str, ...]:
+    """Return a note on each gate but this node's. Only a node's own files tell what runs behind its gate."""
+    return tuple(
+        f"The gate of {name} stays, and drops its VPN's packets unless that node is serving. If it runs in a "
+        'container, uninstall it there, as "Containers" in the manual says. Otherwise see "Remove a gate".'
+        for name in attached_gates(machine.bpffs)
+        if name != node_id
+    )
 
 
 def _config_with_node(machine: Machine, record: InstallRecord) -> ClusterConfig:

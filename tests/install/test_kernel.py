@@ -15,7 +15,8 @@ import pytest
 from raftstore.config import ClusterConfig
 from raftstore.gate import FOR_GOOD, Gate
 from raftstore.gate.links import tcx_programs
-from raftstore.install import InstallError
+from raftstore.install import InstallError, uninstall
+from raftstore.install.machine import Machine
 from raftstore.install.uninstalling import clear_kernel
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError, which
@@ -182,3 +183,45 @@ def test_a_permanently_open_gate_is_simply_removed(gateway):
     gateway.sh("ip link set wg0 up")
     gate.open_until(FOR_GOOD)
     assert "remove the gate from wg0" in clear(gateway) and gate.deadline_ns == FOR_GOOD
+
+
+def uninstall_without_a_node(gateway, root, **arguments):
+    return gateway.host.inside(lambda: uninstall(Machine(root, owner=os.geteuid()), **arguments))
+
+
+@pytest.mark.parametrize("missing", ["nothing", "tc", "the pins", "the filters"])
+def test_a_machine_without_a_node_names_a_gate_that_it_leaves_alone(gateway, tmp_path, monkeypatch, missing):
+    """Such is the host of a container. A user without privileges cannot see the pins."""
+    assert uninstall_without_a_node(gateway, tmp_path).notes == ()
+    gate = open_gate(gateway, name="vpn-tunnel")
+    if missing == "tc":
+        monkeypatch.setattr("raftstore.install.gate_remains.which", lambda _: None, raising=False)
+    elif missing == "the pins":
+        gateway.sh("mount -t tmpfs tmpfs /sys/fs/bpf")
+    elif missing == "the filters":
+        need_tcx(gateway.host)
+        gateway.sh("tc qdisc del dev outer clsact")
+    before = everything(gateway)
+    with pytest.raises(InstallError, match="The gate of vpn-tunnel stays"):
+        uninstall_without_a_node(gateway, tmp_path)
+    [note] = uninstall_without_a_node(gateway, tmp_path, dry_run=True).notes
+    assert "The gate of vpn-tunnel stays" in note
+    assert everything(gateway) == before and gate.deadline_ns
+
+
+def test_a_gate_that_was_removed_by_hand_is_not_named(gateway, tmp_path):
+    """The manual's commands leave its deadline pinned."""
+    open_gate(gateway)
+    gateway.sh("tc qdisc del dev outer clsact; rm -f /sys/fs/bpf/raftstore-vpn-1-_*")
+    assert uninstall_without_a_node(gateway, tmp_path).notes == ()
+
+
+def test_an_installed_node_is_uninstalled_beside_a_gate_that_is_named(gateway, desk, host):
+    host.install(desk.bundle())
+    host.change(bpffs="/sys/fs/bpf")
+    open_gate(gateway, name="vpn-2")
+    open_gate(gateway, name="other", port=PORT + 1)
+    for dry_run in (True, False):
+        removed = gateway.host.inside(lambda dry_run=dry_run: host.uninstall(dry_run=dry_run))
+        assert "remove the gate from outer" in removed.steps
+        assert [note.split()[3] for note in removed.notes if note.startswith("The gate of")] == ["other"]
