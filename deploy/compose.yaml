@@ -1,3 +1,6 @@
+# For existing setups. Prefer compose.gateway.yaml and compose.node.yaml, which have the same services and volume.
+# With this file, `docker compose stop` and `down` do nothing unless you name the service or its profile.
+#
 # One machine of the three. Put its bundle next to this file as node.bundle, and start one of the two services:
 #   docker compose up --detach gateway    # for a WireGuard gateway. node.bundle must belong to root.
 #   docker compose up --detach node       # for a witness or a plain node. node.bundle must belong to user 1000.

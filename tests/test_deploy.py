@@ -26,16 +26,6 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
-def test_compose_gives_a_gateway_what_the_podman_recipe_does() -> None:
-    """No test runs Docker. Its option for writable sysctls has another name, and it needs no seccomp profile."""
-    page, compose = ((ROOT / name).read_text() for name in ("docs/run/containers.md", "deploy/compose.yaml"))
-    gateway = compose.partition("  gateway:")[2]
-    assert "--cap-add NET_ADMIN,NET_RAW,BPF" in page and "cap_add: [NET_ADMIN, NET_RAW, BPF]" in gateway
-    assert "--security-opt unmask=/proc/sys --security-opt apparmor=unconfined \\" in page
-    assert "systempaths=unconfined, apparmor=unconfined]" in gateway
-    assert "target: /run/bundle" in compose and "RAFTSTORE_BUNDLE: /run/bundle" in compose
-
-
 @pytest.mark.real_clock
 @pytest.mark.parametrize(
     ("typed", "offered"), [("audit o", "owner"), ("cert client alice --role g", "gateway"), ("status --wi", "--wide")]

@@ -126,6 +126,7 @@ STEPS = [
         ignores=PAGES,
     ),
     part("releases", "test against every released version", "-n 4", ignores=NOTES),
+    part("docker", "follow the guide with Docker", "--fail-skipped=.", ignores=[*NOTES, *SIMULATOR, *CHECKERS]),
     part("podman", "test the container image", ignores=[*NOTES, *SIMULATOR, *CHECKERS]),
     check(
         "systemd",

@@ -26,6 +26,7 @@ ON_ANY_CLOCK = {
     "pinned-seeds": [SEEDS],
     "cold-start": ["integration/test_cold_start.py"],
     "kubernetes": ["kubernetes/"],
+    "docker": ["places/test_docker.py"],
     "podman": ["places/test_image.py"],
     "releases": ["released/"],
     "systemd": ["systemd/"],
