@@ -14,6 +14,7 @@ from tests.kubernetes.cluster import NODES
 pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(1_800)]
 
 START_OPERATOR, _, STOP_OPERATOR = page.BACK_UP.splitlines()
+_, REPLACE_BUNDLES, _ = page.RENEW.splitlines()
 
 
 @pytest.fixture(scope="module")
@@ -21,9 +22,12 @@ def bootstrapped(cluster):
     began = time.monotonic()
     cluster.type(page.SET_UP)
     print(f"\nThe set-up took {time.monotonic() - began:.0f} s.")
-    # No session may end before the last test has looked for it.
+    # No session may end before the last test has looked for it. A restored cluster takes that from the bundles.
     keep_sessions = "kubectl exec vpn-operator -- raftstore config set sessions.reattach_window_ms 1d"
     cluster.type(f"{START_OPERATOR}\n{keep_sessions}\n{STOP_OPERATOR}")
+    with (cluster.directory / "cluster.conf").open("a") as file:
+        file.write("\n[sessions]\nreattach_window_ms = 86400000\n")
+    cluster.type(f"raftstore bundle\n{REPLACE_BUNDLES}")
 
 
 def check_none_is_lost(cluster, logins):
