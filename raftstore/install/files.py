@@ -26,6 +26,7 @@ from raftstore.manage.bundles.file_format import (
 from raftstore.manage.wireguard.key_files import KeyFiles
 from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, with_lines
 from raftstore.system.atomic_files import write_atomically
+from raftstore.system.directories import ENTER_ONLY, make_directory
 from raftstore.system.foreign_links import open_file
 from raftstore.system.reprs import repr_without
 from raftstore.system.steps import PlannedStep
@@ -62,14 +63,6 @@ def content_of(path: Path) -> bytes | None:
         return read_bytes(file, str(path), ARCHIVE_BYTES_MAX)
 
 
-def make_directory(path: Path, mode: int = 0o755) -> None:
-    """Create a directory and its parents, regardless of the umask. Existing directories are left unchanged."""
-    if not path.is_dir():
-        make_directory(path.parent)
-        path.mkdir(mode)
-        path.chmod(mode)
-
-
 def steps_for(file: WantedFile, machine: Machine) -> Iterator[PlannedStep]:
     """Yield the steps that bring a file to its desired state. A stricter mode is the operator's choice, and is kept."""
     path = file.path
@@ -90,11 +83,13 @@ def steps_for(file: WantedFile, machine: Machine) -> Iterator[PlannedStep]:
             yield PlannedStep(f"set the owner of {path} to root, and its mode to {file.mode:o}", file.write)
 
 
-def directory_steps(directories: list[Path]) -> Iterator[PlannedStep]:
+def directory_steps(directories: list[Path], config: ClusterConfig) -> Iterator[PlannedStep]:
     """Yield the steps that create the missing directories. The sandbox can open only what exists."""
+    sockets = Path(os.path.realpath(config.base_dir / config.socket_dir))  # `worker_group` must get through it.
     for path in directories:
         if not os.path.exists(path):
-            yield PlannedStep(f"create the directory {path}", partial(make_directory, path, 0o700))
+            mode = ENTER_ONLY if path == sockets else 0o700
+            yield PlannedStep(f"create the directory {path}", partial(make_directory, path, mode))
 
 
 def credentials(bundle: Bundle, config: ClusterConfig, installed_key: Path | None) -> Iterator[WantedFile]:

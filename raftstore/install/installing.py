@@ -195,7 +195,7 @@ class _Plan:
         both = {name: sorted({*sums, *previous.get(name, ())}) for name, sums in record.checksums.items()}
         yield from self._offer_config()  # first, because a cluster.conf in the record is not offered again
         yield from steps_for(self._record_file(replace(record, checksums=both)), machine)
-        yield from files.directory_steps(writable)
+        yield from files.directory_steps(writable, config)
         yield from self._link_data()
         yield from changes
         if both != record.checksums:

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raftstore.install.files import make_directory
 from raftstore.install.installing import Installed, install
 from raftstore.install.machine import InstallError, Machine, locked
 from raftstore.manage.bundles.file_format import Bundle
 from raftstore.manage.progress import Progress, silent
+from raftstore.system.directories import make_directory
 from raftstore.system.text_files import expanded
 from raftstore.system.users import user_name
 
@@ -60,6 +60,8 @@ def unpack(
     kept, and the files of another cluster or node are refused. Raises InstallError, BundleError or ConfigError.
     """
     path = expanded(directory).absolute()
+    if ".." in path.parts:  # `install` would take it for a bundle's attempt to leave its directory.
+        path = path.resolve()
     own = _OwnDirectory(root=(machine or Machine()).root, owner=os.geteuid(), path=path)
     _check_owner(path)
     _check_no_service(own, bundle.node_id)

@@ -71,6 +71,21 @@ async def test_workers_get_their_socket_below_a_socket_dir_that_did_not_exist(tm
     assert not list((tmp_path / "read-only").glob("run*"))
 
 
+async def test_the_group_can_enter_a_socket_dir_that_the_node_creates_under_the_units_umask(tmp_path):
+    """A directory in /run is gone after each boot."""
+    sockets = tmp_path / "new/sockets"
+    keys = {"socket_dir": str(sockets), "worker_group": str(os.getegid())}
+    made = write_config(tmp_path / "cluster.conf", loopback_nodes(["vpn-1"]), **keys)
+    async with AsyncExitStack() as stack:
+        stack.callback(os.umask, os.umask(0o077))
+        node = Node(made, "vpn-1", insecure=True, api=True)
+        stack.push_async_callback(node.stop)
+        await node.start(wait_ms=None)
+        modes = [path.stat().st_mode & 0o777 for path in (sockets.parent, sockets, sockets / "run-workers")]
+        assert modes == [0o755, 0o711, 0o711]
+        assert (sockets / "run").stat().st_mode & 0o777 == 0o700
+
+
 def test_a_socket_for_workers_never_takes_the_path_of_an_api():
     node = config(node=nodes({"api": "tcp:h:9"}, {"api": "unix:run/vpn-1.sock"})).nodes[0]
     assert node.local_socket is None

@@ -52,3 +52,9 @@ def test_the_command_says_how_to_go_on(tmp_path):
     assert cli("init", str(tmp_path / "desk"), *(f"--host=192.0.2.{number}" for number in (1, 2, 3))).exit_code == 0
     result = cli("unpack", str(tmp_path / "desk/vpn-2.bundle"), str(tmp_path / "node"))
     assert result.exit_code == 0 and "is unpacked" in result.output and "the node id vpn-2" in result.output
+
+
+def test_a_directory_may_be_named_through_its_parent(desk, host, tmp_path, monkeypatch):
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    assert str(tmp_path / "node/cluster.conf") in unpack(desk.bundle(), "../node", host.machine).next_steps

@@ -36,3 +36,10 @@ def test_a_group_whose_name_needs_quotes_is_given_by_its_number(host, monkeypatc
     monkeypatch.setattr(grp, "getgrnam", lambda name: grp.struct_group((name, "x", 4242, [])))
     unit = unit_text(host.machine, RunOptions(), [], [], "domain users")
     assert b"\nSupplementaryGroups=4242\n" in unit
+
+
+def test_the_group_can_enter_a_socket_dir_that_install_creates(desk, host):
+    sockets = host.root / "run/raftstore"
+    desk.path.write_text(f'socket_dir = "{sockets}"\n{desk.path.read_text()}')
+    host.install(desk.bundle())
+    assert sockets.stat().st_mode & 0o777 == 0o711

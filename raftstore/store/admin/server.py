@@ -22,6 +22,7 @@ import logging
 import resource
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
@@ -48,6 +49,7 @@ from raftstore.store.transport.counters import LinkEvent, Notices
 from raftstore.store.transport.interfaces import AcceptLimits
 from raftstore.store.transport.listener import Listener
 from raftstore.store.transport.tls import ApiUser, TlsContexts
+from raftstore.system.directories import ENTER_ONLY, make_directory
 from raftstore.system.log_queue import LOG_QUEUE
 
 if TYPE_CHECKING:
@@ -216,10 +218,18 @@ class AdminServer:
         A socket for workers that cannot be opened is only logged.
         """
         await self._runner.setup()
+        self._make_socket_dir()
         await self._listener.start()
         for socket in self._worker_sockets:
             await socket.start()
         self._poll_revocations()
+
+    def _make_socket_dir(self) -> None:
+        """Create it before a private socket does, because `worker_group` must be able to enter it."""
+        config = self._node.config
+        if config.socket_dir:
+            with suppress(OSError):  # Each socket that needs it reports the problem.
+                make_directory(config.base_dir / config.socket_dir, ENTER_ONLY)
 
     async def stop(self) -> None:
         """Stop listening, wait briefly for requests in progress, and close. This method is idempotent."""

@@ -179,7 +179,7 @@ class GroupSocket(WorkerSocket):
 def _prepare_directory(directory: Path) -> None:
     """Create a directory that everyone can enter and only this user can change. An existing one keeps its mode."""
     with contextlib.suppress(FileExistsError):
-        directory.mkdir(0o711, parents=True)
+        directory.mkdir(0o711)
         directory.chmod(0o711)  # regardless of the umask
     found = directory.stat()
     if not stat.S_ISDIR(found.st_mode):
