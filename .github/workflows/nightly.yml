@@ -1,3 +1,5 @@
+# The step `kubernetes` needs cgroup v1 and micromamba, which these runners lack. It reports CANNOT RUN and fails this job,
+# while the other steps still run. Whether `docker` can run in this container is not known. Run both on your own machine.
 name: nightly
 
 on:
