@@ -115,11 +115,12 @@ async def test_the_step_that_issues_certificates_can_be_interrupted_anywhere(run
         write = certs._write
         written = set()
 
-        def write_one_more(path, content, mode, **options):
-            write(path, content, mode, **options)
-            if path not in written:
-                written.add(path)
-                raise KeyboardInterrupt
+        def write_one_more(*files, **options):
+            for file in files:  # One at a time, because a crash can come between the files of a set.
+                write(file, **options)
+                if file.path not in written:
+                    written.add(file.path)
+                    raise KeyboardInterrupt
 
         with monkeypatch.context() as patch:
             patch.setattr(certs, "_write", write_one_more)
