@@ -138,13 +138,16 @@ class Bridge:
             return await work
         return await Errand(self, work).run()
 
-    async def ask(self, begin: Callable[[Deliver], object], if_it_ends: T) -> T:
+    async def ask(
+        self, begin: Callable[[Deliver], object], if_it_ends: T, future: asyncio.Future[T] | None = None
+    ) -> T:
         """Call `begin(deliver)` on the node's loop, and return whatever it later passes to `deliver`.
 
-        Returns `if_it_ends` if the loop ends before there is an answer.
+        Returns `if_it_ends` if the loop ends before there is an answer. A caller that passes the `future` for the
+        answer can end the wait by settling it.
         """
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[T] = loop.create_future()
+        future = future or loop.create_future()
         self._waiting[future] = if_it_ends  # Do this before posting the request, because the loop may end at any time.
         try:
             if loop is self.loop:

@@ -27,6 +27,7 @@ from raftstore.store.core.peer_exchange import (
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Request
 from raftstore.store.core.renewals import pulse_interval_ms
 from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.ownership import TERMINATED, SessionRecord
 from raftstore.store.ownership.records import may_act_ms, why_stale
@@ -70,6 +71,8 @@ def lease_recheck_ms(runtime: Admission, owner: str) -> int:
 
 class Fetch:
     """The requests that one call sends to owners. Each is a copy of `wanted` with its own deadline and epoch."""
+
+    _next_check: asyncio.TimerHandle  # while it waits for an owner
 
     def __init__(self, node: Caller, wanted: HandOverRequest) -> None:
         self._node = node
@@ -121,19 +124,33 @@ class Fetch:
         def ask(deliver: Callable[[HandOverAnswer | None], object]) -> None:
             core.speak_soon(lambda: core.exchange.ask_hand_over(owner, request, deliver))
 
-        answer = asyncio.ensure_future(self._node._bridge.ask(ask, None))
+        if not lease_recheck_ms(self._runtime, owner):
+            return None
+        loop = asyncio.get_running_loop()
+        answer: asyncio.Future[HandOverAnswer | None] = loop.create_future()
+        self._check_later(answer, owner, loop.time() + left_ms / 1_000)
         try:
-            async with asyncio.timeout(left_ms / 1_000):
-                while not answer.done() and (lease_ms := lease_recheck_ms(self._runtime, owner)):
-                    wait_ms = min(lease_ms, ARRIVAL_CHECK_MS) if self.watches_arrival else lease_ms
-                    await asyncio.wait((answer,), timeout=wait_ms / 1_000)
-                    if self.watches_arrival and self._has_arrived():
-                        break
-        except TimeoutError:
-            pass
+            return await self._node._bridge.ask(ask, None, answer)
         finally:
-            is_answered = not answer.cancel()
-        return answer.result() if is_answered else None
+            self._next_check.cancel()
+
+    def _check_later(self, answer: asyncio.Future[HandOverAnswer | None], owner: str, until_s: float) -> None:
+        loop = answer.get_loop()
+        wait_ms = max(1, lease_recheck_ms(self._runtime, owner))
+        if self.watches_arrival:
+            wait_ms = min(wait_ms, ARRIVAL_CHECK_MS)
+        left_s = until_s - loop.time()
+        if left_s <= wait_ms / 1_000:
+            self._next_check = loop.call_later(left_s, settle, answer, None)
+        else:
+            self._next_check = loop.call_later(wait_ms / 1_000, self._check, answer, owner, until_s)
+
+    def _check(self, answer: asyncio.Future[HandOverAnswer | None], owner: str, until_s: float) -> None:
+        """Stop waiting for an answer that can no longer matter."""
+        if not lease_recheck_ms(self._runtime, owner) or (self.watches_arrival and self._has_arrived()):
+            settle(answer, None)
+        else:
+            self._check_later(answer, owner, until_s)
 
     def _has_arrived(self) -> bool:
         record = self._runtime.machine.sessions.get(self._wanted.session_id)

@@ -30,6 +30,11 @@ async def hand_over(node: ServingNode, to: str, asked: HandOverRequest) -> HandO
     """
     if refusal := _why_kept(node, to, asked):
         return refusal
+    if node.turns.take_if_free(asked.session_id):
+        try:
+            return await _move(node, to, asked)
+        finally:
+            node.turns.give_back(asked.session_id)
     tokens_at_arrival = node.machine.sessions[asked.session_id].tokens
     try:
         async with node.turns.take(asked.session_id, HAND_OVER_TURN_MAX_S, asked.nonce):

@@ -138,8 +138,11 @@ class Releases:
         """
         session_id = request.session_id
         assert session_id is not None
+        lock = self._lock(session_id)  # A second proposal must wait for the release, too.
+        if self._turns is None and not lock.locked():  # There is no queue, and so no wait to limit.
+            async with lock:
+                return await self._give_up(session_id, request, propose, lambda: None)
         async with self._turn(request):
-            lock = self._lock(session_id)  # A second proposal must wait for the release, too.
             # For a caller, waiting for earlier releases counts toward its own timeout. Otherwise the waits would add
             # up.
             timeout = asyncio.timeout(dispatch.RELEASE_MAX_S if lock.locked() and not request.is_upkeep else None)
