@@ -13,6 +13,8 @@ from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconne
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.entries import HandleIndex
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.holder import HandleHolder
+from raftstore.store.node.host.new_login import NewLogin
 from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.host.writes import HandleWrites
@@ -65,14 +67,6 @@ def _any_value(original: Any) -> Any:
         original(self, record)
 
     return check
-
-
-def _continues_after_create(original: Any) -> Any:
-    async def step_here(self: Any, record: Any) -> Any:
-        bound = await original(self, record)
-        return None if record is None else bound
-
-    return step_here
 
 
 def _leaves_it_to_the_freeze(original: Any) -> Any:
@@ -167,7 +161,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "login-begins-two-lives": Defect(
         "A login mistakes the session that it has just created for a previous life, and replaces it.",
         "host_rules",
-        attribute(Login, "_step_here", _continues_after_create),
+        edit(NewLogin.run, "entry or await", "await"),
     ),
     "last-value-dropped": Defect(
         "The value that `on_release` returns is not saved.",
@@ -196,6 +190,11 @@ HOST_MUTANTS: dict[str, Defect] = {
         "`on_arrival` gets no handle for a session that has arrived or returned.",
         "arrivals",
         attribute(Arrivals, "offer", lambda _: lambda self, session_id: None),
+    ),
+    "new-login-drops-its-value": Defect(
+        "The login of an id that the replica does not know creates the session without the caller's value.",
+        "handle_values",
+        edit(HandleHolder.login, "if value is None:", "if True:"),
     ),
     "race-loser-binds": Defect(
         "A reconnect goes on although another node's reconnect has bound the session since its first read.",

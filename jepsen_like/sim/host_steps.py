@@ -7,7 +7,7 @@ what each login and reconnect did, regardless of the result that its caller rece
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence, Set
 from functools import partial
 from typing import Any, cast
 
@@ -28,6 +28,7 @@ from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.types import Session
 
 RECORDED = {"create", *EFFECTS} - {"freeze", "transfer", "thaw", "failover"}  # The model lets nodes move sessions.
+RECORDED_IN_PAIRS = RECORDED | {"failover"}  # A client has asked for it.
 RECORDED_FIELDS = ("event", "op", "incarnation", "state_version", "to_state", "detail", "reason")
 
 
@@ -103,13 +104,13 @@ async def _renewed(process: Process, renew: Callable[..., Awaitable[None]], entr
         renewal["value"]["until"] = process.world.scheduler.now
 
 
-def _note_request(load: SimLoad, process: Process, request: Request) -> tuple[Taken, Done] | None:
-    """Record that an operation is about to be submitted. Returns None unless the history shows it as a call."""
+def _note_request(load: SimLoad, process: Process, request: Request, kinds: Set[str]) -> tuple[Taken, Done] | None:
+    """Record that an operation is about to be submitted. Returns None unless it is of one of these kinds."""
     if request.op in (ops.freeze, ops.reconnect):
         session_id, version, *_ = request.fields
         record_event(process, "host_hands_on", session_id, state_version=version)
     kind = kind_of(request.op)
-    if kind not in RECORDED:
+    if kind not in kinds:
         return None
     asked = {field.name: value for field, value in zip(request.op.fields, request.fields, strict=True)}
     binding, value = asked.get("binding"), asked.get("value")
@@ -121,7 +122,7 @@ def _note_request(load: SimLoad, process: Process, request: Request) -> tuple[Ta
 async def _recorded(
     load: SimLoad, process: Process, propose: Callable[..., Awaitable[Answer]], request: Request, **options: Any
 ) -> Answer:
-    if (noted := _note_request(load, process, request)) is None:
+    if (noted := _note_request(load, process, request, RECORDED)) is None:
         return await propose(request, **options)
     answers: list[Answer] = []
 
@@ -145,7 +146,7 @@ class _PairRecorder:
         self._execute, pairs.execute = pairs.execute, self._recorded_execute
 
     def _recorded_submit(self, ticket: Ticket) -> Any:
-        if noted := _note_request(self._load, self._process, ticket.request):
+        if noted := _note_request(self._load, self._process, ticket.request, RECORDED_IN_PAIRS):
             self._process.op_taken[asyncio.current_task()], done = noted
             self._submitted[ticket.request] = ticket, done
         return self._submit(ticket)

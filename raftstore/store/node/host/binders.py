@@ -204,11 +204,17 @@ class Binder(Claim[HandleEntry]):
         if record is None or record.state == TERMINATED or record.owner == self._node.node_id:
             return await self._step_here(record)
         self._check_takes_sessions()
-        await self._take(to_session(record), None)
+        if bound := await self._fetch_or_take_over(record):
+            return bound
         self._has_begun = True
         taken = self._record()
         if taken is None or taken.epoch == record.epoch:  # This replica may not have applied the owner's hand-over yet.
             await self._read(self._left_ms())
+        return None
+
+    async def _fetch_or_take_over(self, record: SessionRecord) -> SessionRecord | None:
+        """Get the session from another node. Returns its record if that has also bound it."""
+        await self._take(to_session(record), None)
         return None
 
     def _why_level_too_low(self) -> Unavailable | None:
@@ -315,6 +321,11 @@ class Login(Binder):
         self._options = (binding, ttl_ms, policy)
         self._value = value
 
+    async def wait_for_handle(self, bound: SessionRecord, timeout_ms: int) -> HandleEntry:
+        """Open the handle of a binding that the caller has committed. The caller has the session's turn."""
+        self._until_ns = self._runtime.clock.now_ns() + timeout_ms * 1_000_000
+        return await self._handle_of(bound)
+
     def _check(self, record: SessionRecord | None) -> None:
         """No state of the session rejects a login permanently."""
 
@@ -406,6 +417,8 @@ class Reconnect(Binder):
     Each step follows a check, and the binding expects the version that was checked. So no other write comes between
     the comparison of the value and the transition that spends the proof, except for the end of a freeze.
     """
+
+    is_claim = False
 
     def __init__(
         self,
@@ -519,6 +532,21 @@ class Reconnect(Binder):
         request = self._reconnect_at(record, record.state_version + 1)
         with self._noting_doubt(request):
             return await self._bind_after(resume, request)
+
+    async def _fetch_or_take_over(self, record: SessionRecord) -> SessionRecord | None:
+        """Take the session from a lost owner and bind it in one commit, unless a release must come in between.
+
+        **Why the reconnect may go with the failover.** It needs a living session of this node that is not frozen. In
+        one transition, only a failover by this node can make another node's session so, because a transfer leaves it
+        frozen. Any failover keeps the life and the value that were checked, and the machine checks that the last owner
+        has stopped. A rival's failover makes both steps fail, so a race has one winner.
+        """
+        if lease_left_ms(self._runtime, record.owner) or record.policy == "terminate" or self._has_previous():
+            return await super()._fetch_or_take_over(record)
+        failover = self._request(ops.failover, record.state_version, None, False)
+        request = self._reconnect_at(record, record.state_version + 1)
+        with self._noting_doubt(request):
+            return await self._bind_after(failover, request)
 
     def _noting_doubt(self, request: Request) -> AbstractContextManager[None]:
         return nullcontext() if self._value is None else self._bindings.undecided.noting_doubt(request)

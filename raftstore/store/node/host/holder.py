@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
+from functools import partial
 from typing import Any
 
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
@@ -13,15 +14,15 @@ from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.host.arguments import (
     BINDING,
     KEEP_ALIVE,
-    MAYBE_VALUE,
     REPLACE,
     TTL_MS,
     Verified,
     checked_proof,
 )
-from raftstore.store.node.host.binders import Binder, FirstLogin, Login, NothingToTakeUp, Reconnect, TakeUp
+from raftstore.store.node.host.binders import FirstLogin, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.new_login import NewLogin
 from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.timeouts import CallTime
@@ -37,6 +38,8 @@ SESSION_CALLS_MAX = 16
 
 # After these refusals, a session that has arrived is offered again without backing off.
 _PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.SESSION_FROZEN)
+
+Call = NewLogin | Reconnect
 
 
 class HandleHolder(ABC):
@@ -109,13 +112,16 @@ class HandleHolder(ABC):
         """Start a new life of the session, and return its handle."""
         session_id = self._runtime.id_of_new_session(session_id, self._runtime.environment.entropy)
         ttl_ms = self._ttl_ms if ttl_ms is None else ttl_ms
-        self.requests.make(ops.create, (session_id, binding, ttl_ms, policy))
+        fields = (session_id, binding, ttl_ms, policy)
+        if value is None:
+            request = self.requests.make(ops.create, fields)
+        else:
+            request = self.requests.make(ops.create_with_value, (*fields, value))
         BINDING.validate(binding)
-        MAYBE_VALUE.validate(value)
         REPLACE.validate(replace)
         time = self._time(timeout_ms)
-        kind = Login if replace else FirstLogin
-        return await self._bind(kind(self, session_id, binding, ttl_ms, policy, value), session_id, binding, time)
+        make_login = partial(Login if replace else FirstLogin, self, *fields, value)
+        return await self._bind(NewLogin(self, request, time, make_login, not replace), session_id, binding, time)
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the session if it has not ended."""
@@ -171,7 +177,7 @@ class HandleHolder(ABC):
         binder = Reconnect(self, request, verified, binding, ttl_ms, value)
         return await self._bind(binder, session_id, binding, time)
 
-    async def _bind(self, binder: Binder, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
+    async def _bind(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
         await refuse_inside_release(self._runtime.dispatcher, session_id)
         try:
             return await time.write(self._run(binder, session_id, binding, time), session_id)
@@ -179,9 +185,9 @@ class HandleHolder(ABC):
             self._runtime.post(binder.abandon)
             raise
 
-    async def _run(self, binder: Binder, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
+    async def _run(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
         bindings = self.bindings
-        calls = bindings.claims_by_session if isinstance(binder, FirstLogin) else bindings.calls_by_session
+        calls = bindings.claims_by_session if binder.is_claim else bindings.calls_by_session
         if (detail := self._why_too_many(session_id, calls[session_id])) is not None:
             self._runtime.count_refusal(Reason.OVERLOADED)
             raise Unavailable(Reason.OVERLOADED, detail)

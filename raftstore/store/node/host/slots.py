@@ -56,10 +56,16 @@ class Slots:
         self._lines: list[deque[asyncio.Future[bool]]] = [deque() for _ in Rank]
         self._is_grant_scheduled = False
 
-    async def take(self, within_ms: int, rank: Rank) -> bool:
-        """Return whether the caller has got a slot in time."""
+    def take_if_free(self, rank: Rank) -> bool:
+        """Return whether the caller has got a slot without waiting."""
         if self._taken < CALL_SLOTS_MAX and not any(self._lines[: rank + 1]):
             self._taken += 1
+            return True
+        return False
+
+    async def take(self, within_ms: int, rank: Rank) -> bool:
+        """Return whether the caller has got a slot in time."""
+        if self.take_if_free(rank):
             return True
         loop = asyncio.get_running_loop()
         granted: asyncio.Future[bool] = loop.create_future()
@@ -106,6 +112,11 @@ class Slot:
     def __init__(self, slots: Slots) -> None:
         self._slots = slots
         self._is_held = False
+
+    def take_if_free(self, rank: Rank) -> bool:
+        """Return whether the call has got a slot without waiting."""
+        self._is_held = self._slots.take_if_free(rank)
+        return self._is_held
 
     async def take(self, left_ms: int, rank: Rank) -> None:
         """Wait for a slot. Raises Unavailable if too little of the call's time would be left."""

@@ -9,6 +9,7 @@ transition.** Each pair has that argument where it is proposed:
 |---|---|
 | `freeze`, `transfer` | `../moves/hand_over.py` |
 | `resume`, `reconnect` | `../host/binders.py` |
+| `failover`, `reconnect` | `../host/binders.py` |
 | `terminate`, `login` | `../host/binders.py` |
 
 **`set_value` and `freeze` are no such pair.** A renewal could take the place of the first, and the session would leave

@@ -11,6 +11,7 @@ from raftstore import Reason, SessionState, Unavailable, WorkerHost
 from raftstore.client.worker import application
 from raftstore.store.node.host import backlog, callbacks
 from raftstore.store.node.host.binders import Binder
+from raftstore.store.node.host.new_login import NewLogin
 from raftstore.store.node.workers import wire
 from raftstore.store.node.workers.queues import RequestQueues
 from raftstore.store.node.workers.worker import RemoteWorker
@@ -87,7 +88,7 @@ async def test_the_documented_number_of_calls_is_queued_and_a_deadline_goes_firs
 async def test_a_node_starts_only_a_few_calls_in_each_iteration(monkeypatch):
     monkeypatch.setattr("raftstore.store.node.workers.queues.WORKER_STARTS_MAX", 4)
     started = Iterations()
-    started.count_calls(monkeypatch, Binder, "run")
+    started.count_calls(monkeypatch, NewLogin, "run")
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await bare_logins(worker, 100)
     assert len(started) == 100 and started.largest <= 8

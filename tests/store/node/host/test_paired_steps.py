@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from raftstore import OutcomeUnknown, SessionState, Unavailable
+from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
-from tests.store.node.host.rig import both_hosts, cut_off, is_in_state, rejections, servers
+from tests.store.node.host.rig import both_hosts, cut_off, is_in_state, refusal_of, rejections, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 first_steps = pytest.mark.parametrize("op", [ops.freeze, ops.resume, ops.terminate], ids=lambda op: op.name)
@@ -55,6 +55,38 @@ async def test_a_roam_takes_two_log_entries_and_a_last_value_its_own(last_value,
         assert await old.login()
         leave = [["set_value"]] * bool(last_value) + [["freeze", "transfer"]]
         assert entries() == [*leave, ["resume", "reconnect"], *leave, ["terminate", "login"]]
+
+
+@both_hosts
+async def test_a_takeover_takes_one_log_entry(is_worker):
+    async with servers(is_worker=is_worker) as (lost, new, leader):
+        await first_login(lost)
+        async with cut_off(lost, new):
+            entries = watch_entries(leader)
+            handle = await new.reconnect(counter=1)
+            assert handle.value == b"first" and entries() == [["failover", "reconnect"]]
+
+
+async def test_a_takeover_whose_steps_are_reordered_binds_once():
+    async with servers() as (lost, new, _):
+        previous = await first_login(lost)
+        async with cut_off(lost, new):
+            with held(new, ops.failover) as commits:
+                call = begin_call_with(ops.failover, new)
+                await until(lambda: rejections(new.node))
+                await commits.let_through()
+            assert (await call).session.state_version == previous.session.state_version + 2
+
+
+async def test_a_takeover_loses_to_one_that_commits_first():
+    async with servers() as (lost, loser, winner):
+        await first_login(lost)
+        async with cut_off(lost, loser):
+            with held(loser, ops.failover, ops.reconnect) as commits:
+                call = asyncio.create_task(loser.reconnect(token=b"the loser's token"))
+                await commits.wait()
+                handle = await winner.reconnect(token=b"the winner's token")
+            assert await refusal_of(call) is Reason.OWNERSHIP_CONFLICT and handle
 
 
 async def test_a_migration_takes_single_steps():
@@ -112,6 +144,7 @@ async def test_a_freeze_that_is_known_to_fail_goes_alone():
 async def test_a_second_step_that_overtakes_the_first_is_repeated(op):
     async with servers() as (old, new, _):
         previous = await first_login(old)
+        await new.node.get("alice")  # Otherwise a login there would first try to create the session.
         proposer = old if op is ops.freeze else new
         with held(proposer, op) as commits:
             call = begin_call_with(op, new)
