@@ -8,7 +8,7 @@ import os
 import platform
 import signal
 import sys
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -105,7 +105,8 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     metavar="VENV",
     callback=_installations,
     help="A virtual environment with another release or build of raftstore. It alternates with this one in the parts "
-    "comparison, fleet, drain, restart and gateways.",
+    "comparison, fleet, drain, restart and gateways. The comparison measures its low-level calls, and raftstore-host "
+    "and raftstore-host-save if they are among the peers.",
 )
 @click.option(
     "--concurrency",
@@ -194,9 +195,7 @@ def bench_command(
         limit = f"must be from 1 to {gateway_site.CLIENTS_MAX} for the gateways part"
         raise click.BadParameter(limit, param_hint="--clients")
     usual = QUICK if quick else FULL
-    measured, absent = present(peers if COMPARISON in parts else ())
-    if COMPARISON in parts:
-        measured |= {peer.name: peer for peer in map(of_installation, sizes["beside"])}
+    measured, absent = present(peers, sizes["beside"]) if COMPARISON in parts else ({}, {})
     if working_set is None:
         working_set = int(usual["working_set"])
     cases = cases_of(concurrency, few=quick, working_set=working_set)
@@ -224,11 +223,14 @@ def bench_command(
     sys.exit(1 if result["problems"] else 0)
 
 
-def present(names: tuple[str, ...]) -> tuple[dict[str, Peer], dict[str, str]]:
+def present(names: tuple[str, ...], beside: Iterable[Installation] = ()) -> tuple[dict[str, Peer], dict[str, str]]:
     """Return the systems that can be measured here, and for each of the others what is missing."""
-    found = {name: PEERS[name].presence() for name in names}
+    chosen = [PEERS[name] for name in names]
+    others = [peer for installation in beside for peer in of_installation(installation, chosen)]
+    peers = {peer.name: peer for peer in (*chosen, *others)}
+    found = {name: peer.presence() for name, peer in peers.items()}
     absent = {name: presence.missing for name, presence in found.items() if presence.version is None}
-    return {name: PEERS[name] for name in names if name not in absent}, absent
+    return {name: peer for name, peer in peers.items() if name not in absent}, absent
 
 
 async def _until_signal(work: Coroutine[Any, Any, dict[str, Any]]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 MANY = "transition-many"
 LOGIN = "login"
 ROAM = "roam"
-OF_CLIENTS = (LOGIN, ROAM)  # Only hosts and etcd-wire do these.
+OF_CLIENTS = (LOGIN, ROAM)  # Only hosts and some clients of etcd do these.
 KINDS = {
     "transition": "version-checked transition of one's own session",
     MANY: "the same, but each caller goes through its share of very many sessions",

@@ -136,7 +136,7 @@ def _calls(rows: Sequence[Mapping[str, Any]]) -> list[Table]:
         return []
     title = f"calls: rate and CPU time with {rows[0]['callers_per_node']} callers per node, latency with one caller"
     table = Table("call", "how", title=title, title_justify="left")
-    for column in ("per s", "to etcd's", "CPU us", "to reattach's", "p50 ms", "refused or failed"):
+    for column in ("per s", "to bare etcd's", "CPU us", "to reattach's", "ours/its CPU", "p50 ms", "refused or failed"):
         table.add_column(column, justify="right")
     for row in rows:
         table.add_row(
@@ -146,6 +146,7 @@ def _calls(rows: Sequence[Mapping[str, Any]]) -> list[Table]:
             _times(row["rate_to_etcd"]),
             _shown(row["cpu_us_per_op"], ",.0f"),
             _times(row["cpu_to_reattach"]),
+            "" if row["ours_to_its_cpu"] is None else _times(row["ours_to_its_cpu"]),
             _shown(None if row["single_p50_us"] is None else row["single_p50_us"] / 1_000, ",.2f"),
             f"{row['unsuccessful']:,}",
         )

@@ -1,5 +1,6 @@
 """The benchmark alternates with a release (`--beside`), so its callers must keep working with each."""
 
+import asyncio
 import json
 import shlex
 import sys
@@ -7,8 +8,11 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from jepsen_like.bench.command import bench_command
-from tests.released.releases import ROLLING
+from jepsen_like.bench.command import bench_command, present
+from jepsen_like.bench.plan import BenchPlan, Case
+from jepsen_like.bench.run import rounds
+from jepsen_like.cluster.installation import Installation
+from tests.released.releases import ROLLING, WITH_WORKERS
 
 
 def environment_of(tree, directory):
@@ -34,3 +38,16 @@ def test_a_release_alternates_with_this_one(release, tree_of, tmp_path):
     measured = {entry["peer"] for entry in result["summary"] if entry["case"] == "transition/1/leader" and entry["ops"]}
     assert measured == {"raftstore", "raftstore (old)"}
     assert (tmp_path / "old" / "started").read_text().split() == ["jepsen_like.bench.host"] * 3
+
+
+@pytest.mark.parametrize("release", WITH_WORKERS)  # Hosts and workers came in the same release.
+def test_the_calls_of_a_releases_host_are_measured(release, tree_of, tmp_path):
+    other = Installation.at(environment_of(tree_of(release), tmp_path / "old"))
+    peers, _ = present(("raftstore-host", "raftstore-host-save"), [other])
+    cases = tuple(Case(kind, 2, "all") for kind in ("transition", "roam", "login"))
+    hosts = ("raftstore-host (old)", "raftstore-host-save (old)")
+    found = asyncio.run(rounds(BenchPlan(hosts, cases, 1, 0.1, 0.05), peers, lambda _text: None))
+    assert found["problems"] == []
+    assert [row["peer"] for row in found["rows"]] == [hosts[0]] * 3 + [hosts[1]]
+    assert all(row["ops"] > 0 and row["refused"] == 0 and row["failures"] == {} for row in found["rows"])
+    assert (tmp_path / "old" / "started").read_text().split() == ["jepsen_like.bench.host"] * 6

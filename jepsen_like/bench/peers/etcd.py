@@ -1,7 +1,7 @@
 """etcd with three nodes. It syncs every write, as it does by default, and uses no TLS, which spares it work.
 
-There are two clients. aetcd is what a Python user would choose. The other is a minimal client, so that the server is
-measured rather than the client.
+There are two clients. aetcd is what a Python user would choose, and some peers build session ownership on it. The other
+is a minimal client, so that the server is measured rather than the client.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import importlib.util
 import re
 import shutil
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,7 +19,7 @@ import aiohttp
 
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster, Presence, starting
-from jepsen_like.bench.plan import OF_CLIENTS, Case
+from jepsen_like.bench.plan import Case
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 
@@ -34,17 +34,19 @@ SYNCS = ("etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_backend_commit
 
 @dataclass(frozen=True)
 class Etcd:
-    """etcd with one of the clients. `target` names the module of the client."""
+    """etcd with one of the clients. `target` names the module of the callers, and `kinds` what they can do."""
 
     name: str
     about: str
     target: str
+    kinds: Collection[str]
+    needs_aetcd: bool = True
 
     def presence(self) -> Presence:
         program = shutil.which("etcd")
         if program is None:
             return Presence(None, HOW_TO_GET)
-        if self.target == "etcd_aetcd" and importlib.util.find_spec("aetcd") is None:
+        if self.needs_aetcd and importlib.util.find_spec("aetcd") is None:
             return Presence(None, CLIENT_HOW_TO_GET)
         output = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
         version = output.partition("\n")[0].rpartition(" ")[2]
@@ -54,7 +56,7 @@ class Etcd:
         return Presence(version)
 
     def supports(self, case: Case) -> bool:
-        return self.target == "etcd_wire" if case.kind in OF_CLIENTS else case.kind != "owns"
+        return case.kind in self.kinds
 
     async def start(self, directory: Path) -> BenchCluster:
         ports = free_ports(2 * len(NODES))

@@ -5,12 +5,13 @@ It uses mutual TLS, syncs every write and keeps its audit trail, as in productio
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from jepsen_like.bench.peers.base import NODES, BenchCluster, Presence, starting
+from jepsen_like.bench.peers.base import NODES, BenchCluster, Peer, Presence, starting
 from jepsen_like.bench.plan import MANY, OF_CLIENTS, Case
 from jepsen_like.cluster.installation import Installation
 from raftstore import IS_COMPILED, __version__
@@ -19,6 +20,7 @@ from raftstore.testing.files import loopback_nodes, write_cluster
 from raftstore.testing.processes import LocalProcesses
 
 STORAGE = {"wal_segment_bytes": 64 << 20}  # the default of a real cluster; local ones usually have smaller segments
+FIRST_WITH_HOST = (0, 4)
 
 
 def _presence() -> Presence:
@@ -53,12 +55,6 @@ class RaftstoreEmbedded:
     async def start(self, directory: Path) -> BenchCluster:
         target = {"target": self.target, "own_thread": self.own_thread}
         return await _with_nodes_inside(directory, target, self.settings, self.installation)
-
-
-def of_installation(installation: Installation) -> RaftstoreEmbedded:
-    """Return the peer for another installation."""
-    about = f"as raftstore, but as it is installed in {installation.directory}"
-    return RaftstoreEmbedded(f"raftstore ({installation.name})", about, installation=installation)
 
 
 @dataclass(frozen=True)
@@ -104,9 +100,34 @@ class RaftstoreHost(RaftstoreWorker):
 
     name: str = "raftstore-host"
     about: str = "a SessionHost and its node in the callers' process; a transition is `reconnect` at the same node"
+    installation: Installation | None = None
+
+    def presence(self) -> Presence:
+        if self.installation is None:
+            return _presence()
+        version = self.installation.version
+        if tuple(map(int, re.findall(r"\d+", version)[:2])) < FIRST_WITH_HOST:
+            return Presence(None, f"raftstore {version} has no SessionHost")
+        return Presence(version)
 
     async def start(self, directory: Path) -> BenchCluster:
-        return await _with_nodes_inside(directory, {"target": "raftstore_host", "saves": self.saves}, {})
+        target = {"target": "raftstore_host", "saves": self.saves}
+        return await _with_nodes_inside(directory, target, {}, self.installation)
+
+
+def of_installation(installation: Installation, chosen: Iterable[Peer]) -> list[Peer]:
+    """Return the peers for another installation: the low-level calls, and each embedded host among `chosen`."""
+    ours: list[RaftstoreEmbedded | RaftstoreHost] = [RaftstoreEmbedded()]
+    ours += [peer for peer in chosen if isinstance(peer, RaftstoreHost)]
+    return [
+        replace(
+            peer,
+            name=f"{peer.name} ({installation.name})",
+            about=f"as {peer.name}, but as it is installed in {installation.directory}",
+            installation=installation,
+        )
+        for peer in ours
+    ]
 
 
 async def _with_nodes_inside(

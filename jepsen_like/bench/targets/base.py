@@ -15,6 +15,10 @@ class Refused(Exception):  # noqa: N818 - an outcome of a race, not a defect
     """Another caller changed the session first, so nothing was changed."""
 
 
+class OwnerUnchanged(Exception):  # noqa: N818 - says what happened
+    """A roaming client found its session at this node already, so its reconnect moved nothing."""
+
+
 class Target(Protocol):
     """One system, as seen from the callers at one of its nodes. A version can be whatever that system uses."""
 

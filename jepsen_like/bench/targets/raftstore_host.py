@@ -1,4 +1,7 @@
-"""raftstore through a host: a `WorkerHost` beside `raftstore run`, or a `SessionHost` with its node in this process."""
+"""raftstore through a host: a `WorkerHost` beside `raftstore run`, or a `SessionHost` with its node in this process.
+
+Earlier releases run this too (`--beside`), so it uses only names common to all that have a host.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import itertools
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jepsen_like.bench.targets.base import Refused, state_of
+from jepsen_like.bench.targets.base import OwnerUnchanged, Refused, state_of
 from jepsen_like.bench.targets.raftstore_embedded import BINDING
 from raftstore import ClusterConfig, SessionHandle, SessionHost, WorkerHost, calm_collector
 from raftstore.client.client import Client
@@ -16,10 +19,7 @@ from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
 VALUE = state_of(0)  # stands for a client's sealed key
-
-
-class OwnerUnchanged(Exception):  # noqa: N818 - says what happened
-    """A roaming client found its session at this node already, so its reconnect moved nothing."""
+CLOCK = SystemClock()
 
 
 def server_and_host(
@@ -35,7 +35,7 @@ def server_and_host(
 
 def fresh_counter() -> int:
     """Return a proof of freshness that grows across all processes of this machine."""
-    return SystemClock.now_ns() // 1_000
+    return CLOCK.now_ns() // 1_000
 
 
 class Reconnecting:

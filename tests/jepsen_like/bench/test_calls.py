@@ -10,7 +10,8 @@ import pytest
 from jepsen_like.bench import calls, run
 from jepsen_like.bench.peers import PEERS, USUAL
 from jepsen_like.bench.plan import Case, cases_of
-from jepsen_like.bench.targets.raftstore_host import OwnerUnchanged, Reconnecting
+from jepsen_like.bench.targets.base import OwnerUnchanged
+from jepsen_like.bench.targets.raftstore_host import Reconnecting
 from jepsen_like.scratch import scratch_directory
 from raftstore.client import Client
 from raftstore.local import LocalProcesses
@@ -36,6 +37,21 @@ def test_a_row_has_the_most_callers_and_is_compared_with_the_same_job() -> None:
     assert (roam["per_second"], roam["cpu_us_per_op"], roam["single_p50_us"]) == (500, 2_000, 7_000)
     assert (roam["rate_to_etcd"], roam["cpu_to_reattach"], roam["unsuccessful"]) == (0.25, 10, 3)
     assert etcd_roam["single_p50_us"] is None and reattach["rate_to_etcd"] is None
+
+
+def test_the_row_of_another_installation_follows_ours_with_the_ratio_of_cpu_times() -> None:
+    found = calls.rows(
+        [
+            entry("raftstore-host", "login/256/all", 4_000, 350, 1),
+            entry("etcd-lease", "login/256/all", 2_000, 800, 1),
+            entry("raftstore-host (old)", "login/256/all", 3_000, 500, 1),
+        ]
+    )
+    assert [(row["how"], row["ours_to_its_cpu"]) for row in found] == [
+        ("embedded", None),
+        ("embedded (old)", 0.7),
+        ("aetcd, under a lease", None),
+    ]
 
 
 @pytest.mark.parametrize("call", calls.CALLS, ids=lambda call: f"{call.peer}-{call.kind}")

@@ -13,6 +13,7 @@ from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.peers import etcd
 from jepsen_like.bench.plan import BenchPlan, Case
 from jepsen_like.bench.run import Usage, figures
+from jepsen_like.cluster.installation import Installation
 
 CASE = "transition/1/leader"
 TURN = {"sync_op_ms": 0.1, "sync_op_idle_ms": 4.0, "sync_page_ms": 0.2, "tls_round_trip_ms": 0.1, "op_bytes": 75.0}
@@ -141,11 +142,19 @@ def test_an_older_etcd_is_not_measured(version: str, tmp_path: Path, monkeypatch
 
 
 def test_a_missing_client_is_named_with_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If only the Python client for etcd is missing, only that row is left out."""
+    """If only the Python client for etcd is missing, only its rows are left out."""
+    with_aetcd = ("etcd-aetcd", "etcd-lease", "etcd-asking")
     install_etcd("3.5.16", tmp_path, monkeypatch)
     monkeypatch.setattr(etcd.importlib.util, "find_spec", lambda _name: None)
-    measured, absent = command.present(("etcd-aetcd", "etcd-wire"))
-    assert (list(measured), absent) == (["etcd-wire"], {"etcd-aetcd": "pip install aetcd"})
+    measured, absent = command.present((*with_aetcd, "etcd-wire"))
+    assert (list(measured), absent) == (["etcd-wire"], dict.fromkeys(with_aetcd, "pip install aetcd"))
+
+
+@pytest.mark.parametrize(("version", "has_host"), [("0.3.0", False), ("0.4.0", True), ("0.10.0 (compiled)", True)])
+def test_another_installation_gets_the_chosen_hosts_if_it_has_them(version: str, has_host: bool) -> None:
+    measured, absent = command.present(("raftstore-host", "raftstore-worker"), [Installation("/opt/old", version)])
+    assert [name for name in measured if "old" in name] == ["raftstore (old)", *["raftstore-host (old)"] * has_host]
+    assert absent == ({} if has_host else {"raftstore-host (old)": "raftstore 0.3.0 has no SessionHost"})
 
 
 def test_usage_per_op_covers_all_processes_between_two_samples() -> None:

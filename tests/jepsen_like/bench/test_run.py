@@ -102,6 +102,8 @@ def test_every_installed_peer_does_transitions_races_and_reads(name: str) -> Non
         cases = (Case("transition", 2, "all"), Case("transition-many", 2, "all", 30))
     if name == "etcd-wire":  # Those of the hosts are in test_calls.py.
         cases += (Case("roam", 2, "all"), Case("login", 2, "all"))
+    if name in ("etcd-lease", "etcd-asking"):  # Their logins and roams are in test_etcd_ownership.py.
+        cases = (Case("transition" if name == "etcd-lease" else "roam", 2, "all"),)
     plan = BenchPlan((name,), cases, rounds=1, seconds=SECONDS, warm_up_seconds=0.05)
     found = asyncio.run(run.rounds(plan, {name: peer}, lambda _text: None))
     assert found["problems"] == []
