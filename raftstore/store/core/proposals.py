@@ -446,6 +446,10 @@ class Proposals:
             self._remember(ticket.seq, Answer(True, Reason.REQUEST_EXPIRED))
         return dead
 
+    def time_out_now(self, seq: int) -> None:
+        """Let the next call of `timed_out` return this operation, if its caller still waits."""
+        heapq.heappush(self._timeouts, seq)
+
     def give_up(self, seq: int) -> None:
         """Forget the caller of an operation, because it has gone. The operation itself may still be applied."""
         ticket = self._pending.pop(seq, None)

@@ -227,6 +227,7 @@ class Bindings:
     def tick(self) -> None:
         """Do the periodic work."""
         self.unreleased.tick()
+        self.writes.tick()
         self.undecided.tick()
         self.index.logouts.prune()
         self.index.closed.prune()

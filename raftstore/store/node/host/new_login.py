@@ -5,7 +5,7 @@ exists, and that refusal has no effect. The handle is opened as for any other ca
 session still has this binding, and only while `owns` is true.
 
 Anything unusual goes to `Login`, which reads first. So a node that knows that it has no majority still refuses. One
-that does not know it yet has proposed the operation, and raises OutcomeUnknown.
+that does not know it yet has proposed the operation, and raises OutcomeUnknown once it does (`HandleWrites.tick`).
 
 This is a coroutine, although callbacks would save a task and about a tenth of the time. A worker's handle must be
 opened in the step that answers its call, or its end could be announced first.

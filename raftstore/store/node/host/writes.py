@@ -104,6 +104,7 @@ class HandleWrites:
         self._undecided = undecided
         self._sleepers = sleepers
         self._end = end
+        self._creates: dict[Ticket, None] = {}  # those in flight
 
     def default_timeout_ms(self) -> int:
         """Return the timeout of a host's calls. It outlasts the lease of a dead owner. Any thread may call this."""
@@ -406,6 +407,18 @@ class HandleWrites:
         record: SessionRecord = answer.record
         return record
 
+    def tick(self) -> None:
+        """End the logins of new ids once the node is cut off. Call this periodically.
+
+        They had no read that would have failed. Their clients retry elsewhere, and a login that continued after the
+        outage would replace that newer life.
+        """
+        core = self._runtime.core
+        if self._creates and not core.raft.sees_majority():
+            for ticket in self._creates:
+                core.proposals.time_out_now(ticket.seq)
+            core.ask_step()
+
     async def _propose(self, request: Request) -> Answer:
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         ticket = Ticket(request, partial(settle, answered))
@@ -415,11 +428,15 @@ class HandleWrites:
     async def _submit(self, ticket: Ticket, answered: asyncio.Future[Answer]) -> Answer:
         runtime = self._runtime
         runtime.submit(ticket)
+        if ticket.request.op in ops.CREATES:
+            self._creates[ticket] = None
         try:
             answer = await answered
         except asyncio.CancelledError:
             runtime.caller_left(ticket)
             raise
+        finally:
+            self._creates.pop(ticket, None)
         if not answer.decided or answer.reason is not None:
             raise runtime.error_of(ticket, answer)
         return answer

@@ -9,7 +9,7 @@ from raftstore.protocol import ops
 from raftstore.store.node.host.binders import Binder
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
-from tests.store.node.host.rig import both_hosts, is_in_state, lose_all, refusal_of, servers
+from tests.store.node.host.rig import PATIENCE_MS, both_hosts, is_in_state, lose_all, refusal_of, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -46,6 +46,22 @@ async def test_a_node_that_knows_that_it_has_no_majority_refuses(is_worker):
         with pytest.raises(Unavailable, match="NO_QUORUM"):
             await alone.login()
         assert await refusal_of(leader.node.get("alice")) is Reason.SESSION_NOT_FOUND
+
+
+@both_hosts
+async def test_a_login_ends_once_its_node_has_lost_the_majority_and_never_evicts_the_retry(is_worker, monkeypatch):
+    async with servers(is_worker=is_worker) as (alone, _, leader):
+        with monkeypatch.context() as patch:
+            patch.setattr(alone.node._runtime.links, "send", lambda peer_id, payload: True)  # The packets vanish.
+            call = asyncio.create_task(alone.login())
+            await until(lambda: alone.node.status()["counters"]["pending_ops"])
+            alone.node.isolate(set(alone.node.config.node_ids))
+            await until(call.done, within_s=PATIENCE_MS / 4_000)
+        assert isinstance(call.exception(), (OutcomeUnknown, Unavailable))
+        retry = await leader.login()
+        alone.node.isolate(set())
+        await alone.node.wait_ready(PATIENCE_MS)
+        assert (await alone.node.get("alice")).owner == leader.id and retry
 
 
 async def test_a_login_whose_outcome_is_unknown_is_not_repeated_and_its_late_binding_is_not_served():
