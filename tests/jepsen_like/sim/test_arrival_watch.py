@@ -14,6 +14,8 @@ from jepsen_like.sim.schedules_workers import LEASE_MS, WORKERS, Stage
 from jepsen_like.sim.script import Schedule, Usual
 from jepsen_like.sim.virtual_time import MS
 from raftstore import Reason, Unavailable
+from raftstore.protocol import ops
+from raftstore.store.core.proposals import Answer
 from raftstore.store.node.host import review
 
 pytestmark = pytest.mark.plain
@@ -63,10 +65,17 @@ def test_a_session_that_an_operator_has_taken_over_must_be_offered():
 def test_the_failover_of_a_reconnect_that_fails_halfway_is_left_to_its_client():
     def half_a_reconnect(run):
         owner, taker = logged_in(run)
-        client, writes = run.load.clients[0], taker.runtime.bindings.writes
+        client, submit = run.load.clients[0], taker.runtime.submit
+
+        def refuse_reconnects(ticket):
+            if ticket.request.op is ops.reconnect:
+                ticket.answered(Answer(True, Reason.OVERLOADED))
+            else:
+                submit(ticket)
+
         run.world.kill(owner.machine)
         run.wait(2 * LEASE_MS)
-        with patched(writes, "commit", refuse):
+        with patched(taker.runtime, "submit", refuse_reconnects):
             run.load.arrive(run.load.servers_at(taker)[0], client, "reconnect", Usual())
             run.until("the call has failed", lambda: run.world.reached["reconnect OVERLOADED"] > 0)
         run.wait(WAIT_MS)
