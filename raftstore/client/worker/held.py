@@ -3,6 +3,9 @@
 A new handle is held back until the worker has a valid deadline, because it would otherwise never be live. It
 also waits for the release of its session's previous handle, because the node does not wait for a worker that it has
 given up on.
+
+An arrival inherits the veto of a previous handle whose release has failed. If it ends while it waits, it is therefore
+not simply confirmed: the application gets it as an ended handle, and releases the previous one in its place.
 """
 
 from __future__ import annotations
@@ -78,6 +81,8 @@ class Held:
 
     handle: BaseHandle
     remote: Remote
+    vetoed: Held | None = None  # the previous handle whose veto an arrival inherits, while it waits
+    is_confirmed: bool = False
 
     @property
     def link(self) -> NodeLink:
@@ -127,10 +132,10 @@ class HeldHandles:
         return self._application.is_stuck()
 
     # --- new handles -----------------------------------------------------------------------------------------------
-    def open(self, link: NodeLink, message: Message, deliver: Deliver) -> None:
+    def open(self, link: NodeLink, message: Message, deliver: Deliver, vetoed: Held | None = None) -> None:
         """Create the handle that a message describes, and deliver it as soon as the program may serve it."""
         handle = self._make_handle(session_from(message["session"]), link.holds, self._writes)
-        held = Held(handle, Remote(link, message["handle"]))
+        held = Held(handle, Remote(link, message["handle"]), vetoed)
         self.remotes[handle] = held.remote
         self._by_number[link, held.number] = held
         self._waiting[held] = deliver
@@ -140,7 +145,8 @@ class HeldHandles:
             self._deliver(held)
 
     def _deliver(self, held: Held) -> None:
-        if held.remote.state is not State.WAITING or not held.link.holds():
+        ended_for = None if held.vetoed is None else held.handle.reason
+        if held.remote.state is not State.WAITING or not (ended_for or held.link.holds()):
             return
         if (successors := self._releasing.get(held.handle.session_id)) is not None:
             successors.append(held)
@@ -148,14 +154,17 @@ class HeldHandles:
         deliver = self._waiting.pop(held)
         if failed := self._failed.get(held.handle.session_id):  # Another attempt could tear down the new binding.
             self._forget(failed)
-            if deliver == self._announce:
-                deliver = partial(self._announce, vetoed=failed.handle)
+        vetoed, held.vetoed = failed or held.vetoed, None
+        if vetoed is not None and not vetoed.is_confirmed and deliver == self._announce:
+            deliver = partial(self._announce, vetoed=vetoed.handle)
         held.move_to(State.SERVED)
         self._served[held] = None
         deliver(held.handle)
+        if ended_for:
+            self.end(held, ended_for)
 
     def arrived(self, link: NodeLink, event: Message) -> None:
-        self.open(link, event, self._announce)
+        self.open(link, event, self._announce, self._failed.get(event["session"]["session_id"]))
 
     def _announce(self, handle: BaseHandle | None, vetoed: BaseHandle | None = None) -> None:
         if handle is not None:
@@ -207,6 +216,8 @@ class HeldHandles:
         """End the handle, have the application release it unless it is doing so, and then notify the node."""
         held.handle._end(reason)
         match held.remote.state:
+            case State.WAITING if held.vetoed is not None:
+                self._deliver(held)
             case State.WAITING:
                 held.move_to(State.UNSEEN)
                 deliver = self._waiting.pop(held)
@@ -251,6 +262,7 @@ class HeldHandles:
         if value is not None and not held.link.is_connected:
             message = "the last value of session %s was not saved, because the connection to the node is lost"
             log.warning(message, held.handle.session_id)
+        held.is_confirmed = True
         held.link.send({"op": "released", "handle": held.number, "value": encoded(value)})
         self._forget(held)
 

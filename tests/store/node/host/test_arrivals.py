@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
+from raftstore import OutcomeUnknown, Reason, Rejected, SessionState, Unavailable
+from raftstore.client.worker.held import WORKER_STOPPING, HeldHandles
 from raftstore.local import LocalNode
 from raftstore.protocol import ops
 from raftstore.store.node.host.callbacks import HostCallbacks
@@ -89,6 +90,32 @@ async def test_an_arrival_that_the_program_never_gets_does_not_lift_a_veto(is_wo
                 await server.reconnect(counter=counter)
             assert failure.value.reason is Reason.NOT_RELEASED
         assert set(released) == {handle}
+
+
+async def test_an_arrival_that_ends_while_it_waits_in_a_worker_does_not_lift_a_veto(monkeypatch):
+    waiting, released = [], []
+    deliver = HeldHandles._deliver
+
+    def hold_arrivals(self, one):  # as without a deadline
+        if one.handle.reason is None and self._waiting.get(one) == self._announce:
+            waiting.append((self, one))
+        else:
+            deliver(self, one)
+
+    def on_release(handle):
+        released.append(handle)
+        raise RuntimeError("not now")
+
+    async with servers(is_worker=True, reaches_clients=True, on_release=on_release) as (owner, other, _):
+        handle = await owner.login()
+        monkeypatch.setattr(HeldHandles, "_deliver", hold_arrivals)
+        owner.node._call(lambda _: lose_all(owner))
+        handles, arrival = (await until(lambda: waiting))[0]
+        handles._bridge.inbox.post(lambda: handles.end(arrival, WORKER_STOPPING))
+        with pytest.raises(Rejected, match="your program has not released it"):
+            await other.reconnect(counter=1)
+        assert set(released) == {handle}
+        assert owner.arrived == []
 
 
 async def test_a_session_arrives_if_its_close_loses_to_a_reconnect_that_has_timed_out():
