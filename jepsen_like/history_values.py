@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from raftstore.store.ownership import StateMachine, to_session
+from raftstore.store.ownership.sweep import as_swept
 from raftstore.types import Session, Table
 
 _INSTANT = re.compile(r"\b(at|since)(?: instant)? (\d{7,})\b")
@@ -56,4 +57,5 @@ def restore_value(
     assert begun.cluster_map is not None
     has_begun = bool(begun.cluster_map.seats)  # Then it has applied the entry that emits the audit event `Restored`.
     more = {"last_event": begun.event_seq - has_begun, "saved_from": saved_from, "former": sorted(former)}
-    return {**state_value(begun), "saved": state_value(saved), **more}
+    as_read = [session_value(to_session(as_swept(saved, record))) for record in sorted(saved.sessions.values())]
+    return {**state_value(begun), "saved": state_value(saved) | {"sessions": as_read}, **more}

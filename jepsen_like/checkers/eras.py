@@ -6,9 +6,9 @@ of the previous one, but not what happened after they were saved, so a history w
 
     restore   `node` starts a new cluster. The value has the first state of that cluster, like a `final`: its
               `sessions`, its `table`, its `floor` and `last_event`, the number of the last audit event before it.
-              `saved` has the state that was restored. `saved_from` is when the backup started, or null if the
-              data of a survivor was used, which may lack anything. `former` lists the nodes that may still run on their
-              old data. They belong to the previous era for now.
+              `saved` has the state that was restored, as readers saw it. `saved_from` is when the backup started, or
+              null if the data of a survivor was used, which may lack anything. `former` lists the nodes that may
+              still run on their old data. They belong to the previous era for now.
     emptied   `node` received an empty data directory, and belongs to the newest era from then on.
     returned  `node` runs on an old data directory again. The value is the number of its era, and the first one is 0.
 
@@ -18,6 +18,7 @@ These are errors across eras, because an old token could be valid again, or a cl
 
     an epoch or a version that is not greater than all those issued in earlier eras
     a saved session that is missing from the new cluster's initial state
+    a session that had ended in the saved state, and is alive in the new cluster's initial state
     a change that was acknowledged before the backup started but is missing from the backup
 """
 
@@ -33,6 +34,7 @@ NAME = "eras"
 NOT_ABOVE = "a restored cluster told a number that is not above those of the past"
 FORGOTTEN = "a restored cluster has lost a session that was saved"
 NOT_SAVED = "what was acknowledged before a backup is not in it"
+REVIVED = "a restored cluster has revived a session that had ended"
 RESTORE = "restore"
 EMPTIED = "emptied"
 RETURNED = "returned"
@@ -94,7 +96,7 @@ def _number(line: Mapping[str, Any]) -> int:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Compare the eras of a run with each other. "not checked" if there was no restore."""
-    errors = Errors(NOT_ABOVE, FORGOTTEN, NOT_SAVED)
+    errors = Errors(NOT_ABOVE, FORGOTTEN, NOT_SAVED, REVIVED)
     eras = split(history, finals)
     highest = (0, "")
     for number, era in enumerate(eras):
@@ -139,6 +141,8 @@ def _kept(before: Iterable[Event], restore: Event, errors: Errors) -> None:
         now = begun.get(session_id)
         if now is None or now["owner"] != session["owner"]:
             errors.add(FORGOTTEN, f"{session_id} was saved as {dict(session)}, but the new cluster starts with {now}")
+        elif session["state"] == "TERMINATED" and now["state"] != "TERMINATED":
+            errors.add(REVIVED, f"{session_id} was saved as {dict(session)}, but the new cluster starts with {now}")
     if value["saved_from"] is None:
         return
     for op in pair([event for event in before if event["time"] < value["saved_from"]]):

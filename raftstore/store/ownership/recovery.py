@@ -5,7 +5,7 @@ session at the moment of the restore, or which numbers receivers have seen. `beg
 neither matters:
 
 - Every session gets an epoch and a version above any that the previous cluster could have used.
-- No session is bound. Its client may reattach at its owner.
+- No session is bound. Its client may reattach at its owner, unless readers were already shown that it has ended.
 - The table keeps its content, but gets such a version too, so a change that is based on a lost version fails.
 - Every node of the previous cluster is assumed to be able to act for one more lease. Until all these leases have
   expired, `join` admits no node. No session can therefore be bound, taken over or created while a previous owner may
@@ -28,6 +28,7 @@ from raftstore.store.ownership.records import (
     lease_length_ms,
     params_of,
 )
+from raftstore.store.ownership.sweep import as_swept
 from raftstore.store.ownership.ungated import UNGATED_LEVEL
 
 RESTORED = "RESTORED"  # the reason in the record of each session
@@ -61,12 +62,12 @@ def begin_again(
         until_ms = machine.clock_ms + lease_ms
         machine.nodes[node_id] = NodeRecord(node_id, FORMER_CLUSTER, until_ms, 0, False, False, gone)
         machine.remembered[node_id] = Remembered()
-    greatest = max((record.state_version for record in previous.sessions.values()), default=0)
+    greatest = max((as_swept(previous, record).state_version for record in previous.sessions.values()), default=0)
     number = machine.floor = max(wall_ms * 1_000, greatest, previous.floor, previous.table.version, above) + 1
     machine.table = previous.table._replace(version=number)
     reattach_by_ms = machine.clock_ms + lease_ms + int(machine.params["reattach_window_ms"])
     for record in previous.sessions.values():
-        new = _without_owner(record, number, None if end_sessions else reattach_by_ms)
+        new = _without_owner(as_swept(previous, record), number, None if end_sessions else reattach_by_ms)
         is_unreleased = record.state != TERMINATED or record.fence_until_ms > 0
         if new.state == TERMINATED and is_unreleased and machine.level >= UNGATED_LEVEL:
             new = new._replace(fence_until_ms=machine.clock_ms)  # A gateway without a gate may still serve its client.

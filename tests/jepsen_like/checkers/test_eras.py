@@ -9,7 +9,7 @@ import pytest
 
 from jepsen_like.checkers import eras
 from jepsen_like.checkers.compose import check_all
-from jepsen_like.checkers.eras import FORGOTTEN, NOT_ABOVE, NOT_SAVED
+from jepsen_like.checkers.eras import FORGOTTEN, NOT_ABOVE, NOT_SAVED, REVIVED
 from jepsen_like.history import Event
 from tests.jepsen_like import reference
 from tests.jepsen_like.reference import TEST
@@ -62,9 +62,20 @@ def old_backup(history: list[Event], value: Mapping[str, Any]) -> None:
     value["saved"]["sessions"][0]["state_version"] -= 1
 
 
+def revived_session(history: list[Event], value: Mapping[str, Any]) -> None:
+    value["saved"]["sessions"][0]["state"] = "TERMINATED"
+    value["sessions"][0]["state"] = "RECOVERING"
+
+
 @pytest.mark.parametrize(
     ("spoil", "kind"),
-    [(lower_number, NOT_ABOVE), (lost_session, FORGOTTEN), (other_owner, FORGOTTEN), (old_backup, NOT_SAVED)],
+    [
+        (lower_number, NOT_ABOVE),
+        (lost_session, FORGOTTEN),
+        (other_owner, FORGOTTEN),
+        (old_backup, NOT_SAVED),
+        (revived_session, REVIVED),
+    ],
 )
 def test_what_a_restore_must_not_do_is_found(spoil: Callable[..., None], kind: str) -> None:
     """Each of these errors is of one kind."""

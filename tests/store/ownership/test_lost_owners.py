@@ -3,6 +3,8 @@
 import pytest
 
 from raftstore.protocol import ops
+from raftstore.store.ownership import TERMINATED
+from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
 from raftstore.store.ownership.sweep import DueIndex, as_swept
 from tests.store.ownership.conftest import BINDING
@@ -19,6 +21,15 @@ def lose_a(driver, level=4, members="abc"):
     create(driver)
     create(driver, "patient", "deny")
     driver.pass_ms(LONGER_THAN_A_LEASE_MS, alive=members[1:])
+
+
+def test_a_restore_does_not_bring_the_session_back(driver):
+    lose_a(driver)
+    ended = as_swept(driver.machine, driver.machine.sessions["s"])
+    restored = begin_again(driver.machine, driver.machine.cluster_map, wall_ms=0).sessions
+    assert (restored["s"].state, restored["s"].reason) == (TERMINATED, "OWNER_LOST")
+    assert restored["s"].state_version > ended.state_version
+    assert restored["patient"].state != TERMINATED
 
 
 def test_no_failover_saves_the_session(driver):
