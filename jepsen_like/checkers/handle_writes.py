@@ -26,7 +26,7 @@ from jepsen_like.checkers.handles import Handle
 from jepsen_like.checkers.host_rules import Finding, SessionHistory, stories_of
 from jepsen_like.checkers.lost_owners import ends_its_session
 from jepsen_like.checkers.verdict import Errors, Verdict
-from jepsen_like.history import Event, Finals
+from jepsen_like.history import Event, Finals, pair
 
 NAME = "handle_writes"
 VALUE_LOST = "the last value that on_release returned was lost"
@@ -44,6 +44,9 @@ class Traces:
 
     def __init__(self, history: Sequence[Event]) -> None:
         self.set_directly = {one["value"]["value"] for one in history if one["f"] == "host_set"}
+        # The machine refuses a write for this reason only if the life is over. Its sweep may come much later.
+        expired = (op for op in pair(history) if op.f == "set_value" and op.reason == "SESSION_EXPIRED")
+        self.refused_as_expired = {op.args["value"] for op in expired}
         self._events = [one for one in history if one["f"] in ("host_answer", "host_unsaved", "host_hands_on")]
 
     def first(self, f: str, key: str | None, **fields: object) -> float:
@@ -221,7 +224,7 @@ def _overdue_last_values(
         due, last_value = handle.due, _last_value(handle)
         if due is None or _has_rotted(handle, due, rots) or _is_superseded(story, handle, due, traces):
             continue
-        if _has_ended_with_owner(handle, due, losses):
+        if _has_ended_with_owner(handle, due, losses) or last_value in traces.refused_as_expired:
             continue
         own = {_version(change) for change, _ in _stored_saves(story, handle)}
         since = _transitions_until(story, handle, due)

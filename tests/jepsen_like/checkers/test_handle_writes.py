@@ -51,6 +51,12 @@ def renewal(ms, until_ms):
     return event(ms, "host_renew", state_version=1, until=until_ms * MS)
 
 
+def refused(value, reason):
+    call = {"key": "s", "node": "n1", "process": 1}
+    invocation = at(40, "invoke", "set_value", value={"expected_version": 1, "value": value}, **call)
+    return invocation, at(45, "fail", "set_value", value={"reason": reason}, **call)
+
+
 def freeze(ms, version):
     return transition(ms, version, "Frozen", "freeze", "FROZEN")
 
@@ -113,6 +119,8 @@ CASES = {
     ),
     "a last value is saved": ([DETACH, RELEASE, stored(40, 3, "last"), DUE], []),
     "a last value is overdue": ([DETACH, RELEASE, DUE], [VALUE_LOST]),
+    "a last value comes after the expiry": ([RELEASE, *refused("last", "SESSION_EXPIRED"), DUE], []),
+    "a last value is refused for a passing reason": ([RELEASE, *refused("last", "OVERLOADED"), DUE], [VALUE_LOST]),
     "a last value is not due yet": ([DETACH, RELEASE], []),
     "a last value follows a reconnect": ([*RECONNECT, RELEASE, DUE], []),
     "a last value follows an unseen arrival": ([LAPSE, event(28, "host_made", state_version=1), RELEASE, DUE], []),
