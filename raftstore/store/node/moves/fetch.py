@@ -146,8 +146,10 @@ class Fetch:
             self._next_check = loop.call_later(wait_ms / 1_000, self._check, answer, owner, until_s)
 
     def _check(self, answer: asyncio.Future[HandOverAnswer | None], owner: str, until_s: float) -> None:
-        """Stop waiting for an answer that can no longer matter."""
-        if not lease_recheck_ms(self._runtime, owner) or (self.watches_arrival and self._has_arrived()):
+        """Stop waiting for an answer that can no longer matter. The session's new epoch has voided the request."""
+        if self.watches_arrival and self._has_arrived():
+            settle(answer, HandOverAnswer(reason=""))
+        elif not lease_recheck_ms(self._runtime, owner):
             settle(answer, None)
         else:
             self._check_later(answer, owner, until_s)

@@ -7,6 +7,7 @@ import pytest
 from raftstore import OutcomeUnknown, Reason, Rejected, Unavailable
 from raftstore.client.worker import application, calls
 from raftstore.protocol import ops
+from raftstore.store.node.host.binders import Binder
 from raftstore.store.node.workers import wire
 from raftstore.store.node.workers.link import WorkerLink
 from raftstore.testing.waiting import until, wait_until
@@ -203,3 +204,16 @@ async def test_a_call_binds_a_session_that_has_arrived_although_the_owners_answe
         ask = exchange.ask_hand_over
         exchange.ask_hand_over = lambda node_id, request, _deliver: ask(node_id, request, lambda _answer: None)
         assert (await server.reconnect(counter=1, timeout_ms=5_000)).is_live
+
+
+async def test_a_session_that_arrives_before_the_owners_answer_costs_no_further_read(monkeypatch):
+    reads = []
+    read = Binder._read
+    monkeypatch.setattr(Binder, "_read", lambda self, left_ms: reads.append(self) or read(self, left_ms))
+    async with servers() as (owner, server, _):
+        await owner.login()
+        exchange = server.node._runtime.core.exchange
+        ask = exchange.ask_hand_over
+        exchange.ask_hand_over = lambda node_id, request, _deliver: ask(node_id, request, lambda _answer: None)
+        await server.reconnect(counter=1)
+    assert len(reads) == 1
