@@ -21,7 +21,8 @@ from raftstore.store.node.intake.bridge import settle
 from raftstore.types import Reason
 
 # How many logins, reconnects and reads of its hosts a node runs at once, and how many hand-overs it requests from each
-# other node. The others are queued, and get OVERLOADED shortly before their timeout.
+# other node. The others are queued, and get OVERLOADED shortly before their timeout. With 512, a login takes 15% less
+# CPU time, but the node pauses for so long after a worker's death that its other worker loses its handles.
 CALL_SLOTS_MAX = 128
 CALL_WAKES_MAX = 32  # How many of the queued or sleeping ones it lets continue in one iteration of its event loop.
 # A call stops waiting for a slot this long before its timeout, or after three quarters of a short one. With less time,
