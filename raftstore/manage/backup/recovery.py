@@ -87,8 +87,8 @@ def restore_cluster(
     """Create a new cluster's data directory from a backup, after the old cluster has been shut down permanently.
 
     Call this for one node only, on its machine. Then start that node, and start all others with empty data directories.
-    Clients can reattach to their sessions, unless `end_sessions` is set. All epochs and versions start above `above`,
-    which you need only if the clock was set back. `file` is as for `load_backup`.
+    Clients can reattach to their sessions, unless `end_sessions` is set or their policy is "terminate". All epochs and
+    versions start above `above`, which you need only if the clock was set back. `file` is as for `load_backup`.
 
     Raises ProcedureError, and changes nothing, if the node has data or if another node still answers. If its port
     accepts connections without a node's TLS handshake, as a proxy does, `confirm` is needed as for `recover_cluster`.
