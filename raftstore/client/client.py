@@ -41,8 +41,6 @@ from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.protocol.ops import (
-    CREATES,
-    REVIVES,
     SESSION_ID,
     Field,
     Number,
@@ -151,7 +149,7 @@ class Client(SessionOps):
 
     async def _do(self, op: Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
         arguments = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
-        name = "create" if op in (*CREATES, *REVIVES) else op.name
+        name = "create" if op.creates or op.revives else op.name
         return (await self.op(name, **arguments, timeout_ms=timeout_ms)).session
 
     async def op(self, name: str, session_id: str | None, **arguments: object) -> Placed:

@@ -320,11 +320,35 @@ BY_NUMBER: Final[dict[int, Operation]] = {}
 
 
 class Operation:
-    """One kind of operation: its number in the log, its name and its fields.
+    """One kind of operation: its number in the log, its name, its fields and its traits.
 
-    `gives_up` means that the operation ends the proposing node's right to act for the session. The node stops acting
-    before it sends the operation, without waiting for the machine's decision, so it is guaranteed to have stopped by
-    the time the operation takes effect.
+    Other code asks for a trait, and keeps no list of operations. These are declared, and false by default:
+
+    | trait | meaning |
+    |---|---|
+    | `gives_up` | It ends the proposing node's right to act for the session. |
+    | `creates`, `revives` | It starts the first life of a session, or a later one. |
+    | `takes_over` | It takes a living session from another node. |
+    | `connects` | A host proposes it when a client logs in or reconnects. |
+    | `rebinds` | A low-level caller replaces a binding with it, so it is refused while a worker serves the session. |
+    | `despite_the_disk` | A node whose disk is nearly full or slow still accepts it (`node/intake/upkeep.py`). |
+    | `is_bulk` | It may not fit into the smallest log entry. |
+    | `asks_for_lease` | A node needs no lease for it, and sends it ahead of all others. |
+
+    A node stops acting before it sends an operation that `gives_up`, without waiting for the machine's decision, so it
+    is guaranteed to have stopped by the time the operation takes effect.
+
+    The other traits are derived, so that a new operation cannot forget them:
+
+    | trait | meaning |
+    |---|---|
+    | `is_write` | It changes a session, but neither its owner nor its binding. `on_release` may propose it. |
+    | `takes` | It acquires a session without asking its last owner. |
+    | `moves` | It gives one session to another node, so sticky nodes refuse it. |
+    | `changes_table` | It changes the shared table. |
+
+    A session's next handle waits for the undecided writes of the previous one (`node/host/undecided.py`). Every
+    operation on a session counts as a write unless it gives up, has a `binding` or a `to`, or says `is_write=False`.
 
     Some field names are significant. An operation on a session starts with `session_id`, and one that gives the session
     up continues with `expected_version`. With a `binding`, `owns()` becomes true when the operation is committed.
@@ -334,13 +358,28 @@ class Operation:
     (`Core.submit`). If it appears in the log anyway, every release treats it as malformed, as the older ones do.
     """
 
-    def __init__(self, number: int, name: str, *fields: Field, gives_up: bool = False, level: int = 1) -> None:
+    def __init__(
+        self,
+        number: int,
+        name: str,
+        *fields: Field,
+        level: int = 1,
+        gives_up: bool = False,
+        creates: bool = False,
+        revives: bool = False,
+        takes_over: bool = False,
+        connects: bool = False,
+        rebinds: bool = False,
+        despite_the_disk: bool = False,
+        is_bulk: bool = False,
+        asks_for_lease: bool = False,
+        is_write: bool = True,
+    ) -> None:
         self.number = number
         self.level = level
         self.name = name
         self.fields = fields
         self.length = FIELDS_AT + len(fields)  # of the list stored in the log
-        self.gives_up = gives_up
         names = [field.name for field in fields]
         self._names = names
         self.is_of_session = "session_id" in names
@@ -348,6 +387,22 @@ class Operation:
         self.binding_at = names.index("binding") if "binding" in names else 0
         self.ttl_at = names.index("ttl_ms") if "ttl_ms" in names else 0
         self.target_at = names.index("to") if "to" in names else 0
+        self.value_at = names.index("value") if "value" in names else 0
+
+        self.gives_up = gives_up
+        self.creates = creates
+        self.revives = revives
+        self.takes_over = takes_over
+        self.connects = connects
+        self.rebinds = rebinds
+        self.despite_the_disk = despite_the_disk
+        self.is_bulk = is_bulk
+        self.asks_for_lease = asks_for_lease
+
+        self.is_write = is_write and self.is_of_session and not (gives_up or "binding" in names or "to" in names)
+        self.takes = creates or revives or takes_over
+        self.moves = takes_over or (self.is_of_session and "to" in names)
+        self.changes_table = any(isinstance(field, TableChanges) for field in fields)
         if number:
             assert number not in BY_NUMBER
             BY_NUMBER[number] = self
@@ -377,33 +432,46 @@ _POLICY: Final = Choice("policy", POLICIES, optional=True)
 # format 1 also used 1, 30 to 33, and 40 to 43.
 
 # Nodes propose these on their own. `sweep` and `end_lease` come from the leader only.
-join: Final = Operation(2, "join")  # a new process runs as this node, which fences the older ones
-renew_lease: Final = Operation(3, "renew_lease")  # the node asks for the right to act for one more lease
-drain: Final = Operation(4, "drain")  # the node takes no new sessions from now on
-undrain: Final = Operation(27, "undrain", level=3)  # the node takes sessions again
+join: Final = Operation(2, "join", asks_for_lease=True)  # a new process runs as this node, which fences the older ones
+# The node asks for the right to act for one more lease.
+renew_lease: Final = Operation(3, "renew_lease", asks_for_lease=True)
+drain: Final = Operation(4, "drain", despite_the_disk=True)  # the node takes no new sessions from now on
+undrain: Final = Operation(27, "undrain", level=3, despite_the_disk=True)  # the node takes sessions again
 leave: Final = Operation(5, "leave")  # the process has stopped acting for all sessions and will never act again
 sweep: Final = Operation(20, "sweep", Candidates("candidates"))  # end or release what is overdue
 # A majority has withdrawn from the lease that log entry `lease_index` granted to that node.
 end_lease: Final = Operation(29, "end_lease", Word("node"), Number("lease_index", 1), level=3)
 # A `failover` for each session, which keeps its binding
-failover_in_bulk: Final = Operation(28, "failover_in_bulk", Candidates("candidates"), Flag("automatic"), level=3)
+failover_in_bulk: Final = Operation(
+    28, "failover_in_bulk", Candidates("candidates"), Flag("automatic"), level=3, is_bulk=True
+)
 
 # Operations that callers request. `SessionOps` documents each in a method with the same name and arguments. The
 # variants of `create` have no method, because callers select them with `expected_version` and `value`.
-create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, _POLICY)
-revive: Final = Operation(21, "revive", *create.fields, _VERSION)
-create_with_value: Final = Operation(24, "create_with_value", *create.fields, Value(), level=VALUES_LEVEL)
-revive_with_value: Final = Operation(25, "revive_with_value", *revive.fields, Value(), level=VALUES_LEVEL)
-set_value: Final = Operation(26, "set_value", SESSION_ID, _VERSION, Value(optional=True), level=VALUES_LEVEL)
-reattach: Final = Operation(11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce())
-detach: Final = Operation(12, "detach", SESSION_ID, _VERSION, _REASON, gives_up=True)
-renew: Final = Operation(13, "renew", SESSION_ID, _VERSION, _TTL_MS)
-resume: Final = Operation(16, "resume", SESSION_ID, _VERSION, _MAYBE_BINDING)
-failover: Final = Operation(18, "failover", SESSION_ID, _VERSION, _MAYBE_BINDING, Flag("automatic"))
-terminate: Final = Operation(19, "terminate", SESSION_ID, _VERSION, _REASON, Flag("operator"), gives_up=True)
+create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, _POLICY, creates=True, connects=True)
+revive: Final = Operation(21, "revive", *create.fields, _VERSION, revives=True)
+create_with_value: Final = Operation(
+    24, "create_with_value", *create.fields, Value(), level=VALUES_LEVEL, creates=True, connects=True
+)
+revive_with_value: Final = Operation(25, "revive_with_value", *revive.fields, Value(), level=VALUES_LEVEL, revives=True)
+set_value: Final = Operation(
+    26, "set_value", SESSION_ID, _VERSION, Value(optional=True), level=VALUES_LEVEL, despite_the_disk=True
+)
+reattach: Final = Operation(
+    11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce(), rebinds=True, despite_the_disk=True
+)
+detach: Final = Operation(12, "detach", SESSION_ID, _VERSION, _REASON, gives_up=True, despite_the_disk=True)
+renew: Final = Operation(13, "renew", SESSION_ID, _VERSION, _TTL_MS, despite_the_disk=True)
+resume: Final = Operation(16, "resume", SESSION_ID, _VERSION, _MAYBE_BINDING, despite_the_disk=True)
+failover: Final = Operation(18, "failover", SESSION_ID, _VERSION, _MAYBE_BINDING, Flag("automatic"), takes_over=True)
+terminate: Final = Operation(
+    19, "terminate", SESSION_ID, _VERSION, _REASON, Flag("operator"), gives_up=True, despite_the_disk=True
+)
 # `SessionHost` proposes these two. `login` is a `revive` that forgets the nonce. `reconnect` is a `reattach` that can
 # also spend a token, extend the time to live and replace the value.
-login: Final = Operation(34, "login", *revive.fields, Value(optional=True), level=HANDLES_LEVEL)
+login: Final = Operation(
+    34, "login", *revive.fields, Value(optional=True), level=HANDLES_LEVEL, revives=True, connects=True
+)
 reconnect: Final = Operation(
     35,
     "reconnect",
@@ -412,9 +480,9 @@ reconnect: Final = Operation(
     Number("ttl_ms", 1, optional=True),
     Value(optional=True),
     level=HANDLES_LEVEL,
+    connects=True,
+    despite_the_disk=True,
 )
-CREATES: Final = (create, create_with_value)
-REVIVES: Final = (revive, revive_with_value, login)
 # These two never appear in the log. Only the operations that they consist of do.
 migrate: Final = Operation(0, "migrate", SESSION_ID, _VERSION, Word("to"))
 attach: Final = Operation(
@@ -428,22 +496,30 @@ attach: Final = Operation(
     Number("ttl_ms", 1, optional=True),
     _POLICY,
     Value(optional=True),
+    rebinds=True,
 )
 
 # `Node.change_table` uses the first of these that has room for the changes.
 FEW_CHANGES: Final = TableChanges("changes", TABLE_CHANGES_MAX, TABLE_CHANGE_BYTES_MAX)
 MANY_CHANGES: Final = TableChanges("changes", BULK_CHANGES_MAX, BULK_CHANGE_BYTES_MAX)
 change_table: Final = Operation(22, "change_table", _VERSION, FEW_CHANGES)
-change_table_in_bulk: Final = Operation(23, "change_table_in_bulk", _VERSION, MANY_CHANGES, level=2)
+change_table_in_bulk: Final = Operation(23, "change_table_in_bulk", _VERSION, MANY_CHANGES, level=2, is_bulk=True)
 
 # To migrate a session, a node freezes it and then transfers it. If the transfer is refused, `thaw` undoes the freeze.
 freeze: Final = Operation(
-    14, "freeze", SESSION_ID, _VERSION, Choice("reason", FREEZE_REASONS), Word("to"), gives_up=True
+    14,
+    "freeze",
+    SESSION_ID,
+    _VERSION,
+    Choice("reason", FREEZE_REASONS),
+    Word("to"),
+    gives_up=True,
+    despite_the_disk=True,
 )
 transfer: Final = Operation(15, "transfer", SESSION_ID, _VERSION, gives_up=True)
-thaw: Final = Operation(17, "thaw", SESSION_ID, _VERSION)
+thaw: Final = Operation(17, "thaw", SESSION_ID, _VERSION, is_write=False)
 # A `freeze` for a drain and a `transfer` for each session. The node gives all of them up before it proposes this.
-move_in_bulk: Final = Operation(36, "move_in_bulk", Candidates("candidates"), Word("to"), level=4)
+move_in_bulk: Final = Operation(36, "move_in_bulk", Candidates("candidates"), Word("to"), level=4, is_bulk=True)
 
 OP_NAMES: Final[dict[int, str]] = {number: op.name for number, op in BY_NUMBER.items()}
 

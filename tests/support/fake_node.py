@@ -82,7 +82,7 @@ class FakeNode(SessionOps):
             raise InvalidArgument("to", "is this node itself")
         await self._op(op.name, session_id, arguments | {"timeout_ms": timeout_ms})
         before = self.sessions.get(session_id)
-        if op in ops.CREATES:
+        if op.creates:
             if before is not None:
                 raise Rejected(Reason.SESSION_EXISTS, before)
             before = Session(session_id, SessionState.RECOVERING, self.node_id, 1, 0, None, NOW_MS, NOW_MS)

@@ -50,9 +50,6 @@ DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome` after their c
 SEQ_BITS: Final = 63  # enough for any sequence number
 SEQ_MASK: Final = (1 << SEQ_BITS) - 1
 TTL_MAX: Final = "sessions.ttl_max_ms"
-_MOVES: Final = (ops.migrate, ops.freeze, ops.failover)  # these give a session to another node
-_TABLE_CHANGES: Final = (ops.change_table, ops.change_table_in_bulk)
-_IN_BULK: Final = (ops.change_table_in_bulk, ops.failover_in_bulk, ops.move_in_bulk)  # may not fit the smallest entry
 
 # A node gives these reasons before it has proposed anything, so the operation never has any effect.
 BEFORE_PROPOSAL = frozenset(
@@ -190,12 +187,12 @@ class Requests:
         Callers may pass anything, so the types are `Any` and the operation's definition validates them. With declared
         types, the compiled code would do its own checks, raise TypeError, and accept True as 1.
         """
-        if self._config.is_sticky and op in _MOVES:
+        if self._config.is_sticky and op.moves:
             raise InvalidArgument("strategy", "is sticky, so a session stays at the node that its id names")
-        if self._config.is_sticky and op in ops.REVIVES:
+        if self._config.is_sticky and op.revives:
             problem = "must be omitted with the sticky strategy, where every session gets a new id"
             raise InvalidArgument("expected_version", problem)
-        if self._config.is_sticky and op in _TABLE_CHANGES:
+        if self._config.is_sticky and op.changes_table:
             raise InvalidArgument("strategy", "is sticky, so each node decides alone and the nodes share no table")
         if op.ttl_at and (fields[op.ttl_at] is not None or not op.fields[op.ttl_at].optional):
             fields = self._with_ttl(fields, op.ttl_at)
@@ -365,7 +362,7 @@ class Proposals:
             if ticket.seq not in self._pending:
                 self._unsent.popleft()  # Its caller has given up, or it was answered before it could be resent.
                 continue
-            if len(ticket.op) > bytes_max and ticket.request.op in _IN_BULK:
+            if len(ticket.op) > bytes_max and ticket.request.op.is_bulk:
                 self._unsent.popleft()  # It no longer fits in an entry, and is left to time out.
                 continue
             size += len(ticket.op)
@@ -510,8 +507,7 @@ class Proposals:
 
 def _can_wait(ticket: Ticket) -> bool:
     """Whether other operations may go first. A lease renewal never waits, or a busy node would lose its lease."""
-    op = ticket.request.op
-    return op is not ops.join and op is not ops.renew_lease
+    return not ticket.request.op.asks_for_lease
 
 
 def error_of(answer: Answer, request: Request, op_id: OpId) -> OutcomeUnknown | Unavailable | Rejected:
@@ -522,7 +518,7 @@ def error_of(answer: Answer, request: Request, op_id: OpId) -> OutcomeUnknown | 
     if reason in BEFORE_PROPOSAL:
         return Unavailable(reason, answer.detail)
     session = None if answer.record is None else to_session(answer.record)
-    meaning = _MEANING_FOR_TABLE if request.op in _TABLE_CHANGES else _MEANING
+    meaning = _MEANING_FOR_TABLE if request.op.changes_table else _MEANING
     detail = answer.detail or meaning.get(reason, "")
     return Rejected(reason, session, owner=answer.owner, detail=detail, session_id=request.session_id)
 

@@ -293,13 +293,13 @@ class Node(Caller):
 
     # --- operations: SessionOps has their methods ----------------------------------------------------------------
     def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
-        if op in ops.CREATES:
+        if op.creates:
             chosen_id, *others = fields
             fields = (self._runtime.id_of_new_session(chosen_id, self._runtime.environment.entropy), *others)
         request = self._requests.make(op, fields, timeout_ms)
         runtime = self._opened()
         if op is not ops.attach and releases.is_inside_release(runtime, request.session_id):
-            if op not in releases.WRITES:  # It would wait for the calling callback, or invalidate the release.
+            if not op.is_write:  # It would wait for the calling callback, or invalidate the release.
                 detail = "on_release is running for it, and may only call set_value and renew"
                 raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=request.session_id)
             request.is_in_release = True

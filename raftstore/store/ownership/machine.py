@@ -90,7 +90,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     ops.failover_in_bulk.number: failover_in_bulk,
     ops.move_in_bulk.number: move_in_bulk,
 }
-_WITHOUT_LEASE: Final = (ops.join.number, ops.renew_lease.number)
+_WITHOUT_LEASE: Final = frozenset(number for number, op in ops.BY_NUMBER.items() if op.asks_for_lease)
 
 GroupResults = tuple[str, int, list[tuple[int, Result]]]
 

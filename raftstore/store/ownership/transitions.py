@@ -85,7 +85,6 @@ if TYPE_CHECKING:
     from raftstore.store.ownership.machine import StateMachine, Step
 
 _new: Final = tuple.__new__
-_WITH_VALUE: Final = (ops.create_with_value.number, ops.revive_with_value.number, ops.login.number)
 
 
 # -- checks 9 to 11: has the session ended, and who may ask ---------------------------------------------------------
@@ -457,7 +456,8 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
 def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | None, epoch: Any, version: Any) -> Result:
     """Make the actor the owner of a new session. It is ATTACHED with a binding, and RECOVERING without one."""
     _, _, _, sid, binding, ttl_ms, policy = op[:7]  # `revive` has its expected version after these.
-    value = op[-1] if op[NUMBER_AT] in _WITH_VALUE else None
+    value_at = ops.BY_NUMBER[op[NUMBER_AT]].value_at
+    value = op[ops.FIELDS_AT + value_at] if value_at else None
     if actor.draining:
         return step.refuse(op, Reason.NODE_DRAINING, old, sid)
     params = step.machine.params

@@ -162,3 +162,31 @@ def test_a_group_that_passed_the_check_never_spoils_its_batch():
         admitted = batches.is_well_formed_group(group, "a", 7, 9) is not None
         assert not admitted or batches.decode_batch(batches.join_batch(1, 1, None, [group])) is not None
     assert batches.is_well_formed_group(batches.pack_group("a", 7, 0, [b"\xa1\xff"]), "a", 7, 9) == 1
+
+
+TRAITS = {
+    "gives_up": "detach terminate freeze transfer",
+    "creates": "create create_with_value",
+    "revives": "revive revive_with_value login",
+    "takes_over": "failover",
+    "connects": "create create_with_value login reconnect",
+    "rebinds": "attach reattach",
+    "despite_the_disk": "renew set_value reattach reconnect detach terminate freeze resume drain undrain",
+    "is_bulk": "change_table_in_bulk failover_in_bulk move_in_bulk",
+    "asks_for_lease": "join renew_lease",
+    "is_write": "renew set_value",
+    "takes": "create create_with_value revive revive_with_value login failover",
+    "moves": "migrate freeze failover",
+    "changes_table": "change_table change_table_in_bulk",
+}
+
+
+@pytest.mark.parametrize("trait", TRAITS)
+def test_exactly_these_operations_have_the_trait(trait):
+    operations = [op for op in vars(ops).values() if isinstance(op, ops.Operation)]
+    assert {op.name for op in operations if getattr(op, trait)} == set(TRAITS[trait].split())
+
+
+def test_a_new_operation_on_a_session_is_a_write_by_default():
+    """Otherwise the session's next handle would not wait for it."""
+    assert ops.Operation(0, "append", ops.SESSION_ID, ops.Number("expected_version"), ops.Value()).is_write

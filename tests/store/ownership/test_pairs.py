@@ -20,7 +20,8 @@ FIELDS = {
 LATE = (ops.sweep, ops.failover, ops.failover_in_bulk)  # These do something only after a while.
 OTHERS = [
     *(op for op in vars(ops).values() if isinstance(op, ops.Operation) and op.number in transitions.TABLE),
-    *ops.CREATES,
+    ops.create,
+    ops.create_with_value,
     *(ops.sweep, ops.move_in_bulk, ops.failover_in_bulk, ops.drain, ops.leave),
 ]
 

@@ -15,7 +15,7 @@ from raftstore.system.clock import Clock
 # For at least this long, a node with workers remembers that a client has connected, and at most twice as long.
 CONNECTS_KEPT_MS = 120_000
 
-_CONNECTS = frozenset(op.number for op in (ops.create, ops.create_with_value, ops.login, ops.reconnect))
+_CONNECTS = frozenset(number for number, op in ops.BY_NUMBER.items() if op.connects)
 _KIND_AT, _SESSION_AT, _OP_AT = map(FIELDS.index, ("event", "session_id", "op"))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.serving.server import Server
@@ -38,7 +37,7 @@ class HandleServer(Server):
 
     def why_refused(self, request: Request) -> Answer | None:
         """Workers' calls wait for the release. Other callers do not, and would serve the session beside the worker."""
-        if not self._bindings.has_workers or request.op not in (ops.attach, ops.reattach) or request.is_own_version:
+        if not self._bindings.has_workers or not request.op.rebinds or request.is_own_version:
             return None
         is_served = request.session_id is not None and self._unreleased.must_release(request.session_id)
         return SERVED_BY_A_WORKER if is_served else None

@@ -35,7 +35,6 @@ from raftstore.store.node.host.write_queue import Save, WriteQueue
 from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.moves.fetch import TRANSIENT
-from raftstore.store.node.serving.releases import WRITES
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import RECOVERING, lease_length_ms
@@ -423,12 +422,12 @@ class HandleWrites:
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         ticket = Ticket(request, partial(settle, answered))
         proposal = self._submit(ticket, answered)
-        return await (self._undecided.track(ticket, proposal) if request.op in WRITES else proposal)
+        return await (self._undecided.track(ticket, proposal) if request.op.is_write else proposal)
 
     async def _submit(self, ticket: Ticket, answered: asyncio.Future[Answer]) -> Answer:
         runtime = self._runtime
         runtime.submit(ticket)
-        if ticket.request.op in ops.CREATES:
+        if ticket.request.op.creates:
             self._creates[ticket] = None
         try:
             answer = await answered

@@ -7,18 +7,15 @@ adds the advice.
 
 from __future__ import annotations
 
-from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.ownership import TERMINATED
 from raftstore.store.ownership.ungated import Hold, hold_of, ungated_nodes
 from raftstore.types import Reason
 
-TAKES = (*ops.CREATES, *ops.REVIVES, ops.failover)  # These acquire a session without asking its last owner.
-
 
 def why_held(node: Admission, request: Request) -> Answer | None:
-    """Return the refusal for an operation in TAKES, or None to let the machine decide.
+    """Return the refusal for an operation that `takes` a session, or None to let the machine decide.
 
     For an existing session, the answer does not depend on whether the owner's lease has expired, because it may expire
     before the operation reaches the log. The operation also expects a version, so it affects only the record seen here.
@@ -28,7 +25,7 @@ def why_held(node: Admission, request: Request) -> Answer | None:
         return None
     assert request.session_id is not None
     record = machine.sessions.get(request.session_id)
-    if request.op in ops.CREATES:
+    if request.op.creates:
         if record is not None:
             return None  # The machine will reject it.
     else:
@@ -36,7 +33,7 @@ def why_held(node: Admission, request: Request) -> Answer | None:
         if record is None or record.state_version < version:
             reason = Reason.SESSION_NOT_FOUND if record is None else Reason.VERSION_MISMATCH
             return Answer(True, reason, record, detail=f"{node.node_id} has not seen version {version} of the session")
-        if record.state_version > version or (record.state == TERMINATED) != (request.op in ops.REVIVES):
+        if record.state_version > version or (record.state == TERMINATED) != request.op.revives:
             return None  # The machine will reject it.
     hold = hold_of(machine, node.node_id, record, node.core.cluster_clock.now_ms())
     return None if hold is None else Answer(True, hold.reason, record, detail=advice(hold), owner=hold.node_id)

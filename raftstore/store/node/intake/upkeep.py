@@ -19,26 +19,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstore.errors import Unavailable
-from raftstore.protocol import ops
 from raftstore.store.ownership.table_room import room_needed
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.core.core import Core
     from raftstore.store.core.proposals import Request
-
-DESPITE_THE_DISK = (
-    ops.renew,
-    ops.set_value,
-    ops.reattach,
-    ops.reconnect,
-    ops.detach,
-    ops.terminate,
-    ops.freeze,
-    ops.resume,
-    ops.drain,
-    ops.undrain,
-)
 
 
 def why_not_taken(core: Core, request: Request | None = None) -> Unavailable | None:
@@ -53,11 +39,11 @@ def passes_overload(core: Core, request: Request | None) -> bool:
     """Return whether a node that holds its lease accepts this request even though it is overloaded."""
     if request is None or request.is_upkeep:
         return core.proposals.has_reserve
-    return not core.proposals.is_full and (request.op in DESPITE_THE_DISK or _adds_no_entry(core, request))
+    return not core.proposals.is_full and (request.op.despite_the_disk or _adds_no_entry(core, request))
 
 
 def _adds_no_entry(core: Core, request: Request) -> bool:
-    if request.op not in (ops.change_table, ops.change_table_in_bulk):
+    if not request.op.changes_table:
         return False
     _, changes = request.fields
     return room_needed(core.replica.machine.table.entries, dict(changes)) <= 0

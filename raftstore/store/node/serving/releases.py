@@ -48,7 +48,6 @@ from raftstore.types import Reason
 log = logging.getLogger("raftstore.callbacks")
 
 UNRELEASED_SHOWN_MAX = 256  # how many unreleased sessions the status lists
-WRITES = (ops.renew, ops.set_value)  # what a program may do with a session while it releases it
 
 Propose = Callable[[Request], Awaitable[Answer]]
 

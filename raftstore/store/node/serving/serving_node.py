@@ -13,7 +13,7 @@ from raftstore.store.core.replica import LATE_COMMIT
 from raftstore.store.node.environment import Environment
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.intake.freezes import Freezes
-from raftstore.store.node.intake.holds import TAKES, why_held
+from raftstore.store.node.intake.holds import why_held
 from raftstore.store.node.intake.races import Races
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.session_turns import SessionTurns
@@ -23,7 +23,7 @@ from raftstore.store.node.serving.comeback import Comeback
 from raftstore.store.node.serving.dispatch import Dispatcher
 from raftstore.store.node.serving.pairs import Pairs
 from raftstore.store.node.serving.promises import PROMISED, Promises
-from raftstore.store.node.serving.releases import WRITES, Releases
+from raftstore.store.node.serving.releases import Releases
 from raftstore.store.node.serving.server import Servers
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.records import FROZEN
@@ -64,7 +64,7 @@ class ServingNode(Admission):
 
         A worker or a gateway without a gate may still be serving it. Never raises.
         """
-        is_taking = ticket.request.op in TAKES and why_not_taken(self.core, ticket.request) is None
+        is_taking = ticket.request.op.takes and why_not_taken(self.core, ticket.request) is None
         refusal = why_held(self, ticket.request) if is_taking else None
         if ticket.request.gives_up and self.promises.would_break(ticket.request):
             refusal = PROMISED
@@ -74,7 +74,7 @@ class ServingNode(Admission):
             self.count_refusal(refusal.reason)
             ticket.answered(refusal)
             return
-        if ticket.request.op in WRITES:
+        if ticket.request.op.is_write:
             self.releases.note_write(ticket)
         core = self.core
         if ticket.request.is_in_release and core.is_stopping and core.stopped is None and core.raft.has_quorum:
