@@ -1,4 +1,4 @@
-"""Rules for `raftstore/compat` that the import contracts in pyproject.toml cannot express.
+"""Rules for `raftstore/compat` and `raftstore/gateway` that the import contracts in pyproject.toml cannot express.
 
 tests/test_source.py looks for import cycles at run time in all of raftstore.
 """
@@ -52,6 +52,13 @@ def test_each_compat_module_belongs_to_a_layer():
 def test_no_import_cycle_runs_through_compat():
     """Today's code can then be read without the deprecated code, and that without the classes that it extends."""
     assert [cycle for name in COMPAT if (cycle := cycle_through(f"raftstore.compat.{name}"))] == []
+
+
+def test_no_import_cycle_runs_through_the_gateway():
+    files = (ROOT / "raftstore" / "gateway").rglob("[!_]*.py")
+    modules = sorted(".".join(file.relative_to(ROOT).with_suffix("").parts) for file in files)
+    assert "raftstore.gateway.engine" in modules
+    assert [cycle for module in modules if (cycle := cycle_through(module))] == []
 
 
 def test_the_search_finds_a_cycle_of_annotations():

@@ -24,8 +24,7 @@ from jepsen_like.check.user_code import CouldNotCheck, explain, load
 from raftstore import ClusterConfig, Gateway, Node, Session, calm_collector
 from raftstore.gate import Gate
 from raftstore.gateway import UserSpaceGate
-from raftstore.gateway.api import engine_of
-from raftstore.gateway.data_path import SubclassPath
+from raftstore.gateway.api import SubclassPath, engine_of
 from raftstore.hook import GatedPlace, Hook
 from raftstore.service import configure_logging
 from raftstore.stand_in import StandInGate, deadline_file

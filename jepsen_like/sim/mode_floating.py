@@ -30,11 +30,11 @@ from jepsen_like.sim.modes import FetchingGateway, ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
+from raftstore.gateway.data_path import WarmClient, WarmPath
 from raftstore.gateway.modes.announcement import USUAL_SCHEDULE
 from raftstore.gateway.modes.choice import Memory
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import ModeContext
-from raftstore.gateway.standby import WarmClient, WarmPath
 from raftstore.gateway.traffic import Traffic
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Session

@@ -1,4 +1,4 @@
-"""The base class for gateways with a custom data path. It contains only what users call or override."""
+"""The base class for gateways with a custom data path, and the adapter through which the engine uses it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar, Self
 
 from raftstore.gate import Gate
-from raftstore.gateway.data_path import DataPath, SubclassPath
+from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.deadline import GateChoice
 from raftstore.gateway.engine import Engine
 from raftstore.gateway.modes.mode import Mode, ModeMaker
@@ -155,3 +155,38 @@ def engine_of(gateway: Gateway) -> Engine:
     """
     engine: Engine = vars(gateway)["_Gateway__engine"]
     return engine
+
+
+class SubclassPath(DataPath):
+    """The data path of a user's `Gateway`. It uses only the documented names, so the subclass may use all others."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+
+    async def carry(self, session: Session, entry: bytes) -> None:
+        """Delegate to the subclass."""
+        await self._gateway.carry(session, entry)
+
+    async def release(self, session_id: str) -> None:
+        """Delegate to the subclass."""
+        await self._gateway.release(session_id)
+
+    async def endpoints(self) -> Mapping[str, str | None]:
+        """Delegate to the subclass."""
+        return await self._gateway.endpoints()
+
+    async def prepare(self) -> None:
+        """Delegate to the subclass."""
+        await self._gateway.prepare()
+
+    async def close(self) -> None:
+        """Delegate to the subclass."""
+        await self._gateway.close()
+
+    def problem(self) -> str | None:
+        """Delegate to the subclass."""
+        return self._gateway.problem()
+
+    def warnings(self) -> Sequence[str]:
+        """Delegate to the subclass."""
+        return self._gateway.warnings()

@@ -1,6 +1,6 @@
 """The interface through which the engine of a `Gateway` uses its data path.
 
-A user's subclass of `Gateway` implements the first part, and `SubclassPath` adapts it. The library's own gateways
+A user's subclass of `Gateway` implements the first part, and `api.py` adapts it. The library's own gateways
 derive from `DataPath` as well, and so can override the second part. That part may change between releases.
 """
 
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple, Protocol
 
 from raftstore.gate import Gate
 from raftstore.gateway.checks import Fault
@@ -19,9 +19,37 @@ from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import DataPathInfo, Fitness
 from raftstore.types import Session
 
-if TYPE_CHECKING:
-    from raftstore.gateway.api import Gateway
-    from raftstore.gateway.standby import WarmPath
+
+class WarmClient(NamedTuple):
+    """What a data path needs for one client."""
+
+    entry: bytes
+    remote: str  # as in the binding of its session
+
+
+class WarmPath(Protocol):
+    """What a data path must offer for a warm standby. No two of these calls overlap."""
+
+    async def warm(self, clients: Mapping[str, WarmClient]) -> Collection[str]:
+        """Configure these clients without a handshake, and return those accepted. `endpoints` must hide them.
+
+        A client that is already warm has the same entry, and only gets its new endpoint.
+        """
+
+    async def cool(self, session_ids: Collection[str]) -> None:
+        """Remove these warm clients. Unknown ones are ignored."""
+
+    def damaged(self) -> Collection[str]:
+        """Return the warm clients found to be misconfigured since the last call."""
+
+    def switch(self, staying: Mapping[str, str]) -> None:
+        """Expose all warm clients to `endpoints` and `release`. `staying` maps those that stay to their remotes."""
+
+    def call(self) -> None:
+        """Initiate handshakes with the clients that stayed, now that the gate is open."""
+
+    def pass_probes_until(self, until_ns: int) -> None:
+        """Let only probes through the closed gate until this time."""
 
 
 class DataPath(ABC):
@@ -107,38 +135,3 @@ class DataPath(ABC):
     def status(self) -> GatewayStatus:
         """Return what the data path adds to the node's status. Thread-safe."""
         return GatewayStatus()
-
-
-class SubclassPath(DataPath):
-    """The data path of a user's `Gateway`. It uses only the documented names, so the subclass may use all others."""
-
-    def __init__(self, gateway: Gateway) -> None:
-        self._gateway = gateway
-
-    async def carry(self, session: Session, entry: bytes) -> None:
-        """Delegate to the subclass."""
-        await self._gateway.carry(session, entry)
-
-    async def release(self, session_id: str) -> None:
-        """Delegate to the subclass."""
-        await self._gateway.release(session_id)
-
-    async def endpoints(self) -> Mapping[str, str | None]:
-        """Delegate to the subclass."""
-        return await self._gateway.endpoints()
-
-    async def prepare(self) -> None:
-        """Delegate to the subclass."""
-        await self._gateway.prepare()
-
-    async def close(self) -> None:
-        """Delegate to the subclass."""
-        await self._gateway.close()
-
-    def problem(self) -> str | None:
-        """Delegate to the subclass."""
-        return self._gateway.problem()
-
-    def warnings(self) -> Sequence[str]:
-        """Delegate to the subclass."""
-        return self._gateway.warnings()

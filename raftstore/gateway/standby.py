@@ -38,9 +38,9 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum, auto
 from itertools import chain, filterfalse, islice
-from typing import NamedTuple, Protocol
 
 from raftstore.gateway.client_table import ClientTable
+from raftstore.gateway.data_path import WarmClient, WarmPath
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.health import DataPathHealth
 from raftstore.gateway.installed import InstalledClients
@@ -68,38 +68,6 @@ class StandbyStage(Enum):
     SERVING = auto()
     WARM = auto()
     OPENING = auto()
-
-
-class WarmClient(NamedTuple):
-    """What a data path needs for one client."""
-
-    entry: bytes
-    remote: str  # as in the binding of its session
-
-
-class WarmPath(Protocol):
-    """What a data path must offer for a warm standby. No two of these calls overlap."""
-
-    async def warm(self, clients: Mapping[str, WarmClient]) -> Collection[str]:
-        """Configure these clients without a handshake, and return those accepted. `endpoints` must hide them.
-
-        A client that is already warm has the same entry, and only gets its new endpoint.
-        """
-
-    async def cool(self, session_ids: Collection[str]) -> None:
-        """Remove these warm clients. Unknown ones are ignored."""
-
-    def damaged(self) -> Collection[str]:
-        """Return the warm clients found to be misconfigured since the last call."""
-
-    def switch(self, staying: Mapping[str, str]) -> None:
-        """Expose all warm clients to `endpoints` and `release`. `staying` maps those that stay to their remotes."""
-
-    def call(self) -> None:
-        """Initiate handshakes with the clients that stayed, now that the gate is open."""
-
-    def pass_probes_until(self, until_ns: int) -> None:
-        """Let only probes through the closed gate until this time."""
 
 
 class WarmStandby:

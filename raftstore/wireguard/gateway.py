@@ -23,11 +23,10 @@ from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.checks import Check, Fault
-from raftstore.gateway.data_path import DataPath
+from raftstore.gateway.data_path import DataPath, WarmPath
 from raftstore.gateway.health import DATA_PATH, REPORT
 from raftstore.gateway.installed import FixedEndpoints
 from raftstore.gateway.loops import COMPARE_S, Work
-from raftstore.gateway.standby import WarmPath
 from raftstore.gateway.traffic import Traffic
 from raftstore.protocol.gateway_names import CONNTRACK_FULL
 from raftstore.status import GatewayStatus

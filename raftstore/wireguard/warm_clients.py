@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from raftstore.config import Address
+from raftstore.gateway.data_path import WarmClient
 from raftstore.gateway.loops import Loops
-from raftstore.gateway.standby import WarmClient
 from raftstore.system.programs import CommandError
 from raftstore.system.tasks import TaskSet
 from raftstore.wireguard.dialer import EndpointDialer

@@ -9,8 +9,8 @@ import pytest
 
 from jepsen_like.tunnel.user import ARRIVES_S, SERVER, udp
 from raftstore.gate import FOR_GOOD
+from raftstore.gateway.data_path import WarmClient
 from raftstore.gateway.installed import InstalledClient
-from raftstore.gateway.standby import WarmClient
 from raftstore.testing.network import PORT, SERVER_KEY, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.entry import ClientEntry
