@@ -31,7 +31,7 @@ autodoc_preserve_defaults = True
 nitpick_ignore_regex = [("py:.*", r"(asyncio|collections|pathlib|ssl|typing)\..*")]
 nitpick_ignore = [
     ("py:class", "ClientState"),  # A Literal type, whose values its field documents.
-    ("py:class", "raftstore.gate.Passage"),  # Only private arguments have this type.
+    ("py:class", "raftstore.gate.gate.Passage"),  # Only private arguments have this type.
 ]
 
 

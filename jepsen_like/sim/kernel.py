@@ -20,7 +20,8 @@ from typing import Any
 
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.virtual_time import SimClock
-from raftstore import gate, gateway
+from raftstore import gateway
+from raftstore.gate import gate
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.data_path import DataPath

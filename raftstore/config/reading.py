@@ -64,7 +64,7 @@ class NodeConfig:
     cert: Path
     key: Path
     weight: int  # how many new sessions should start here, compared with the other nodes
-    role: str  # what the node is in a new cluster, see raftstore/members/__init__.py
+    role: str  # what the node is in a new cluster, see raftstore/members/cluster_map.py
     public_address: Address | None = None  # where the clients of the VPN reach the node
     local_socket: Path | None = None  # for workers of the node's own user, if `api` is a TCP port
     group_socket: Path | None = None  # for workers in `worker_group`, if that is set

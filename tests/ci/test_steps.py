@@ -74,7 +74,7 @@ def test_a_corrected_page_or_checker_does_not_repeat_qemu(name):
     assert not depends_on(name, "jepsen_like/checkers/handles.py")
     assert not depends_on(name, "jepsen_like/sim/arrival_watch.py")
     assert depends_on(name, "jepsen_like/tunnel/watch.py")
-    assert depends_on(name, "raftstore/gate/__init__.py")
+    assert depends_on(name, "raftstore/gate/gate.py")
 
 
 def test_the_real_clock_has_each_guarantee_and_the_machine_to_itself():

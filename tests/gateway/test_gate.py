@@ -363,7 +363,7 @@ def test_what_is_missing_is_named(site: LinkedHosts, tmp_path: Path, monkeypatch
         site.gate.attach_addresses("cable", "10.0.0.129/25")
     with pytest.raises(InvalidArgument, match=r"contains 10\.0\.0\.1, which is an address of this machine"):
         site.attach(site.gate.attach_addresses, "cable", "10.0.0.0/24")
-    monkeypatch.setattr("raftstore.gate._LINK_HEADER_BYTES", {})  # simulates an unsupported device type
+    monkeypatch.setattr("raftstore.gate.gate._LINK_HEADER_BYTES", {})  # simulates an unsupported device type
     site.attach(site.gate.attach_tunnel, "cable")
     with pytest.raises(GateError, match="cable has the link type 1"):
         site.attach(site.gate.attach_port, "cable", PORT)

@@ -1,4 +1,4 @@
-"""The cluster map and its rules (raftstore/members/__init__.py), without any node."""
+"""The cluster map and its rules (raftstore/members), without any node."""
 
 import itertools
 import json

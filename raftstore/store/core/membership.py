@@ -1,6 +1,6 @@
 """Changes the cluster map: bootstraps a cluster, assigns and revokes seats, and proposes operators' changes.
 
-`raftstore/members/__init__.py` explains the map and its rules. Only the leader changes the map, one change at a time.
+`raftstore/members` explains the map and its rules. Only the leader changes the map, one change at a time.
 Other nodes send it the map that they want. The requester learns from its own replica whether that map took effect. The
 leader assigns and revokes seats unprompted (`next_seat_change`).
 

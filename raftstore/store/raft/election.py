@@ -3,7 +3,7 @@
 A term never has two leaders. A leader needs the votes of a majority of the seats, and two majorities always share a
 seat. Each node votes once per term and persists its vote before it responds, so it cannot vote twice. A node that has
 lost its disk, and with it its votes, has lost its seat too, because the seat belongs to the data directory
-(raftstore/members/__init__.py).
+(raftstore/members/cluster_map.py).
 
 A candidate counts the seats of the newest cluster map in its own log. Any node that is asked votes, regardless of its
 own map, because the candidate's map may be newer.

@@ -29,7 +29,7 @@ class Identity(NamedTuple):
 
     `created_wall_ms` is when the directory was initialized, by the wall clock, and is informational only. `store_id` is
     a random number that no other directory has. The cluster counts a node's votes only if it knows this number
-    (raftstore/members/__init__.py).
+    (raftstore/members/cluster_map.py).
     """
 
     cluster: str

@@ -1,6 +1,6 @@
 """Cluster maps in the log: which one is in effect, whose answers count, and how a cluster is bootstrapped.
 
-Dissertation, chapter 4. Data directories take the place of its servers (raftstore/members/__init__.py).
+Dissertation, chapter 4. Data directories take the place of its servers (raftstore/members/cluster_map.py).
 """
 
 import pytest
