@@ -23,8 +23,8 @@ from raftstore.manage.progress import Progress, silent
 from raftstore.manage.starting import has_own_machine
 from raftstore.manage.wireguard.old_server import Host, check_is_enough, table_for
 from raftstore.members import WITNESS
+from raftstore.store.storage.marks import StartMark, is_unused, write_start_mark
 from raftstore.store.storage.owned_disk import OwnedDisk
-from raftstore.store.storage.start_mark import StartMark, is_unused, write_mark
 from raftstore.store.transport.certs import create_ca
 from raftstore.system.atomic_files import WantedFile, write_together
 from raftstore.system.foreign_links import real_path, remove_file
@@ -195,7 +195,7 @@ def _leave_marks(config: ClusterConfig, progress: Progress) -> bool:
             progress(f"{used[0]} is not empty. A new cluster needs empty data directories.")
             return False
         for node in config.nodes:
-            write_mark(disk, str(node.data_dir), StartMark(node.id, nodes))
+            write_start_mark(disk, str(node.data_dir), StartMark(node.id, nodes))
     except OSError as problem:
         progress(f"The cluster will not bootstrap itself, because a data directory is unusable: {problem}")
         return False

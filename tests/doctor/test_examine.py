@@ -23,7 +23,7 @@ from raftstore.cli.main import main
 from raftstore.doctor import Check, Report, Verdict, clock, examine, tcp_ports
 from raftstore.doctor.certificates import check_certificate
 from raftstore.store.storage.identity import Identity, write_identity
-from raftstore.store.storage.replaced_mark import write_replaced_mark
+from raftstore.store.storage.marks import write_replaced_mark
 from raftstore.store.transport import certs
 from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
 from raftstore.system import mounts

@@ -6,7 +6,7 @@ import pytest
 
 from raftstore import Gateway, local_cluster
 from raftstore.gateway import UserSpaceGate
-from raftstore.gateway.closures import CLOSURES_MAX, WINDOW_NS, ClosureLog
+from raftstore.gateway.deadline import CLOSURES_MAX, CLOSURES_WINDOW_NS, ClosureLog
 from raftstore.manage.remarks import remarks
 from raftstore.store.admin.gateway_metrics import gateway_metrics
 from raftstore.testing.waiting import until
@@ -46,8 +46,13 @@ def test_what_counts_as_a_closure(looks, count, total_ms):
 def test_only_the_last_hour_counts():
     closures = log_of((0, 500, True), (900, 1_000, True), (1_100, 9_000, True))
     assert closures.summary(2_000 * MS) == {"count": 2, "total_ms": 500, "longest_ms": 400, "last_ago_ms": 900}
-    assert closures.summary(WINDOW_NS + 700 * MS)["total_ms"] == 300
-    assert closures.summary(WINDOW_NS + 1_100 * MS) == {"count": 0, "total_ms": 0, "longest_ms": 0, "last_ago_ms": None}
+    assert closures.summary(CLOSURES_WINDOW_NS + 700 * MS)["total_ms"] == 300
+    assert closures.summary(CLOSURES_WINDOW_NS + 1_100 * MS) == {
+        "count": 0,
+        "total_ms": 0,
+        "longest_ms": 0,
+        "last_ago_ms": None,
+    }
 
 
 def test_the_record_is_bounded():

@@ -23,9 +23,8 @@ from raftstore.client.worker.link import NodeLink
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, REPLACE, TTL_MS, Verified, checked_proof
-from raftstore.store.node.host.callbacks import Options
+from raftstore.store.node.host.callbacks import Options, refuse_inside_release
 from raftstore.store.node.host.handles import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle, MakeHandle
-from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.wire import Message, encoded

@@ -17,19 +17,21 @@ from pathlib import Path
 from typing import IO
 
 from raftstore.errors import CorruptionError
-from raftstore.manage.backup.surplus import about_surplus
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
-from raftstore.store.storage.snapshot_format import MAGIC, has_trailer
+from raftstore.store.storage.snapshot_format import MAGIC, TRAILER_BYTES, TRAILER_MAGIC, TRAILER_MAGIC_AT, has_trailer
 from raftstore.store.storage.values import without_remedy
 from raftstore.system.disk import Disk, ReadOnlyFile, SequentialReader
 from raftstore.system.file_kinds import BACKUP, GZIP, HEAD_BYTES, TEXT, kind_of, mismatch
 from raftstore.system.platform import sync_file
+from raftstore.system.wording import counted
 
 # The maximum size of a backup that is gzipped or goes through a pipe. A larger one must be a plain file.
 UNPACKED_BACKUP_BYTES_MAX = 1 << 30
 _BLOCK_BYTES = 1 << 20
 
 BackupFile = Path | IO[bytes]  # a path, or an open file such as standard input
+
+SURPLUS_BYTES_MAX = 1 << 20  # How far from each end of a file its backup is searched for.
 
 
 class MemoryFile:
@@ -136,8 +138,34 @@ def _refuse_other_kind(file: ReadOnlyFile, source: str) -> None:
     if not head:
         raise CorruptionError(f"{source}: the file is empty")
     kind = kind_of(head)
-    if kind in (None, TEXT, BACKUP) and (surplus := about_surplus(file)):
+    if kind in (None, TEXT, BACKUP) and (surplus := _about_surplus(file)):
         raise DamagedBackupError(f"{source}: {surplus}")
     is_remnant = kind is TEXT and (MAGIC.startswith(head[: len(MAGIC)]) or has_trailer(file))
     if kind is not None and kind is not BACKUP and not is_remnant:
         raise DamagedBackupError(f"{source}: {mismatch(kind, BACKUP, source)}")
+
+
+def _about_surplus(file: ReadOnlyFile) -> str | None:
+    """Say how to cut the backup out of other bytes, such as a login banner, a command's report or a tape's padding.
+
+    Returns None if there is nothing to cut, or no backup.
+    """
+    start = file.pread(SURPLUS_BYTES_MAX, 0).find(MAGIC)
+    end = _end_of_backup(file)
+    if start < 0 or end is None or end <= start or (start, end) == (0, file.size()):
+        return None
+    places = {"before": start, "after": file.size() - end}
+    surplus = " and ".join(f"{counted(count, 'byte')} {place} it" for place, count in places.items() if count)
+    return (
+        f"this file contains a backup, but also {surplus}. Keep messages out of the stream that saves it, as from "
+        f"`2>&1` or a login banner. To cut it out: tail -c +{start + 1} FILE | head -c {end - start} > backup.snap"
+    )
+
+
+def _end_of_backup(file: ReadOnlyFile) -> int | None:
+    if has_trailer(file):
+        return file.size()
+    offset = max(0, file.size() - SURPLUS_BYTES_MAX)
+    found = file.pread(SURPLUS_BYTES_MAX, offset).rfind(TRAILER_MAGIC)
+    end = offset + found - TRAILER_MAGIC_AT + TRAILER_BYTES
+    return end if found >= 0 and end <= file.size() else None

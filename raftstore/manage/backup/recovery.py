@@ -43,9 +43,8 @@ from raftstore.store.founding import write_founder
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.storage import identity as identities
+from raftstore.store.storage.marks import has_replaced_mark, is_unused, remove_start_mark
 from raftstore.store.storage.owned_disk import owner_of_data
-from raftstore.store.storage.replaced_mark import has_replaced_mark
-from raftstore.store.storage.start_mark import is_unused, remove_mark
 from raftstore.system.disk import Disk
 from raftstore.system.file_owners import FileOwner, make_owned_directory
 from raftstore.system.foreign_links import real_path, remove_tree
@@ -192,7 +191,7 @@ def _replace_directory(
     try:
         make_directory(DATA_DISK, made, config, node.id, found, aside is not None, who, wall_ms, above, end_sessions)
         if aside is None:
-            remove_mark(DATA_DISK, place)
+            remove_start_mark(DATA_DISK, place)
         else:
             DATA_DISK.rename(place, aside)
         DATA_DISK.rename(made, place)  # This fails if the directory is not empty.

@@ -52,7 +52,7 @@ from raftstore.store.raft.journal import HardenedJournal
 from raftstore.store.raft.messages import Outbox
 from raftstore.store.raft.seams import InvariantViolation, RaftTiming
 from raftstore.store.raft.snapshots import SnapshotStore
-from raftstore.store.storage import copy_mark, replaced_mark
+from raftstore.store.storage import marks
 from raftstore.system.clock import Clock
 from raftstore.types import Reason
 
@@ -529,9 +529,9 @@ class Core:
         """
         news = f"{peer_id} belongs to a cluster that `raftstore recover` or `snapshot restore` created from this one"
         directory = str(self.file_config.node(self.node_id).data_dir)
-        detail = f"{news}; {replaced_mark.remedy(directory)}"
+        detail = f"{news}; {marks.remedy_for_replaced(directory)}"
         self._guard(self.mark_replaced, detail)
-        self.fail(replaced_mark.CLUSTER_REPLACED, detail)
+        self.fail(marks.CLUSTER_REPLACED, detail)
 
     def refused_as_duplicate(self, peer_id: str, detail: str, evidence: int) -> None:
         """Stop permanently, because this process would otherwise take the original's place at its next restart.
@@ -542,8 +542,8 @@ class Core:
             return
         own = self.file_config.node(self.node_id)
         is_marked = needs_mark(evidence, has_joined=bool(self.raft.cluster_id), was_admitted=self._was_admitted)
-        mark = str(own.data_dir / copy_mark.COPY_MARK) if is_marked else None
-        remedy = copy_mark.remedy(evidence, self.node_id, str(own.peer), mark)
+        mark = str(own.data_dir / marks.COPY_MARK) if is_marked else None
+        remedy = marks.remedy_for_copy(evidence, self.node_id, str(own.peer), mark)
         text = f"{peer_id} refuses this process, because {detail}; {remedy}"
         if is_marked:
             self._guard(self.mark_copied, text)

@@ -32,7 +32,7 @@ from raftstore.store.node import cluster_changes, status
 from raftstore.store.node.disk.backup import Backup
 from raftstore.store.node.environment import PRODUCTION, Environment
 from raftstore.store.node.health_port import HealthPort
-from raftstore.store.node.host.running_release import refuse_inside_release
+from raftstore.store.node.host.callbacks import refuse_inside_release
 from raftstore.store.node.intake.bridge import INBOX_MAX, Bridge
 from raftstore.store.node.intake.session_lists import get_session, peek_session
 from raftstore.store.node.moves.attach import Attachment, AttachOptions

@@ -8,7 +8,7 @@ which writes on other threads. A log entry reaches the disk in this order:
 3. `wal.py` writes them into the log's newest file, and syncs it. `wal_format.py` defines the bytes.
 
 When a node starts, `wal_reading.py` decides which bytes of the log are valid. `hard_state.py` keeps the votes, and
-`snapshot.py` the snapshots. `identity.py` records which node the directory belongs to, and `start_mark.py` that `init`
-created it. `survey.py` rejects files from other releases. `values.py` has the types that all of these share, and
-`inspect.py` lets operators examine a directory.
+`snapshot.py` the snapshots. `identity.py` records which node the directory belongs to, and `marks.py` whether a
+node may start on it. `survey.py` rejects files from other releases. `values.py` has the types that all of these share,
+and `inspect.py` lets operators examine a directory.
 """

@@ -30,8 +30,8 @@ from typing import NamedTuple
 
 from raftstore.errors import StorageError
 from raftstore.store.storage import hard_state
-from raftstore.store.storage.copy_mark import COPY_MARK, DIRECTORY_COPIED, write_copy_mark
 from raftstore.store.storage.identity import read_identity
+from raftstore.store.storage.marks import COPY_MARK, DIRECTORY_COPIED, write_copy_mark
 from raftstore.store.storage.wal_reading import SEGMENT_SUFFIX
 from raftstore.system.disk import Disk, File
 

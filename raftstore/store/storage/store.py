@@ -2,9 +2,9 @@
 
     DATA/lock            held by the process that uses the directory
     DATA/identity        which node the directory belongs to (identity.py)
-    DATA/first_start     the marker of `raftstore init`, until the node belongs to a cluster (start_mark.py)
-    DATA/replaced        a marker: a restored cluster has replaced this node's cluster (replaced_mark.py)
-    DATA/copied          a marker: this directory was found to be a copy (copy_mark.py)
+    DATA/first_start     the marker of `raftstore init`, until the node belongs to a cluster (marks.py)
+    DATA/replaced        a marker: a restored cluster has replaced this node's cluster (marks.py)
+    DATA/copied          a marker: this directory was found to be a copy (marks.py)
     DATA/hard_state      term and vote (hard_state.py)
     DATA/wal/*.wal       the log (wal.py)
     DATA/snapshots/*     the newest snapshots (snapshot.py)
@@ -35,12 +35,10 @@ from contextlib import ExitStack, contextmanager
 
 from raftstore.errors import CorruptionError, DirectoryInUseError, StorageError
 from raftstore.store.storage import identity as identities
-from raftstore.store.storage.copy_mark import write_copy_mark
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.hard_state import HardStateFile
-from raftstore.store.storage.replaced_mark import write_replaced_mark
+from raftstore.store.storage.marks import read_start_mark, remove_start_mark, write_copy_mark, write_replaced_mark
 from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotReader, SnapshotReceiver, SnapshotWriter
-from raftstore.store.storage.start_mark import read_mark, remove_mark
 from raftstore.store.storage.survey import check_formats
 from raftstore.store.storage.values import (
     SNAPSHOT_CORRUPT,
@@ -190,7 +188,7 @@ class Store:
         self._snapshots.latest = snapshot
         state = self._check_hard_state(snapshot)
         entries = self._reconcile(snapshot, contents.entries)
-        is_marked = read_mark(self._disk, self.directory) is not None
+        is_marked = read_start_mark(self._disk, self.directory) is not None
         return StoredState(state, snapshot, entries, events, store_id, is_marked)
 
     def _choose_snapshot(self) -> tuple[SnapshotInfo | None, CorruptionError | None]:
@@ -353,7 +351,7 @@ class Store:
     def remove_start_mark(self) -> None:
         """Remove the marker of `raftstore init`, because this node belongs to a cluster now."""
         with self._guard("removing the marker of raftstore init"):
-            remove_mark(self._disk, self.directory)
+            remove_start_mark(self._disk, self.directory)
 
     def mark_replaced(self, text: str) -> None:
         """Prevent any node from starting on this directory, because its cluster has a successor, which `text` names."""

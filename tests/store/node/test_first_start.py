@@ -11,7 +11,7 @@ import pytest
 from raftstore import ClusterConfig, Node
 from raftstore.local import local_cluster
 from raftstore.members import LEVEL_MAX
-from raftstore.store.storage.start_mark import FILE_NAME, read_mark
+from raftstore.store.storage.marks import START_MARK, read_start_mark
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
@@ -36,7 +36,7 @@ def init(directory, nodes=3):
 
 
 def marked(config):
-    return [node.id for node in config.nodes if read_mark(OsDisk(), str(node.data_dir))]
+    return [node.id for node in config.nodes if read_start_mark(OsDisk(), str(node.data_dir))]
 
 
 @asynccontextmanager
@@ -94,12 +94,12 @@ def wiped(config):
 
 
 def copied_from_another_node(config):
-    shutil.copy(config.node("vpn-2").data_dir / FILE_NAME, config.node("vpn-3").data_dir)
+    shutil.copy(config.node("vpn-2").data_dir / START_MARK, config.node("vpn-3").data_dir)
     return [config]
 
 
 def of_another_format(config):
-    path = config.node("vpn-3").data_dir / FILE_NAME
+    path = config.node("vpn-3").data_dir / START_MARK
     path.write_text(path.read_text().replace('"format_version": 1', '"format_version": 2'))
     return [config]
 
@@ -173,7 +173,7 @@ def test_a_second_init_marks_only_unused_directories(tmp_path):
 
     assert "bootstraps itself" in again()
     assert "raftstore bootstrap" not in again("--nodes", "5")
-    assert len(read_mark(OsDisk(), str(tmp_path / "data" / "vpn-1")).nodes) == 5
+    assert len(read_start_mark(OsDisk(), str(tmp_path / "data" / "vpn-1")).nodes) == 5
     shutil.rmtree(tmp_path / "data" / "vpn-1")
     (tmp_path / "data" / "vpn-2" / "identity").touch()
     said = again()

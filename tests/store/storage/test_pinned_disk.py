@@ -9,7 +9,7 @@ import pytest
 
 from raftstore.errors import StorageError
 from raftstore.store.storage import pinned_disk
-from raftstore.store.storage.copy_mark import COPY_MARK, DIRECTORY_COPIED
+from raftstore.store.storage.marks import COPY_MARK, DIRECTORY_COPIED
 from raftstore.store.storage.pinned_disk import PinnedDisk
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import HardState

@@ -1,6 +1,6 @@
 """Automatically bootstraps a single-machine cluster that `raftstore init` created.
 
-`init` leaves a mark in each node's data directory (raftstore/store/storage/start_mark.py). The bootstrap node starts
+`init` leaves a mark in each node's data directory (raftstore/store/storage/marks.py). The bootstrap node starts
 the cluster when `bootstrap` would be allowed and **every** node in cluster.conf is running on a directory with its
 mark. The nodes share one machine, so the bootstrap node reads the marks itself. It knows that a node is running on the
 directory that it read, because the store id in the node's hello matches the one in that directory's identity.
@@ -32,7 +32,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import StorageError
 from raftstore.store.core.core import Core
 from raftstore.store.storage.identity import read_identity
-from raftstore.store.storage.start_mark import StartMark, read_mark
+from raftstore.store.storage.marks import StartMark, read_start_mark
 from raftstore.system.disk import Disk
 from raftstore.system.threads import in_thread
 
@@ -72,7 +72,7 @@ def _why_unmarked(disk: Disk, config: ClusterConfig, running: dict[str, int]) ->
     for node in config.nodes:
         directory = str(node.data_dir)
         try:
-            mark = read_mark(disk, directory)
+            mark = read_start_mark(disk, directory)
             identity = read_identity(disk, directory)
         except (OSError, StorageError) as problem:
             return f"it cannot read the data directory of {node.id} ({problem})"

@@ -43,12 +43,11 @@ from raftstore.store.raft.entries import check_entry_formats
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
-from raftstore.store.storage.copy_mark import check_not_copied
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.inodes import FREE_INODES, INODES_MIN, INODES_RECOVERED, about_shortage
+from raftstore.store.storage.marks import check_not_copied, check_not_replaced
 from raftstore.store.storage.owned_disk import OwnedDisk, is_run_for_another
 from raftstore.store.storage.pinned_disk import PinnedDisk
-from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
 from raftstore.store.storage.worker import CLOSE_MAX_S, BaseStorageWorker

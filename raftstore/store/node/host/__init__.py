@@ -5,8 +5,7 @@
 | `server.py` | What the node asks of handles. The public classes are in `../host_api.py`. |
 | `methods.py` | The methods that all four host classes share. |
 | `holder.py`, `arguments.py` | The calls of a host or a worker, and argument validation. |
-| `callbacks.py` | Calls `on_arrival` and `on_release` at a pace that the program can follow. Workers use it too. |
-| `running_release.py` | Refuses the calls with which `on_release` would wait for itself. |
+| `callbacks.py` | Paces `on_arrival` and `on_release`, and refuses calls that would wait for their own callback. |
 | `recent_connects.py` | When each client last connected, for reads that a worker has held. |
 | `timeouts.py` | Ends a call on time even if the node's loop does not run. |
 | `binders.py` | Login, reconnect, and taking up an arrived session. **Explains why a replay evicts no one.** |
@@ -21,7 +20,7 @@
 | `writes.py` | The writes that a handle makes to its session: save, close and logout. |
 | `write_queue.py` | Keeps a handle's writes in order, and merges the saves that wait. |
 | `undecided.py` | The writes that can still commit. **Explains why a new handle has every acknowledged value.** |
-| `keep_alive.py`, `expiries.py` | Renews the TTL, and ends a worker's handle when it expires. |
+| `ttl.py` | Renews the TTL, and ends a worker's handle when it expires. |
 | `slots.py` | Bounds the calls that run at once. |
 | `sleepers.py` | Lets calls sleep until another attempt can succeed. |
 | `backlog.py`, `notes.py` | Bounds and slices the background work, and what the node remembers about sessions. |

@@ -12,15 +12,14 @@ from raftstore.store.core.replica import LATE_COMMIT
 from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
-from raftstore.store.node.host.expiries import Expiries
 from raftstore.store.node.host.handles import REPLACED, WORKER_LOST
-from raftstore.store.node.host.keep_alive import KeepAlive
 from raftstore.store.node.host.origins import Origins
 from raftstore.store.node.host.recent_connects import RecentConnects
 from raftstore.store.node.host.refusals import RefusalLog
 from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
+from raftstore.store.node.host.ttl import Expiries, KeepAlive
 from raftstore.store.node.host.undecided import UndecidedWrites
 from raftstore.store.node.host.unreleased import Release, Unreleased
 from raftstore.store.node.host.writes import HandleWrites, is_same_binding

@@ -3,6 +3,11 @@
 After a failure, thousands of callbacks become due at once. If they all started in one iteration of the application's
 loop, it would serve no packet meanwhile, and releases would time out behind arrivals. A `Pacer` therefore lets that
 loop catch up after each few.
+
+A call that `on_release` makes for its own session may have to wait for that very callback, so a mark identifies such
+calls. The mark is a context variable, so check it before a call crosses to another loop. The callback's tasks inherit
+it. The callback may await such a task, as `asyncio.gather` does, or leave it to run later, and only time can tell
+which.
 """
 
 from __future__ import annotations
@@ -13,23 +18,29 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from raftstore.errors import Rejected
 from raftstore.store.node.host.arguments import KEEP_ALIVE, RELEASE_VETO, TTL_MS
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle
-from raftstore.store.node.host.running_release import call_marked
 from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.callbacks import checked
+from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.callbacks")
 
 CALLBACKS_AT_ONCE_MAX = 64  # How many arrivals, or releases, a host starts before it lets the application catch up.
 
 _NOT_RELEASED = object()  # stands for the result of a call that has raised, or has returned an awaitable
+
+# How long a task of `on_release` waits for that callback to return, if its call needs the release. Then it is refused.
+OWN_RELEASE_WAIT_S = 1.0
 
 
 class Options(NamedTuple):
@@ -144,7 +155,7 @@ class HostCallbacks:
             return None
         if (result := _result_so_far(served)) is not _NOT_RELEASED:
             return result
-        on_release = partial(call_marked, self._dispatcher, self._call_on_release)
+        on_release = partial(_call_marked, self._dispatcher, self._call_on_release)
         try:
             return await self._dispatcher.run_release([on_release], served, is_repeat=served._release_call is not None)
         except Exception:
@@ -181,3 +192,42 @@ def _result_so_far(handle: BaseHandle) -> object:
     """Return what a plain `on_release` has returned for this handle, or _NOT_RELEASED."""
     call = handle._release_call
     return call.result() if call is not None and call.done() else _NOT_RELEASED
+
+
+class _Mark(NamedTuple):
+    dispatcher: Dispatcher  # It identifies the host, of which a process may have several.
+    session_id: str
+    task_id: int  # of the callback's task. The task itself would form a cycle with its context.
+    returned: asyncio.Future[None]
+
+    def is_inherited(self) -> bool:
+        """Return whether the caller is another task. A blocking call runs on another loop, while the callback waits."""
+        return asyncio.get_running_loop() is self.returned.get_loop() and id(asyncio.current_task()) != self.task_id
+
+
+_mark: ContextVar[_Mark | None] = ContextVar("running_release", default=None)
+
+
+async def _call_marked(dispatcher: Dispatcher, on_release: Callable[[Any], object], handle: BaseHandle) -> object:
+    """Run the callback, and return its result. Await this in a task of its own."""
+    returned = asyncio.get_running_loop().create_future()
+    _mark.set(_Mark(dispatcher, handle.session_id, id(asyncio.current_task()), returned))
+    try:
+        result = on_release(handle)
+        return await result if inspect.isawaitable(result) else result
+    finally:
+        returned.set_result(None)
+
+
+async def refuse_inside_release(
+    dispatcher: Dispatcher, session_id: str | None, reason: Reason = Reason.SESSION_FROZEN
+) -> None:
+    """Raise Rejected if this host's `on_release` for this session is waiting for the caller."""
+    mark = _mark.get()
+    if mark is None or mark.returned.done() or (mark.dispatcher, mark.session_id) != (dispatcher, session_id):
+        return
+    if mark.is_inherited():
+        await asyncio.wait([mark.returned], timeout=OWN_RELEASE_WAIT_S)
+    if not mark.returned.done():
+        detail = "its handle has ended, and this call would wait for the on_release that makes it"
+        raise Rejected(reason, detail=detail, session_id=session_id)

@@ -21,9 +21,9 @@ from raftstore.store.node.host.arguments import (
 )
 from raftstore.store.node.host.binders import FirstLogin, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.callbacks import refuse_inside_release
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.host.new_login import NewLogin
-from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient

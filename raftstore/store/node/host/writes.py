@@ -24,9 +24,9 @@ from typing import Any
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
+from raftstore.store.node.host.callbacks import refuse_inside_release
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex
 from raftstore.store.node.host.handles import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle
-from raftstore.store.node.host.running_release import refuse_inside_release
 from raftstore.store.node.host.sleepers import Sleepers, may_recover
 from raftstore.store.node.host.states import Logout, State
 from raftstore.store.node.host.timeouts import CallTime

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from raftstore import BlockingSessionHost, BlockingWorkerHost, Reason, Rejected, SessionState
-from raftstore.store.node.host import running_release
+from raftstore.store.node.host import callbacks
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import address, both_hosts, is_in_state, lose_all, refusal_of, servers
 from tests.store.node.one_node import blocking_node, config_in
@@ -28,7 +28,7 @@ CALLS = {
 @pytest.mark.parametrize("in_a_task", [False, True])
 async def test_the_call_is_refused_and_the_logout_succeeds(is_worker, name, in_a_task, monkeypatch):
     if not in_a_task:
-        monkeypatch.setattr(running_release, "OWN_RELEASE_WAIT_S", 60)
+        monkeypatch.setattr(callbacks, "OWN_RELEASE_WAIT_S", 60)
     call, reason = CALLS[name]
     refusals = []
 
