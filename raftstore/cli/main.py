@@ -47,7 +47,7 @@ class LazyCommand(click.Command):
 TASKS = {
     "Everyday use": (
         LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and any problems."),
-        LazyCommand("wireguard", "raftstore.cli.wireguard", "Add, list, change and remove WireGuard clients."),
+        LazyCommand("wireguard", "raftstore.cli.wireguard.commands", "Add, list, change and remove WireGuard clients."),
         LazyCommand("page", "raftstore.cli.page", "Watch the cluster in your browser."),
     ),
     "Set up a cluster": (

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from raftstore.cli.main import main
-from raftstore.cli.wireguard import wireguard
+from raftstore.cli.wireguard.commands import wireguard
 from tests.support.fake_cluster import cli
 
 

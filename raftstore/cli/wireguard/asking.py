@@ -9,7 +9,7 @@ import click
 
 from raftstore.cli.output import print_progress, show
 from raftstore.cli.target import Target
-from raftstore.cli.wireguard_output import ClientOutput
+from raftstore.cli.wireguard.output import ClientOutput
 from raftstore.manage.wireguard.changing import ClientChange, Draft, apply_change, draft_change
 from raftstore.manage.wireguard.login import is_login_client, login_address
 from raftstore.system.times import format_time

@@ -13,13 +13,13 @@ from raftstore.cli.empty_values import MayBeEmpty
 from raftstore.cli.help import TaskGroup
 from raftstore.cli.output import console, print_progress, show
 from raftstore.cli.target import Option, Target, api_command, file_or_stdin
-from raftstore.cli.wireguard_asking import ask_before_withdrawing, set_client, yes_option
-from raftstore.cli.wireguard_files import export, import_
-from raftstore.cli.wireguard_key import rotate_key
-from raftstore.cli.wireguard_output import ClientFilePath, client_output
-from raftstore.cli.wireguard_probe import probe
-from raftstore.cli.wireguard_settings import client_settings
-from raftstore.cli.wireguard_table import client_table
+from raftstore.cli.wireguard.asking import ask_before_withdrawing, set_client, yes_option
+from raftstore.cli.wireguard.files import export, import_
+from raftstore.cli.wireguard.key import rotate_key
+from raftstore.cli.wireguard.output import ClientFilePath, client_output
+from raftstore.cli.wireguard.probe import probe
+from raftstore.cli.wireguard.settings import client_settings
+from raftstore.cli.wireguard.table import client_table
 from raftstore.config.tables import FLOATING
 from raftstore.manage.wireguard.changing import client_change
 from raftstore.manage.wireguard.clients import (
