@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import grp
 import re
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from raftstore import deploy
 from raftstore.install.machine import InstallError, Machine
 from raftstore.install.record import checksum
 from raftstore.service.options import RunOptions
+from raftstore.system.polling import Polling
 from raftstore.system.programs import CommandError
 
 # How long `install` waits for the API, which needs no other node. It then fails, and the service keeps trying.
@@ -96,29 +96,27 @@ class Service:
 
     def wait_until_started(self, answers: Callable[[], bool]) -> None:
         """Return when the node is ready or `answers`. Raises InstallError with its last error if it exits first."""
-        end_s = time.monotonic() + SERVICE_START_S
+        polling = Polling(SERVICE_START_S, _POLL_S)
         first = self.state()
         while (state := self.state()).active != "active":
             if state.is_down or state.is_restarting or (first.is_running and state.restarts != first.restarts):
                 raise InstallError(f"{self.name} exited{self._last_error()} Fix that, and run this again.")
             if state.is_running and answers():
                 return
-            if time.monotonic() > end_s:
+            if not polling.pause_blocking():
                 raise InstallError(
                     f"{self.name} is installed, but the node has not answered within {SERVICE_START_S:.0f} s. It keeps "
                     f"trying. To see what it is waiting for, run: journalctl -u {self.name}"
                 )
-            time.sleep(_POLL_S)
 
     def stop(self) -> None:
         """Shut the node down gracefully, and return when its process has exited."""
-        end_s = time.monotonic() + SERVICE_STOP_S
+        polling = Polling(SERVICE_STOP_S, _POLL_S)
         if not self.state().is_down:
             self._run("systemctl", "stop", "--no-block", self.name)
         while not (state := self.state()).is_down:
-            if time.monotonic() > end_s:
+            if not polling.pause_blocking():
                 raise InstallError(f"{self.name} has not stopped within {SERVICE_STOP_S:.0f} s. Run this again later.")
-            time.sleep(_POLL_S)
         if state.active == "failed":
             self._run("systemctl", "reset-failed", self.name)
 

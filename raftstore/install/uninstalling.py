@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ from raftstore.install.systemd import Service, is_replaceable
 from raftstore.manage.bundles.file_format import SERVER_KEY
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS
+from raftstore.system.polling import Polling
 from raftstore.system.shell import shell_command
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import removal_steps
@@ -143,14 +143,13 @@ def clear_kernel(
 
 
 def _wait_until_unneeded(gate: GateRemains, wait_s: float) -> None:
-    end_s = time.monotonic() + wait_s
+    polling = Polling(wait_s, _POLL_S)
     while why := gate.why_needed():
-        if time.monotonic() >= end_s:
+        if not polling.pause_blocking():
             raise InstallError(
                 f"The node is stopped, but its gate stays and drops the VPN's packets, because {why}. Other gateways "
                 "may serve those clients by now. Stop the VPN, and run this again."
             )
-        time.sleep(_POLL_S)
 
 
 def _notes(machine: Machine, config: ClusterConfig, node: NodeConfig) -> Iterator[str]:

@@ -5,13 +5,12 @@ Two followers can both serve while they reach only the leader. Nothing else show
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Collection, Set
 
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.split_brain import ask_and_confirm
 from raftstore.manage.views import DRAINING, NOT_READY, SERVES, View, Views, answers, best_of, is_sticky, rows
+from raftstore.system.polling import Polling
 
 CONNECT_WAIT_S = 3.0  # A node that has just started may take two redials, of up to a second each, to reach all peers.
 ASK_AGAIN_S = 0.25
@@ -26,9 +25,8 @@ async def ask_until_settled(cluster: Cluster, previous: Views | None = None) -> 
     """
     known = about_missing_links(previous or {})
     views = await ask_and_confirm(cluster)
-    deadline_s = time.monotonic() + CONNECT_WAIT_S
-    while about_missing_links(views) not in ("", known) and time.monotonic() < deadline_s:
-        await asyncio.sleep(ASK_AGAIN_S)
+    polling = Polling(CONNECT_WAIT_S, ASK_AGAIN_S)
+    while about_missing_links(views) not in ("", known) and await polling.pause():
         views = await ask_and_confirm(cluster)
     return views
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 
 from raftstore.client import Client
@@ -17,6 +16,7 @@ from raftstore.manage.views import best_of, lease_of
 from raftstore.members import why_level_too_low
 from raftstore.protocol import ops
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer, UndrainAnswer
+from raftstore.system.polling import Polling
 from raftstore.system.wording import counted, is_a_witness, sessions_wait, undrain_first
 from raftstore.types import Reason
 
@@ -65,14 +65,13 @@ async def _is_refused_as_witness(client: Client, refusal: Unavailable) -> bool:
 
 
 async def _drain_in_turn(client: Client, end_in_ms: int | None, force: bool) -> DrainAnswer:
-    deadline = time.monotonic() + OTHER_DRAIN_MAX_S
+    polling = Polling(OTHER_DRAIN_MAX_S, POLL_S)
     while True:
         try:
             return await client.drain(end_in_ms=end_in_ms, force=force)
         except Rejected as refusal:
-            if refusal.reason is not Reason.NODE_DRAINING or time.monotonic() >= deadline:
+            if refusal.reason is not Reason.NODE_DRAINING or not await polling.pause():
                 raise
-        await asyncio.sleep(POLL_S)
 
 
 async def undrain_node(cluster: Cluster, node_id: str, *, progress: Progress = silent) -> UndrainAnswer:

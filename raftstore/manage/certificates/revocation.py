@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -28,6 +27,7 @@ from raftstore.status import Status
 from raftstore.store.transport import certs
 from raftstore.store.transport.revocations import read_revocations
 from raftstore.store.transport.tls import own_certificates, uris_in
+from raftstore.system.polling import Polling
 from raftstore.types import Reason
 
 # How long a revocation is retried while there is no leader or the map changes. After that, only the file has it.
@@ -173,12 +173,11 @@ async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -
 
     answering = [node_id for node_id, answer in answers.items() if isinstance(answer, ClusterMap)]
     members = _members(cluster, answers)
-    deadline = time.monotonic() + (REVOKE_SPREAD_MAX_S if problem is None else 0)
+    polling = Polling(REVOKE_SPREAD_MAX_S if problem is None else 0, _POLL_S)
     while behind := [node_id for node_id in answering if not has_it(node_id)]:
         answers |= await _ask(cluster, [config.node(node_id) for node_id in behind])
-        if time.monotonic() >= deadline or all(has_it(node_id) or node_id in before for node_id in behind):
+        if all(has_it(node_id) or node_id in before for node_id in behind) or not await polling.pause():
             break
-        await asyncio.sleep(_POLL_S)
     confirmed = [node_id for node_id in members if has_it(node_id)]
     unconfirmed = [node_id for node_id in members if node_id not in confirmed and node_id not in before]
     return Revoked(before, confirmed, unconfirmed, problem)
@@ -213,7 +212,7 @@ async def _why_not_committed(
         return f"no node can be reached: {_reasons(answers)}"
     # A revoked node may be disconnected before it learns of the commit.
     order = sorted(known, key=lambda node_id: (node_id in wanted, -known[node_id].version))
-    deadline = time.monotonic() + REVOKE_RETRY_MAX_S
+    polling = Polling(REVOKE_RETRY_MAX_S, _POLL_S)
     while True:
         for node_id in order:
             try:
@@ -226,9 +225,8 @@ async def _why_not_committed(
                 problem = f"{node_id} says: {getattr(failure, 'detail', '') or failure}"
             else:
                 return None
-        if time.monotonic() >= deadline:
+        if not await polling.pause():
             return problem
-        await asyncio.sleep(_POLL_S)
 
 
 class _FinalRefusalError(RefusedError):

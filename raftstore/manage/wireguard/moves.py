@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -15,6 +14,7 @@ from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import Unanswered, is_lost_to_majority, lease_of
 from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_session, unknown_client
 from raftstore.protocol.gateway_names import ADDRESS
+from raftstore.system.polling import Polling
 from raftstore.system.shell import shell_command
 from raftstore.system.wording import is_a_witness
 from raftstore.types import Reason, Session
@@ -134,9 +134,8 @@ async def _order(owner: Client, session: Session, operation: Callable[..., Await
 
 async def _announced(cluster: Cluster, client: Client, holder: str) -> Session:
     """Wait until the holder reports that it has announced the address. A failure is not final, because it retries."""
-    loop = asyncio.get_running_loop()
     wait_s = gateways_of(cluster).announce_timeout_ms / 1_000 + ADDRESS_GRACE_S
-    deadline = loop.time() + wait_s
+    polling = Polling(wait_s, POLL_S)
     problem = None
     while True:
         status = await cluster.status_of(cluster.config.node(holder))
@@ -152,9 +151,8 @@ async def _announced(cluster: Cluster, client: Client, holder: str) -> Session:
             raise RefusedError(f"{holder} did not keep the virtual IP{why}. Now {now} has it; see `raftstore status`.")
         if address is not None and address["state"] == "announced" and address["epoch"] == session.epoch:
             return session
-        if loop.time() >= deadline:
+        if not await polling.pause():
             raise RefusedError(
                 f"{holder} holds the virtual IP, but has not announced it within {wait_s:g} s{why}. It keeps "
                 "trying; see `raftstore status`."
             )
-        await asyncio.sleep(POLL_S)

@@ -15,6 +15,7 @@ from typing import Literal, NamedTuple
 from raftstore.config import Address
 from raftstore.errors import ConfigError
 from raftstore.manage.errors import ProcedureError
+from raftstore.system.polling import Polling
 from raftstore.wireguard.probe import packets
 from raftstore.wireguard.probe.protocol import CookieReceived, Established, Event, Initiator, PacketReceived
 from raftstore.wireguard.resolver import BackgroundResolver
@@ -120,13 +121,12 @@ def _initiator_of(client: ClientFile) -> Initiator:
 def _looked_up(endpoint: Address, timeout_s: float) -> Address:
     """Return the endpoint with the first address of its host, which is the one that `wg` takes."""
     names = BackgroundResolver()
-    deadline_s = time.monotonic() + timeout_s
+    polling = Polling(timeout_s, _LOOKUP_POLL_S)
     while not (addresses := names.addresses(endpoint)):
         if problem := names.problem(endpoint):
             raise ProcedureError(f"The lookup of {endpoint.host} failed: {problem}.")
-        if time.monotonic() >= deadline_s:
+        if not polling.pause_blocking():
             raise ProcedureError(f"The lookup of {endpoint.host} timed out.")
-        time.sleep(_LOOKUP_POLL_S)
     return Address(str(addresses[0]), endpoint.port)
 
 

@@ -8,7 +8,6 @@ filters once all of this is gone. The sysctls for ARP and NDP stay, because they
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from ipaddress import ip_address
@@ -16,6 +15,7 @@ from ipaddress import ip_address
 from raftstore.config import WireguardTable
 from raftstore.config.tables import SHARED
 from raftstore.system import error_texts
+from raftstore.system.polling import Polling
 from raftstore.system.programs import run
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel import masquerade, source_routes, virtual_ip
@@ -41,9 +41,10 @@ def remove_old_devices(settings: WireguardTable, node_id: str) -> None:
     previous = [link.name for link in links.values() if link.alias == ALIAS + node_id and link.name != settings.device]
     _take(map(device_step, previous), node_id)
     if previous and settings.device not in links:
-        until_s = time.monotonic() + PORT_FREE_WAIT_S
-        while is_port_in_use("udp", settings.port) and time.monotonic() < until_s:
-            time.sleep(_PORT_POLL_S)
+        polling = Polling(PORT_FREE_WAIT_S, _PORT_POLL_S)
+        while is_port_in_use("udp", settings.port):
+            if not polling.pause_blocking():
+                break
 
 
 def remove_leftovers(settings: WireguardTable, node_id: str) -> None:
