@@ -9,7 +9,7 @@ node knows, and `durable_index` is what it may promise to others. A message that
 When a snapshot covers a prefix of the log, that prefix is compacted away. Position 0 of the list always holds the
 **base**, which represents the last compacted entry. Only its index and its term are kept. In a new log both are 0.
 
-Some entries hold a new cluster map (raftstore/members/cluster_map.py). Raft uses the newest map in its log as soon as the
+Some entries hold a new cluster map (raftstore/members). Raft uses the newest map in its log as soon as the
 entry is appended, whether or not it is committed. If the entry is removed again, the previous map applies. The journal
 therefore remembers the maps in the log, and the one that was in effect at the base.
 

@@ -10,7 +10,7 @@ An entry is committed when a majority has it on disk. After that, no crash can r
   conflicted, something impossible would have happened, and the node stops.
 - A follower considers an entry committed only if the current leader has confirmed that the logs match up to there (H1).
 
-The leader sends its log to all members of the newest cluster map, but only seats count (raftstore/members/cluster_map.py).
+The leader sends its log to all members of the newest cluster map, but only seats count (raftstore/members).
 What a member has acknowledged belongs to the data directory that it had then. If the member connects with another
 directory, the leader forgets all of it.
 
