@@ -34,9 +34,9 @@ async def test_the_example_with_curl_gets_deadlines_that_a_move_keeps():
 
         owner = cluster.clients["vpn-1"]
         session = await owner.get("alice")
-        told = re.findall(rf"alice may pass under epoch {session.epoch} until (\d+)\n", done.stdout)
-        assert len(told) == 3, done.stdout
-        deadline_ms = max(map(int, told))
+        shown = re.findall(rf"alice may pass under epoch {session.epoch} until (\d+)\n", done.stdout)
+        assert len(shown) == 3, done.stdout
+        deadline_ms = max(map(int, shown))
         assert begun_ms < deadline_ms <= boottime_ms() + 1_000
 
         await owner.migrate("alice", expected_version=session.state_version, to="vpn-2")

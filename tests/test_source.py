@@ -20,7 +20,7 @@ ONLY_IN_A_CHECKOUT = re.compile(
 KIND = re.compile(r"[A-Z]+(_[A-Z]+)+")
 # The first argument of these calls is a kind, or a pair that begins with one.
 REPORTERS = re.compile(
-    r"(^|\.)_?(report|fail|failed|fail_soon|failed_for_good|on_trouble|StorageAlert|troubles\.append)$"
+    r"(^|\.)_?(report|fail|failed|fail_soon|failed_for_good|on_problem|StorageAlert|troubles\.append)$"
 )
 TABLES = {"_TROUBLES", "FATAL"}  # Their values reach such a call through a variable.
 OF_NAMED_TUPLES = {"_replace", "_asdict", "_fields"}

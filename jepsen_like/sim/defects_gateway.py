@@ -41,7 +41,7 @@ async def _leaves_the_gate_open(self: Any) -> None:
     """The node leaves, so others take over immediately, but the gate stays open until the last lease expires."""
     self._loops.cancel()
     self.is_stopping = True
-    self._store.allow_goodbye()
+    self._store.allow_leave()
     await self._node.stop()
 
 

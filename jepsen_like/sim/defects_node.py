@@ -70,7 +70,7 @@ def _local_is_good_enough(self: Any, timeout_ms: int | None, deliver: Any) -> No
     deliver(None)
 
 
-def _strikes_off_last(original: Any) -> Any:
+def _revokes_last(original: Any) -> Any:
     """Sessions that an entry takes away are removed only after its results, one of which may renew the lease."""
 
     def apply(self: Any, index: int, term: int, payload: bytes) -> None:
@@ -231,7 +231,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "owned-across-snapshot": Defect(
         "A node keeps acting for a session, although a snapshot shows another owner.",
         "held",
-        attribute(replica.Replica, "_strike_what_is_lost", _keeps_after_snapshot),
+        attribute(replica.Replica, "_revoke_what_is_lost", _keeps_after_snapshot),
     ),
     "snapshot-forgets-callers": Defect(
         "Callers whose entry was replaced by a snapshot get no result.",
@@ -277,7 +277,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         "A node stops acting for a lost session only after all results of the same entry, and ignores the gap in its "
         "lease.",
         "dual_owner",
-        several(attribute(replica.Replica, "apply", _strikes_off_last), _ignores_gaps),
+        several(attribute(replica.Replica, "apply", _revokes_last), _ignores_gaps),
     ),
     "lease-read-after-list": Defect(
         "`owns()` reads the lease after the list, so a renewal in between counts.",

@@ -61,7 +61,7 @@ def read_survivor(machine: SimMachine) -> Source:
         cluster=config.cluster,
         node_id=node_id,
         bounds=config.audit,
-        on_trouble=lambda *_: None,
+        on_problem=lambda *_: None,
         disk=disk,
     )
     with observing_recovery(machine.world.record), stopped_node(node.data_dir, disk, trail) as saved:

@@ -77,7 +77,7 @@ class _SimLink(WorkerLink):
         """Check that the deadline just granted covers no handle that has ended, or whose session has left the list."""
         process = self._process
         for handle in self._worker._handles.values():
-            if not handle.is_told and (handle.reason is not None or handle.session_id not in process.runtime.owned):
+            if not handle.is_notified and (handle.reason is not None or handle.session_id not in process.runtime.owned):
                 detail = f"{process.name} granted a deadline before the release event of {handle.session_id}"
                 process.world.violation("workers", detail)
 

@@ -309,9 +309,9 @@ async def _run(
 
 def at_random(faults: Sequence[str], seed: int) -> Iterator[str]:
     """Yield faults endlessly. Each round contains all of them, in a new random order."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     while True:
-        yield from chance.sample(faults, len(faults))
+        yield from rng.sample(faults, len(faults))
 
 
 def table_of(trials: Sequence[FaultTrial]) -> Table:

@@ -159,7 +159,7 @@ class GatewayHealth(ABC):
             await self._store.report.publish(
                 has_gate=self._deadline.has_gate,
                 fitness=self.fitness(),
-                is_ill=self.trouble is not None,
+                is_unhealthy=self.trouble is not None,
                 checked_ms=self._answered_ms,
                 info=self.peer_info(),
             )

@@ -153,7 +153,7 @@ class Lifecycle:
             if not self._deadline.is_in_kernel:
                 async with asyncio.timeout(RELEASE_MAX_S):
                     await self._empty()
-            self._store.allow_goodbye()
+            self._store.allow_leave()
         except Exception as problem:  # Whatever the error, packets may still be passing.
             log.warning("%s is stopping, but clients may be left in its data path: %r", self._node.node_id, problem)
         await self._node.stop()

@@ -79,7 +79,7 @@ def write(
         cluster="test",
         node_id=node,
         bounds=AuditTable(file_bytes_max=file_bytes_max, files_max=100, backlog_events_max=1000),
-        on_trouble=lambda kind, detail: None,
+        on_problem=lambda kind, detail: None,
         pace=Pace(0.0, 0.0, 0.0),
     )
     trail.open(start_writer=False)

@@ -52,7 +52,7 @@ def entry_of(minute, first, *rest):
 @pytest.fixture
 def events(tmp_path):
     """The events that a state machine generates from MINUTES. Their audit files are in `tmp_path`."""
-    trail = AuditTrail(tmp_path, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_trouble=print)
+    trail = AuditTrail(tmp_path, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_problem=print)
     trail.open(start_writer=False)
     machine, made = StateMachine(), []
     for minute, (what, _) in enumerate(MINUTES):

@@ -32,7 +32,7 @@ PER_BATCH = 4
 def write(directory: Path, batches: int, file_bytes_max: int = 3_000, skipped=(), node="vpn-1") -> list[Path]:
     """Write a batch for each second. Its events are about alice, except for the last, which has the chain head."""
     bounds = AuditTable(file_bytes_max=file_bytes_max, files_max=1_000, backlog_events_max=100_000)
-    trail = AuditTrail(directory, cluster="test", node_id=node, bounds=bounds, on_trouble=print, pace=Pace(0, 0, 0))
+    trail = AuditTrail(directory, cluster="test", node_id=node, bounds=bounds, on_problem=print, pace=Pace(0, 0, 0))
     trail.open(start_writer=False)
     head = GENESIS_HEAD
     common = dict.fromkeys(FIELDS) | dict.fromkeys(("op", "seq", "incarnation", "from_state", "at_ms"), 0)

@@ -24,20 +24,20 @@ def ask(directory, minute, *more):
 def assert_true_or_refused(directory, minute, truth):
     result = ask(directory, minute, "-o", "json")
     if result.exit_code == 0:
-        told = json.loads(result.stdout)
-        assert told["last"] == truth["last"] or told["gaps"], told["answer"]
+        report = json.loads(result.stdout)
+        assert report["last"] == truth["last"] or report["gaps"], report["answer"]
     else:
         assert (result.exit_code, result.stderr.count("\n")) == (1, 1)
 
 
-def edits_of(line, chance):
+def edits_of(line, rng):
     """The line deleted, truncated, duplicated, with odd values, and postdated with and without its chain head."""
     yield from (b"", line[: len(line) // 2], line * 2)
     values = json.loads(line)
     if isinstance(values, list):
         later = [*values[:3], LATE_MS, *values[4:-2], "2025-12-17T21:40:00.000Z"]
         odd = list(values)
-        odd[chance.randrange(len(odd))] = chance.choice(ODD_VALUES)
+        odd[rng.randrange(len(odd))] = rng.choice(ODD_VALUES)
         for changed in (later, [*later, values[-1]], odd):
             yield json.dumps(changed, separators=(",", ":")).encode() + b"\n"
 
@@ -46,11 +46,11 @@ def edits_of(line, chance):
 def test_no_edit_of_one_line_gives_a_false_answer(tmp_path, file_bytes_max):
     write(tmp_path, file_bytes_max=file_bytes_max)
     truths = {minute: json.loads(ask(tmp_path, minute, "-o", "json").stdout) for minute in (15, 55)}
-    chance = random.Random(1)
+    rng = random.Random(1)
     for path in list_files(tmp_path):
         lines = path.read_bytes().splitlines(keepends=True)
         for at, line in enumerate(lines):
-            for edited in edits_of(line, chance):
+            for edited in edits_of(line, rng):
                 path.write_bytes(b"".join([*lines[:at], edited, *lines[at + 1 :]]))
                 for minute, truth in truths.items():
                     assert_true_or_refused(tmp_path, minute, truth)

@@ -123,9 +123,9 @@ def test_trails_that_share_nothing_do_not_agree(desk):
         for path in desk.files(name)[:-1]:
             path.unlink()
     result = desk.audit("verify", "-o", "json")
-    told = json.loads(result.stdout)
-    assert (result.exit_code, told["agree"], told["differences"]) == (6, [["vpn-1", "vpn-2"]], [])
-    assert "vpn-1 and vpn-3 share no batch" in told["not_compared"][0]
+    report = json.loads(result.stdout)
+    assert (result.exit_code, report["agree"], report["differences"]) == (6, [["vpn-1", "vpn-2"]], [])
+    assert "vpn-1 and vpn-3 share no batch" in report["not_compared"][0]
 
 
 @pytest.mark.parametrize("command", [("verify",), OWNER, ("head",)])
@@ -260,7 +260,7 @@ def test_a_hung_disk_blocks_a_few_requests_but_not_the_node(desk, monkeypatch):
 
 def test_programs_get_the_same_results_as_data(desk):
     cluster = manage.Cluster(desk.path)
-    told = manage.find_owner(cluster, "alice", EVENING_MS + 15 * 60_000)
-    assert (told.found.last["owner"], told.agree, told.is_partial) == ("vpn-2", list(NODES), False)
+    report = manage.find_owner(cluster, "alice", EVENING_MS + 15 * 60_000)
+    assert (report.found.last["owner"], report.agree, report.is_partial) == ("vpn-2", list(NODES), False)
     assert manage.verify_audit(cluster).agree == [list(NODES)]
     assert len(manage.collect_audit_heads(cluster).signed) == 3

@@ -226,7 +226,7 @@ async def run_for_a_while(config: ClusterConfig) -> list[str]:
             running = asyncio.create_task(serve(config, "vpn-1"))
             async with Client(f"unix:{config.node('vpn-1').api.path}") as client:
                 await begin(client)
-                told = [(await loop.sock_recv(manager, 100)).decode() for _ in range(2)]
+                notifications = [(await loop.sock_recv(manager, 100)).decode() for _ in range(2)]
                 await client.create("a")
                 await client.create("b", value=VALUE)
                 assert (await client.status())["sessions_total"] == 2
@@ -235,8 +235,8 @@ async def run_for_a_while(config: ClusterConfig) -> list[str]:
             # matter.
             os.kill(os.getpid(), signal.SIGTERM)
             assert await running is None
-            told.append((await loop.sock_recv(manager, 100)).decode())
-            return told
+            notifications.append((await loop.sock_recv(manager, 100)).decode())
+            return notifications
     finally:
         manager.close()
 
@@ -249,8 +249,8 @@ def ran(tmp_path_factory: pytest.TempPathFactory) -> ClusterConfig:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("NOTIFY_SOCKET", str(directory / "notify"))
         patch.setenv("WATCHDOG_USEC", "7200000000")  # two hours, so that only the first message arrives
-        told = asyncio.run(run_for_a_while(config))
-    assert told == ["WATCHDOG=1", "READY=1", "STOPPING=1"]
+        notifications = asyncio.run(run_for_a_while(config))
+    assert notifications == ["WATCHDOG=1", "READY=1", "STOPPING=1"]
     return config
 
 

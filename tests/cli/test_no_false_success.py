@@ -128,5 +128,5 @@ def test_each_sticky_node_is_told_to_raise_its_own_level(begun):
     for level, node in zip((1, 2, 1), begun.nodes.values(), strict=True):
         node.extra_status = {"strategy": "sticky", "level": level, "level_max": 2}
     shown = begun.run("status").stdout
-    told = [name for name in begun.nodes if f"`raftstore config set level 2 --node {name}`" in shown]
-    assert told == ["vpn-1", "vpn-3"]
+    advised = [name for name in begun.nodes if f"`raftstore config set level 2 --node {name}`" in shown]
+    assert advised == ["vpn-1", "vpn-3"]

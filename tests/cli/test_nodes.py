@@ -93,8 +93,10 @@ def test_status_says_whom_each_node_refuses(cluster: FakeCluster) -> None:
         node.extra_status = {"revoked": []}
     assert "Revoked" not in cluster.run("status").stdout
     cluster.nodes["vpn-1"].extra_status = {"revoked": ["alice", "bob"], "revoked_problems": ["revoked: line 2: why"]}
-    told = cluster.run("status").stdout
-    assert "Revoked at vpn-1: alice, bob." in told and ": none." in told and "vpn-1 warns: revoked: line 2" in told
+    output = cluster.run("status").stdout
+    assert (
+        "Revoked at vpn-1: alice, bob." in output and ": none." in output and "vpn-1 warns: revoked: line 2" in output
+    )
 
 
 def test_a_revoked_operator_is_not_told_to_start_nodes(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -280,11 +282,11 @@ def test_failover_waits_for_the_lease_to_expire(cluster: FakeCluster) -> None:
     def tells(*ends_ms: int) -> None:
         left = list(ends_ms)
 
-        def told() -> dict[str, object]:
+        def fake_status() -> dict[str, object]:
             end_ms = left.pop(0)
             return status() | {"nodes": [{"node": "vpn-3", "live": end_ms > 0, "lease_until_ms": end_ms}]}
 
-        node.status = told  # type: ignore[method-assign]
+        node.status = fake_status  # type: ignore[method-assign]
 
     tells(5, 5, 0)
     assert cluster.run("failover", "--from", "vpn-3").stdout == "1 taken over by vpn-1\n"

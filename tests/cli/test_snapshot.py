@@ -161,7 +161,7 @@ def test_a_recovery_completes_the_audit_trail(conf):
 def test_a_recovery_adds_nothing_to_a_trail_with_a_different_history(conf):
     """The end of the log was never committed, and the audit files contain what replaced it. They must stay intact."""
     node = ClusterConfig.load(conf).node("vpn-1")
-    trail = AuditTrail(node.audit_dir, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_trouble=print)
+    trail = AuditTrail(node.audit_dir, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_problem=print)
     trail.open(start_writer=False)
     machine = StateMachine()
     for index, data in enumerate(entries("carol", "dave"), 1):

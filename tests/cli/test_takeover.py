@@ -67,43 +67,43 @@ def status_with(cluster, first, second):
     ],
 )
 def test_the_table_says_whether_the_standby_could_take_over(cluster, standby, cell, causes):
-    (heading, first, second, witness, *_), told = status_with(cluster, FIT, standby)
+    (heading, first, second, witness, *_), report = status_with(cluster, FIT, standby)
     column = heading.index("COULD TAKE OVER")
     assert [line[column:].strip() for line in (first, second, witness)] == ["yes", cell, "-"]
-    assert told["causes"] == causes
-    assert told["could_take_over"].keys() == {"vpn-1", "vpn-2"}
-    assert told["could_take_over"]["vpn-2"]["answer"] == cell.partition(":")[0]
+    assert report["causes"] == causes
+    assert report["could_take_over"].keys() == {"vpn-1", "vpn-2"}
+    assert report["could_take_over"]["vpn-2"]["answer"] == cell.partition(":")[0]
 
 
 def test_nodes_without_gateways_have_no_such_column(cluster):
-    lines, told = status_with(cluster, {}, {})
-    assert "TAKE OVER" not in lines[0] and told["could_take_over"] == {}
+    lines, report = status_with(cluster, {}, {})
+    assert "TAKE OVER" not in lines[0] and report["could_take_over"] == {}
 
 
 def test_different_releases_are_shown_without_an_alarm(cluster):
-    lines, told = status_with(cluster, {"release": "0.3.0"}, {"release": "0.3.1"})
+    lines, report = status_with(cluster, {"release": "0.3.0"}, {"release": "0.3.1"})
     assert [line.split()[-1] for line in lines[:4]] == ["RELEASE", "0.3.0", "0.3.1", "earlier"]
-    assert told["causes"] == []
+    assert report["causes"] == []
 
 
 def test_workers_are_shown_only_if_there_are_any(cluster):
     idle = {"workers_connected": 0, "counters": {"workers_lost": 0}}
     lines, _ = status_with(cluster, idle, idle)
     assert "WORKERS" not in lines[0]
-    lines, told = status_with(cluster, {"workers_connected": 2, "counters": {"workers_lost": 1}}, idle)
+    lines, report = status_with(cluster, {"workers_connected": 2, "counters": {"workers_lost": 1}}, idle)
     assert lines[0].split()[-1] == "WORKERS"
     assert lines[1].strip().endswith(" 2 (1 lost)") and lines[2].split()[-1] == "0"
-    assert told["causes"] == []
+    assert report["causes"] == []
 
 
 def test_the_vpn_may_be_down_if_no_gateway_is_healthy(cluster):
     failing = troubled("doubtful", "probes fail", forwarding="fails")
-    lines, told = status_with(cluster, failing, failing)
+    lines, report = status_with(cluster, failing, failing)
     assert (
         lines[-1]
         == "The VPN may be down, because no gateway is healthy. At vpn-1 and vpn-2, the probe fails at forwarding."
     )
-    assert told["causes"] == ["no_gateway_fit", "gateway_warns"]
+    assert report["causes"] == ["no_gateway_fit", "gateway_warns"]
 
 
 def test_only_the_table_truncates_a_long_reason(cluster):
@@ -114,18 +114,18 @@ def test_only_the_table_truncates_a_long_reason(cluster):
 
 def test_a_healthy_gateway_that_is_drained_does_not_help(cluster):
     cluster.nodes["vpn-1"].drained = True
-    lines, told = status_with(cluster, FIT, troubled("unable", "eth0 has no link"))
+    lines, report = status_with(cluster, FIT, troubled("unable", "eth0 has no link"))
     assert lines[1].strip().endswith("no: draining")
-    assert lines[-1].endswith("At vpn-2, eth0 has no link.") and told["causes"][0] == "no_gateway_fit"
+    assert lines[-1].endswith("At vpn-2, eth0 has no link.") and report["causes"][0] == "no_gateway_fit"
 
 
 def test_a_gateway_of_unknown_state_may_be_serving(cluster):
-    _, told = status_with(cluster, troubled("unable", "eth0 has no link"), EARLIER)
-    assert told["causes"] == ["gateway_warns"]
+    _, report = status_with(cluster, troubled("unable", "eth0 has no link"), EARLIER)
+    assert report["causes"] == ["gateway_warns"]
 
 
 def test_the_vpn_may_be_down_if_the_virtual_ip_cannot_be_announced(cluster):
     address = {"state": "failed", "epoch": 3, "announced_at": None, "problem": "the cloud refuses"}
-    lines, told = status_with(cluster, FIT, FIT | {"address": address})
+    lines, report = status_with(cluster, FIT, FIT | {"address": address})
     assert lines[-1] == "The VPN may be down. vpn-2 holds the virtual IP, and cannot announce it: the cloud refuses."
-    assert told["causes"] == ["virtual_ip_unannounced"]
+    assert report["causes"] == ["virtual_ip_unannounced"]

@@ -56,14 +56,16 @@ def test_values_persist_until_they_are_cleared_or_reset(gateways, first_file):
 
 def test_it_reports_settings_that_the_gateways_do_not_follow(gateways):
     assert gateways.run("wireguard", "client-settings", "--network", "10.0.0.0/25").stderr == ""
-    told = gateways.run("wireguard", "client-settings", "--network", "10.0.0.0/25,10.7.0.0/16", "--mtu", "1300").stderr
-    assert "does not cover 10.7.0.0/16." in told and "own MTU is still set" in told
+    output = gateways.run(
+        "wireguard", "client-settings", "--network", "10.0.0.0/25,10.7.0.0/16", "--mtu", "1300"
+    ).stderr
+    assert "does not cover 10.7.0.0/16." in output and "own MTU is still set" in output
 
 
 @pytest.mark.parametrize(("networks", "is_named"), [("0.0.0.0/0", True), ("0.0.0.0/0,::/0", False)])
 def test_a_full_tunnel_without_ipv6_gets_a_remark(gateways, networks, is_named):
-    told = gateways.run("wireguard", "client-settings", "--network", networks).stderr
-    assert ("IPv6 traffic bypasses the tunnel" in told) == is_named
+    output = gateways.run("wireguard", "client-settings", "--network", networks).stderr
+    assert ("IPv6 traffic bypasses the tunnel" in output) == is_named
 
 
 @pytest.mark.parametrize(

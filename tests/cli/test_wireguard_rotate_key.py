@@ -103,10 +103,10 @@ def test_only_the_key_changes_and_the_next_steps_are_printed(office):
     later = orjson.dumps(orjson.loads(office.entries[CLIENTS + "plain"]) | {"later": 1})
     before = office.entries | {CLIENTS + "plain": later}
     office.node.shared_table = Table(2, before)
-    told = office.rotate("--yes").stdout
+    output = office.rotate("--yes").stdout
     public = office.check_is_rotated()
-    assert public != SERVER and f"PublicKey = {public}\n" in told and "10 clients" in told
-    assert re.findall(r"install - < \S+/(\S+)\n.*restart raftstore@(\S+)", told) == [
+    assert public != SERVER and f"PublicKey = {public}\n" in output and "10 clients" in output
+    assert re.findall(r"install - < \S+/(\S+)\n.*restart raftstore@(\S+)", output) == [
         (f"{name}.bundle", name) for name in office.cluster.nodes
     ]
     assert office.entries.keys() == {*before, ROTATED_KEY} and without_keys(office.entries) == without_keys(before)

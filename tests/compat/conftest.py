@@ -9,5 +9,5 @@ from tests.cli.conftest import cluster  # noqa: F401 - a fixture
 
 
 @pytest.fixture(autouse=True)
-def nothing_told_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_notices_yet(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(notices, "_reported", set())

@@ -30,9 +30,9 @@ def test_the_help_shows_nothing_deprecated(command):
 
 
 def test_route_prints_the_old_keys_too(cluster):
-    told = cluster.json("route", "alice")
-    assert (told["epoch"], told["digest"]) == (1, VECTORS["mappings"][0]["digest"])
-    assert told["routes"] == [{"key": "alice", "session_id": "alice", "node": "vpn-2"}]
+    report = cluster.json("route", "alice")
+    assert (report["epoch"], report["digest"]) == (1, VECTORS["mappings"][0]["digest"])
+    assert report["routes"] == [{"key": "alice", "session_id": "alice", "node": "vpn-2"}]
 
 
 def test_route_prints_the_map_of_the_named_node_as_json(cluster):
@@ -103,10 +103,10 @@ def test_bench_runs_the_benchmark_and_prints_the_old_keys(tmp_path, monkeypatch)
     result = cli("bench", "--callers", "2", "--seconds", "0.1", "--kills", "0", "--same-loop", "-o", "json")
     assert result.exit_code == 0, result.output
     assert result.stderr == "raftstore: raftstore bench is deprecated. Use `jepsen_like bench --peers raftstore`.\n"
-    told = json.loads(result.stdout)
-    assert set(told) == {"cpus", "sync_p50_ms", "tls_round_trip_ms", "single", "load", "leader_kills"}
-    assert (told["load"]["callers_per_node"], told["leader_kills"]) == (2, [])
-    assert told["load"]["transitions_per_second"] > 0 and told["single"]["follower"]["op"]["p50_ms"] > 0
+    report = json.loads(result.stdout)
+    assert set(report) == {"cpus", "sync_p50_ms", "tls_round_trip_ms", "single", "load", "leader_kills"}
+    assert (report["load"]["callers_per_node"], report["leader_kills"]) == (2, [])
+    assert report["load"]["transitions_per_second"] > 0 and report["single"]["follower"]["op"]["p50_ms"] > 0
     assert list(tmp_path.iterdir()) == []
 
 

@@ -123,9 +123,9 @@ def test_every_way_to_change_the_mapping_says_what_to_do_instead(sticky):
 @pytest.mark.parametrize(("command", "asked"), [("show", 1), ("show --all", 2), ("wait", 2)])
 def test_mapping_show_and_wait_report_the_weights(sticky, command, asked):
     result = sticky.run("mapping", *command.split(), "-o", "json")
-    told = json.loads(result.stdout)
-    assert (result.exit_code, told["stage"], len(told["nodes"])) == (0, "settled", asked)
-    assert told["nodes"][0]["nodes"] == sticky.node.status()["mapping"]["nodes"]
+    report = json.loads(result.stdout)
+    assert (result.exit_code, report["stage"], len(report["nodes"])) == (0, "settled", asked)
+    assert report["nodes"][0]["nodes"] == sticky.node.status()["mapping"]["nodes"]
     assert f"raftstore mapping {command.split()[0]} is deprecated. Use `raftstore status`" in result.stderr
     assert ["vpn-1", "vpn-2", "1"] in map(str.split, sticky.run("mapping", *command.split()).stdout.splitlines())
 

@@ -57,10 +57,10 @@ def problem_of(file, content):
     return str(caught.value).removeprefix(f"{file}: ")
 
 
-def edited(encoding, chance):
-    text = re.sub(r"\n", lambda _: chance.choice(REMARKS) + "\n", CLEAN)
-    text = re.sub(r'"([^" \n]*)"', lambda found: found[1].join(chance.choice(QUOTE_PAIRS)), text)
-    return as_edited(text, encoding, chance)
+def edited(encoding, rng):
+    text = re.sub(r"\n", lambda _: rng.choice(REMARKS) + "\n", CLEAN)
+    text = re.sub(r'"([^" \n]*)"', lambda found: found[1].join(rng.choice(QUOTE_PAIRS)), text)
+    return as_edited(text, encoding, rng)
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
@@ -115,10 +115,10 @@ def test_a_failed_change_leaves_the_file_unchanged(file, monkeypatch):
 
 @pytest.mark.parametrize("quote", ['"', "'", '"""', "'''"])
 def test_valid_toml_keeps_its_meaning(quote):
-    chance = random.Random(quote)
+    rng = random.Random(quote)
     compared = 0
     for _ in range(500):
-        inside = "".join(chance.choices("\"'\\#[].=\n a\xa0\u200b\u201c\u201d\u2019", k=chance.randrange(8)))
+        inside = "".join(rng.choices("\"'\\#[].=\n a\xa0\u200b\u201c\u201d\u2019", k=rng.randrange(8)))
         text = f"a = {quote}{inside}{quote}\nb = 1\n"
         try:
             strict = tomllib.loads(text)

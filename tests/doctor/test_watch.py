@@ -124,9 +124,9 @@ async def test_a_finding_counts_from_the_second_check_until_it_is_fixed(monkeypa
         return found
 
     failed = "the machine cannot be examined: KeyError('a bug')"
-    told = asyncio.Queue()
-    watching = asyncio.create_task(watch.watch(find, told.put_nowait))
-    details = [" ".join(row["detail"] for row in await told.get()) for _ in range(count)]
+    notifications = asyncio.Queue()
+    watching = asyncio.create_task(watch.watch(find, notifications.put_nowait))
+    details = [" ".join(row["detail"] for row in await notifications.get()) for _ in range(count)]
     watching.cancel()
     assert details == ["", "", "", "2 MiB free", "1 MiB free", "", "", failed, ""]
 

@@ -24,10 +24,10 @@ async def test_a_client_follows_a_drain_a_stop_and_a_death(gateways):
             await site.clients["vpn-1"].undrain()
 
             owner = (await site.clients["vpn-1"].get("alice")).owner
-            told = log.read_text().count("server-pushed-connection-reset] received")
+            resets = log.read_text().count("server-pushed-connection-reset] received")
             site.processes[owner].terminate()
             stop_s = await traffic.wait_served(*site.hosts.keys() - {owner})
-            assert log.read_text().count("server-pushed-connection-reset] received") > told
+            assert log.read_text().count("server-pushed-connection-reset] received") > resets
             await site.wait_ended(owner, within_s=60)
             site.start_node(owner)
             await site.wait_ready(owner)

@@ -8,7 +8,7 @@ from raftstore import local_cluster
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.gateway.floating_rig import NAMES, Cloud, holder
-from tests.support.data_path import TIMING, DataPath, is_well, serve
+from tests.support.data_path import TIMING, DataPath, is_healthy, serve
 
 
 class WarmPath(DataPath):
@@ -74,7 +74,7 @@ async def site(*, has_gate=True):
             WarmPath(node, paths, has_gate=has_gate, mode=cloud.mode).engine.health.ready_by(0)
             await paths[-1].start()
         try:
-            await until(lambda: all(is_well(path, other) for path in paths for other in paths))
+            await until(lambda: all(is_healthy(path, other) for path in paths for other in paths))
             await serve(paths, *NAMES)
             await until(lambda: holder(cloud, paths))
             yield cloud, sorted(paths, key=lambda path: path.node.node_id != cloud.at)

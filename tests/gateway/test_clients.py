@@ -21,7 +21,7 @@ from tests.support.data_path import (
     cut_off,
     end,
     gateways,
-    is_well,
+    is_healthy,
     live,
     names_for,
     serve,
@@ -154,7 +154,7 @@ async def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypat
         owner.trouble = "the cable is cut"
         await until(lambda: carrier(paths) not in (None, owner))
         calls, owner.trouble = len(owner.calls), None
-        await until(lambda: all(is_well(path, owner) for path in paths))
+        await until(lambda: all(is_healthy(path, owner) for path in paths))
         assert carrier(paths) not in (None, owner) and len(owner.calls) == calls
 
 
@@ -169,7 +169,7 @@ async def test_a_gateway_keeps_its_clients_if_no_other_one_is_healthy(
         assert owner is not None
         for path in sorted(paths, key=lambda path: path is owner) if others == "ill" else [owner]:
             path.trouble = "the cable is cut"
-            await until(lambda path=path: not is_well(owner, path))  # type: ignore[misc]
+            await until(lambda path=path: not is_healthy(owner, path))  # type: ignore[misc]
         await owner.engine.reconciler.reconcile_all()
         await until_session(owner, "alice", lambda session: owner.next_step("alice", session) is None)
         assert carrier(paths) is owner and set(owner.calls) == {"alice"} and len(owner.calls) == 1
@@ -370,7 +370,7 @@ async def test_an_unhealthy_gateway_gets_no_clients_from_a_lost_one() -> None:
         names = names_for(paths, "vpn-1", 8)
         await serve(paths, *names)
         paths[1].trouble = "the cable is cut"
-        await until(lambda: not is_well(paths[2], paths[1]))
+        await until(lambda: not is_healthy(paths[2], paths[1]))
         cut_off(paths, paths[0])
         await until(lambda: all(carrier(paths[1:], name) for name in names))
         assert not paths[1].calls

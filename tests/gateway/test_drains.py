@@ -4,7 +4,7 @@ import pytest
 
 from raftstore import InvalidArgument, Rejected, Unavailable
 from raftstore.testing.waiting import until
-from tests.support.data_path import POLL_S, carrier, gateways, is_well, names_for, serve
+from tests.support.data_path import POLL_S, carrier, gateways, is_healthy, names_for, serve
 
 
 async def break_others(paths):
@@ -14,7 +14,7 @@ async def break_others(paths):
     await serve(paths, name)
     for path in others:
         path.trouble = "its firewall drops all packets"
-    await until(lambda: not any(is_well(first, path) for path in others) and carrier(paths, name) is first)
+    await until(lambda: not any(is_healthy(first, path) for path in others) and carrier(paths, name) is first)
     return name
 
 

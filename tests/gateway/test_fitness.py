@@ -90,8 +90,8 @@ async def test_a_healthy_report_from_before_a_fault_moves_no_client():
         await until(lambda: all(path.node.status()["ready"] for path in paths))
         views = {path.node.node_id: path.node.status() for path in paths}
         assert all("the router does not answer" in view["warnings"][0] for view in views.values())
-        told = {(view["fitness"], view["trouble"]) for view in views.values()}
-        assert told == {("doubtful", "the router does not answer")}
+        reported = {(view["fitness"], view["trouble"]) for view in views.values()}
+        assert reported == {("doubtful", "the router does not answer")}
         assert verdict(views).condition is Condition.DEGRADED
 
 

@@ -33,8 +33,8 @@ async def test_a_gateway_reports_that_it_has_given_up() -> None:
 
 def why_not_ready(path: DataPath) -> str:
     """Return the reason on which the status and the readiness checks agree, or an empty string."""
-    told = path.node.status()["not_ready"]
-    return told if ("gateway", False, told) in path.node.ready() else ""
+    reported = path.node.status()["not_ready"]
+    return reported if ("gateway", False, reported) in path.node.ready() else ""
 
 
 async def test_a_gateway_whose_gate_is_closed_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from tests.support.data_path import (
     fill_disk,
     fill_queue,
     gateways,
-    is_well,
+    is_healthy,
     names_for,
     order_failover,
     serve,
@@ -37,7 +37,7 @@ async def test_clients_leave_a_gateway_that_is_low_on_space_and_no_new_ones_arri
         await serve(paths, old)
         await fill_disk(short.node)
         await until(lambda: carrier(paths, old) in paths[:2])
-        await until(lambda: not any(is_well(path, short) for path in paths))
+        await until(lambda: not any(is_healthy(path, short) for path in paths))
         await serve(paths, new)
         await until(lambda: carrier(paths, new) in paths[:2])
         assert not short.has_given_up

@@ -15,7 +15,7 @@ from raftstore.protocol.gateway_names import ADDRESS, UNANSWERED
 from raftstore.store.node import gateway_api
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
-from tests.support.data_path import REFUSALS, carrier, cut_off, gateways, is_well, names_for, serve, until_session
+from tests.support.data_path import REFUSALS, carrier, cut_off, gateways, is_healthy, names_for, serve, until_session
 
 NO_ANSWER = "no client answers its handshake initiations"
 HOME = "198.51.100.7:1"
@@ -43,7 +43,7 @@ async def pair(mode=Mode):
         unable.trouble = "the cable is cut"
         await until(lambda: unable.engine.health.fitter.weights and not unable.installed)
         for path in paths:
-            await until(lambda path=path: not is_well(path, unable))
+            await until(lambda path=path: not is_healthy(path, unable))
             path.engine.reconciler.refresh_cluster()
         yield paths
 

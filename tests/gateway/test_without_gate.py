@@ -85,8 +85,8 @@ async def test_no_message_suggests_the_order_without_saying_that_the_vpn_must_st
         await until(lambda: other._runtime.takeovers.is_gone(lost))
         status = other.status()
         assert [lease["node"] for lease in status["nodes"] if lease["is_ungated"]] == [lost]
-        told = verdict({other.node_id: status, lost: Unanswered("timed out")})
-        assert str(told) == (
+        report = verdict({other.node_id: status, lost: Unanswered("timed out")})
+        assert str(report) == (
             f"{lost} is gone; 2 sessions are waiting. It has no gate, so stop its VPN first, and then run: "
             f"raftstore failover --from {lost}"
         )

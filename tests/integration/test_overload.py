@@ -61,7 +61,7 @@ def ask(connection: socket.socket, number: int) -> None:
     connection.sendall(head % (number, len(body)) + body)
 
 
-def told(connection: socket.socket) -> str:
+def reply(connection: socket.socket) -> str:
     """Return "200", or the reason of the refusal, or an empty string if the node closed the connection first."""
     with connection, connection.makefile("rb") as answer, contextlib.suppress(ConnectionError):
         head, _, body = answer.read().partition(b"\r\n\r\n")
@@ -77,10 +77,10 @@ def ask_all(path: str) -> Counter[str]:
         now, left = left[:at_once], left[at_once:]
         callers = [(connected(path), number) for number in now]
         for caller in callers:
-            with contextlib.suppress(ConnectionError):  # `told` notices this too.
+            with contextlib.suppress(ConnectionError):  # `reply` notices this too.
                 ask(*caller)
         for connection, number in callers:
-            answer = told(connection)
+            answer = reply(connection)
             if answer in STALLED:
                 left.append(number)
             else:

@@ -126,8 +126,8 @@ def test_a_drained_node_is_empty_when_its_sessions_have_ended(cluster: RealClust
             return await nodes["vpn-3"].create(binding=binding())
 
     session = asyncio.run(begin())
-    told = json.loads(cli(cluster, "drain", "--node", "vpn-3", "-o", "json").stdout)
-    assert told["remaining"] > 0 and 0 < told["empty_in_ms"] <= 3_600_000
+    report = json.loads(cli(cluster, "drain", "--node", "vpn-3", "-o", "json").stdout)
+    assert report["remaining"] > 0 and 0 < report["empty_in_ms"] <= 3_600_000
 
     async def refused() -> None:
         async with cluster.connect() as nodes:

@@ -109,7 +109,7 @@ class World:
             else:
                 self.look()
         for key in list(self.owning):
-            self.strike(key)
+            self.revoke(key)
         return Run(self.history, self.finals())
 
     # -- clients ---------------------------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ class World:
         self.seqs(call)
         session = self.sessions.get(call.key)
         if session is not None and session["binding"] == call.args.get("binding") is not None:
-            self.strike(call.key)
+            self.revoke(call.key)
             session["confirmed"] = False
         extra = self.ids(call) | {"deadline_ms": call.deadline_ms, "error": "DEADLINE_PASSED"}
         self.tell(type="info", process=call.process, f=call.f, key=call.key, node=call.node, **extra)
@@ -292,7 +292,7 @@ class World:
 
     def put(self, key: str, session: dict[str, Any]) -> None:
         self.sessions[key] = session
-        self.strike(key)
+        self.revoke(key)
         if session["state"] == "ATTACHED" and session.get("confirmed") and session["owner"] not in self.cut:
             self.owning[key] = (session["owner"], session["epoch"], self.now)
 
@@ -364,7 +364,7 @@ class World:
         leader = self.rng.choice([other for other in NODES if other != node])
         self.tell(type="ok", process="observer", f="role", node=leader, value={"term": self.term, "role": "leader"})
         for key in [key for key, owned in self.owning.items() if owned[0] == node]:
-            self.strike(key)
+            self.revoke(key)
             self.sessions[key]["confirmed"] = False
 
     def restore(self, *former: str) -> None:
@@ -393,7 +393,7 @@ class World:
                 value = {"owns": True, "epoch": epoch}
                 self.tell(type="ok", process="dataplane", f="owns", node=node, key=key, value=value)
 
-    def strike(self, key: str) -> None:
+    def revoke(self, key: str) -> None:
         owned = self.owning.pop(key, None)
         if owned is not None:
             node, epoch, since = owned

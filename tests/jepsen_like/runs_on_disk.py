@@ -126,8 +126,8 @@ def write_run(directory: Path, events: list[dict[str, Any]], results: dict[str, 
     }
     (directory / "test.json").write_text(json.dumps(test))
     verdict = Verdict(True, "dual_owner", stats={"sights": 3, "seconds": 0.25}).as_dict()
-    told = {"valid": True, "events": len(events), "checkers": {"dual_owner": verdict}}
-    (directory / "results.json").write_text(json.dumps(told if results is None else results))
+    report = {"valid": True, "events": len(events), "checkers": {"dual_owner": verdict}}
+    (directory / "results.json").write_text(json.dumps(report if results is None else results))
     for node in NODES:
         (directory / "final" / f"{node}.json").write_text(json.dumps({"sessions": [], "events": [], "index": 0}))
         (directory / f"{node}.log").write_text(f"{node} speaks\n")

@@ -150,8 +150,8 @@ def exported(*events: dict[str, Any]) -> list[str]:
 def test_a_client_op_in_jepsens_form() -> None:
     """The export uses keywords where Jepsen's tools expect them, and strings for data."""
     asked = event("invoke", 3, "get-local", index=4, time=12, value={"a b": [True, 1.5]})
-    told = event("ok", 3, "get-local", index=5, time=13, value={"state_version": 2, "binding": None})
-    assert exported(asked, told) == [
+    reply = event("ok", 3, "get-local", index=5, time=13, value={"state_version": 2, "binding": None})
+    assert exported(asked, reply) == [
         '{:index 4, :time 12, :type :invoke, :process 3, :f :get-local, :key "s", '
         ':value {"a b" [true 1.5], :node "n1"}}',
         '{:index 5, :time 13, :type :ok, :process 3, :f :get-local, :key "s", '
@@ -301,10 +301,10 @@ def test_the_details_of_a_failure_are_exported_next_to_the_value() -> None:
     refused = event("fail", value={"reason": "VERSION_MISMATCH", "session": {"state_version": 3}})
     unknown = event("info", value=None, error="DEADLINE_PASSED")
     for answer in (refused, unknown):
-        _, told = map(read_edn, exported(asked, answer))
-        assert told["value"] == {"expected_version": 2, "node": "n1"}
-    (_, told) = map(read_edn, exported(asked, refused))
-    assert (told["reason"], told["session"]) == ("VERSION_MISMATCH", {"state_version": 3})
+        _, reply = map(read_edn, exported(asked, answer))
+        assert reply["value"] == {"expected_version": 2, "node": "n1"}
+    (_, reply) = map(read_edn, exported(asked, refused))
+    assert (reply["reason"], reply["session"]) == ("VERSION_MISMATCH", {"state_version": 3})
 
 
 def test_a_whole_history_is_exported_line_by_line() -> None:

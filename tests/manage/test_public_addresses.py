@@ -29,11 +29,13 @@ async def all_know(site, addresses):
 async def test_commands_set_show_and_remove_public_addresses(running):
     async with running(public_addresses={"vpn-1": FIRST}) as site:
         await all_know(site, {"vpn-1": FIRST})
-        told = await site.type("member", "update", "vpn-2", "--public-address", "[2001:DB8::2]:443")
-        assert told.stdout.startswith(f"vpn-2 has the public address {SECOND} now. "), told.output
+        output = await site.type("member", "update", "vpn-2", "--public-address", "[2001:DB8::2]:443")
+        assert output.stdout.startswith(f"vpn-2 has the public address {SECOND} now. "), output.output
         [port] = free_ports(1)
-        told = await site.type("member", "add", "vpn-4", f"127.0.0.1:{port}", "--role=learner", "--public-address=x:4")
-        assert told.exit_code == 0, told.output
+        output = await site.type(
+            "member", "add", "vpn-4", f"127.0.0.1:{port}", "--role=learner", "--public-address=x:4"
+        )
+        assert output.exit_code == 0, output.output
         addresses = {"vpn-1": FIRST, "vpn-2": SECOND, "vpn-4": "x:4"}
         await all_know(site, addresses)
         assert in_file(site) == addresses
@@ -42,8 +44,8 @@ async def test_commands_set_show_and_remove_public_addresses(running):
 
         assert (await site.type("member", "remove", "vpn-4", "--lost")).exit_code == 0
         for node_id in ("vpn-1", "vpn-2"):
-            told = await site.type("member", "update", node_id, "--no-public-address")
-            assert told.stdout.startswith(f"{node_id} has no public address now. "), told.output
+            output = await site.type("member", "update", node_id, "--no-public-address")
+            assert output.stdout.startswith(f"{node_id} has no public address now. "), output.output
         await all_know(site, {})
         assert in_file(site) == {}
 
@@ -76,8 +78,8 @@ async def test_at_level_2_the_cluster_serves_and_accepts_addresses_when_the_leve
         with pytest.raises(Unavailable, match="a public address needs protocol level 3"):
             await node.change_map(node.cluster_map().with_public_addresses({"vpn-1": FIRST}))
         if strategy == "shared":
-            told = await site.type("member", "update", "vpn-1", "--public-address", SECOND)
-            assert told.exit_code != 0 and "`raftstore config set level 3`" in told.stderr
+            output = await site.type("member", "update", "vpn-1", "--public-address", SECOND)
+            assert output.exit_code != 0 and "`raftstore config set level 3`" in output.stderr
             assert in_file(site) == {"vpn-1": FIRST}
 
         monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 3)

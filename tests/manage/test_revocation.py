@@ -29,15 +29,15 @@ async def test_all_nodes_refuse_a_revoked_holder_even_after_a_restart(running):
         await site.serving("vpn-1", "vpn-2")
         async with site.client("alice", "vpn-2") as connected:
             await connected.status()
-            told = await site.type("cert", "revoke", "alice", "--require-cluster")
+            output = await site.type("cert", "revoke", "alice", "--require-cluster")
 
             async def ask_again():
                 await connected.status()
 
             with pytest.raises(RaftstoreError):
                 await until(ask_again)  # on the open connection
-        assert told.exit_code == 0, told.output
-        assert "Confirmed by vpn-1, vpn-2.\nNot confirmed by vpn-3." in told.stdout and "Copy it" not in told.stdout
+        assert output.exit_code == 0, output.output
+        assert "Confirmed by vpn-1, vpn-2.\nNot confirmed by vpn-3." in output.stdout and "Copy it" not in output.stdout
         assert await site.refusing("alice") == ["vpn-1", "vpn-2"]
         assert "Revoked at vpn-1, vpn-2: alice (cluster map)." in (await site.type("status")).output
         assert "Revoked in the cluster map: alice." in (await site.type("config", "check")).stdout
@@ -101,8 +101,10 @@ async def test_without_a_majority_the_file_applies_and_is_committed_later(runnin
         await asyncio.sleep(10)  # This puts the virtual clock well ahead of the one that certificates go by.
         with monkeypatch.context() as patch:
             patch.setattr("raftstore.manage.certificates.revocation.REVOKE_RETRY_MAX_S", 0)
-            told = await site.type("cert", "revoke", "alice", "vpn-2", "vpn-3")
-            assert told.exit_code == 0 and "NOT confirmed" in told.stdout and "Copy it to all nodes" in told.stdout
+            output = await site.type("cert", "revoke", "alice", "vpn-2", "vpn-3")
+            assert (
+                output.exit_code == 0 and "NOT confirmed" in output.stdout and "Copy it to all nodes" in output.stdout
+            )
         assert await site.refusing("operator") == []
 
         assert (await site.type("cert", "renew", "vpn-2", "vpn-3")).exit_code == 0
@@ -115,8 +117,8 @@ async def test_without_a_majority_the_file_applies_and_is_committed_later(runnin
 
         with (site.here / "revoked").open("a") as file:
             file.write("radius\n")
-        told = await site.type("cert", "revoke", "--from-file", "--require-cluster")
-        assert told.exit_code == 0 and "Only the file refuses radius" in told.output
+        output = await site.type("cert", "revoke", "--from-file", "--require-cluster")
+        assert output.exit_code == 0 and "Only the file refuses radius" in output.output
         # The command does not wait for the nodes that it revokes.
         await until(lambda: all("alice" in node.cluster_map().revoked for node in site.nodes.values()))
         assert await site.refusing("alice") == ["vpn-1", "vpn-2", "vpn-3"]

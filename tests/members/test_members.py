@@ -278,7 +278,7 @@ def test_a_change_is_described_in_words() -> None:
     """The audit trail and the log show what an operator has changed."""
     assert "begins with a, b, c" in difference(None, ABC)
     wanted = ABC.without_member("b").with_member(Member("d", "d:1")).with_settings({"timing.lease_ttl_ms": 9})
-    told = difference(ABC, wanted.with_member(Member("c", "c:2", store_id=0))._replace(level=2))
+    message = difference(ABC, wanted.with_member(Member("c", "c:2", store_id=0))._replace(level=2))
     for part in ("b is removed", "d is added as voter at d:1", "c loses its seat", "address of c is c:2"):
-        assert part in told
-    assert "timing.lease_ttl_ms=9" in told and "level=2" in told
+        assert part in message
+    assert "timing.lease_ttl_ms=9" in message and "level=2" in message

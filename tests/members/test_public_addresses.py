@@ -52,7 +52,7 @@ def test_each_spelling_is_normalized(written, read):
 
 
 @pytest.mark.parametrize(
-    ("written", "told"),
+    ("written", "message"),
     [
         ("vpn.example.com", "the host or the port is missing. Write HOST:PORT."),
         ("udp://vpn.example.com:443/", "it is a URL. Write vpn.example.com:443."),
@@ -66,10 +66,10 @@ def test_each_spelling_is_normalized(written, read):
         (443, "Use a string in quotes"),
     ],
 )
-def test_a_wrong_address_is_refused_with_its_key(written, told):
+def test_a_wrong_address_is_refused_with_its_key(written, message):
     with pytest.raises(ConfigError, match=r"node a\.public_address: ") as raised:
         config_with({"a": written})
-    assert told in str(raised.value)
+    assert message in str(raised.value)
 
 
 def test_two_nodes_cannot_share_an_address():
@@ -87,8 +87,8 @@ def test_a_map_without_addresses_is_unchanged():
 def test_below_level_3_a_file_with_addresses_gets_advice():
     made = first_map(ADDRESSES, level=2)
     assert made.settings == first_map({"a": None}).settings
-    [told] = config_with(ADDRESSES).differences(made)
-    assert "public_address has no effect" in told and "`raftstore config set level 3`" in told
+    [message] = config_with(ADDRESSES).differences(made)
+    assert "public_address has no effect" in message and "`raftstore config set level 3`" in message
 
 
 def test_differences_from_the_file_are_reported():

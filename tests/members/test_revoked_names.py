@@ -70,8 +70,8 @@ def test_the_leader_refuses_revocations_at_level_1_and_a_map_without_them():
 
 
 def test_the_trail_records_each_change():
-    told = difference(REVOKING, REVOKING.with_revoked({"bob": NOW_S}))
-    assert told == "map 3: bob is revoked before 2027-01-15T08:00:00Z, the revocation of alice is forgotten"
+    message = difference(REVOKING, REVOKING.with_revoked({"bob": NOW_S}))
+    assert message == "map 3: bob is revoked before 2027-01-15T08:00:00Z, the revocation of alice is forgotten"
 
 
 def test_a_wrong_clock_cannot_block_a_name_for_long():

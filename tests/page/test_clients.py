@@ -179,8 +179,8 @@ def test_clients_have_labels_endpoints_and_handshakes_but_no_keys(cluster, serve
     assert (laptop["label"], laptop["endpoint"]) == ("Zoë's\\x1b laptop", ENDPOINT)
     assert laptop["handshake_ms"] == 1_700_000_000_000
     assert [lane["label"] for lane in state["past"]["lanes"]] == [None, laptop["label"]]
-    told = json.dumps([state, ask(address, "session?id=c1")])
-    assert SEALED not in told and KEY not in told
+    shown = json.dumps([state, ask(address, "session?id=c1")])
+    assert SEALED not in shown and KEY not in shown
     taken = event("OwnerChanged", 0, "vpn-2", session_id="c2", epoch=2, reason="FAILOVER")
     cluster.call(lambda: cluster.nodes["vpn-1"].add_event(**taken))
     moved = listed(address)["clients"]["rows"][0]

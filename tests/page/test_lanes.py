@@ -34,7 +34,7 @@ class Past:
         views = {"vpn-1": Unanswered("refused"), "vpn-2": {"role": "leader", "applied_index": 1, **status}}
         self.leases.look(views, T0 + at_s * 1000, self.trail.events)
 
-    def told(self, now_s, listed=()):
+    def shown(self, now_s, listed=()):
         """Return the parts of the lane in order, each with its start, end and label."""
         [story] = self.trail.stories(listed)
         found = lane(story, NODES, self.leases, T0 + now_s * 1000, T0 + now_s * 1000)
@@ -54,29 +54,29 @@ def taken(at_s, name="s"):
 
 def test_the_first_event_may_be_a_move_that_names_the_previous_owner():
     moved = event("OwnerChanged", 5, session_id="s", owner="vpn-2", epoch=2, reason="TRANSFER", detail="vpn-1")
-    assert Past(moved).told(9) == [(0, 5, "vpn-1"), (5, 9, "vpn-2")]
+    assert Past(moved).shown(9) == [(0, 5, "vpn-1"), (5, 9, "vpn-2")]
 
 
 def test_the_gap_starts_when_the_lease_expires_and_persists():
     past = Past(created())
     past.look(30, ended_s=20)
-    assert past.told(30) == [(0, 20, "vpn-1"), (20, 30, "gap")]
+    assert past.shown(30) == [(0, 20, "vpn-1"), (20, 30, "gap")]
     past.read(taken(40), event("NodeJoined", 50))
     past.look(60)
-    assert past.told(60) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, 60, "vpn-2")]
+    assert past.shown(60) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, 60, "vpn-2")]
 
 
 def test_a_page_opened_after_the_takeover_learns_the_gap_from_the_status():
     past = Past(created(), taken(40))
     for now_s in (50, 60):
         past.look(now_s, ended_s=20)
-        assert past.told(now_s) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, now_s, "vpn-2")]
+        assert past.shown(now_s) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, now_s, "vpn-2")]
 
 
 def test_a_page_opened_after_the_outage_shows_what_is_unknown():
     past = Past(created(), event("Renewed", 10, session_id="s"), taken(40), event("NodeJoined", 50))
     past.look(60)
-    assert past.told(60) == [(0, 10, "vpn-1"), (10, 40, "unknown"), (40, 40, "gap"), (40, 60, "vpn-2")]
+    assert past.shown(60) == [(0, 10, "vpn-1"), (10, 40, "unknown"), (40, 40, "gap"), (40, 60, "vpn-2")]
 
 
 def test_a_gateway_that_gets_its_lease_back_ends_the_gap():
@@ -84,17 +84,17 @@ def test_a_gateway_that_gets_its_lease_back_ends_the_gap():
     past = Past(created())
     past.look(30, ended_s=20)
     past.look(32)
-    assert past.told(40) == [(0, 20, "vpn-1"), (20, 32, "gap"), (32, 40, "vpn-1")]
+    assert past.shown(40) == [(0, 20, "vpn-1"), (20, 32, "gap"), (32, 40, "vpn-1")]
 
 
 def test_the_trail_shows_a_graceful_shutdown_and_hints_at_a_crash():
     past = Past(created(), event("NodeLeft", 10), event("NodeJoined", 20), event("NodeJoined", 50))
-    assert past.told(60) == [(0, 10, "vpn-1"), (10, 20, "gap"), (20, 50, "unknown"), (50, 60, "vpn-1")]
+    assert past.shown(60) == [(0, 10, "vpn-1"), (10, 20, "gap"), (20, 50, "unknown"), (50, 60, "vpn-1")]
 
 
 def test_the_trail_shows_a_lease_that_was_ended_early():
     past = Past(created(), {**event("LeaseEndedEarly", 10), "node": "vpn-2", "detail": "vpn-1"})
-    assert past.told(20) == [(0, 10, "vpn-1"), (10, 20, "gap")]
+    assert past.shown(20) == [(0, 10, "vpn-1"), (10, 20, "gap")]
 
 
 def test_without_a_majority_a_node_reports_its_own_lease():
@@ -103,22 +103,22 @@ def test_without_a_majority_a_node_reports_its_own_lease():
     past.answer(12, quorum=False, lease_remaining_ms=0)
     past.answer(28, quorum=False, lease_remaining_ms=0)
     past.look(30)
-    assert past.told(40) == [(0, 12, "vpn-2"), (12, 30, "gap"), (30, 40, "vpn-2")]
+    assert past.shown(40) == [(0, 12, "vpn-2"), (12, 30, "gap"), (30, 40, "vpn-2")]
 
 
 def test_the_owner_of_a_session_without_events_is_remembered():
     """A takeover does not say whose session it was."""
     past = Past()
     past.look(30, ended_s=20)
-    assert past.told(30, [("s", Phase("vpn-1", 1, "ATTACHED"))]) == [(0, 20, "vpn-1"), (20, 30, "gap")]
+    assert past.shown(30, [("s", Phase("vpn-1", 1, "ATTACHED"))]) == [(0, 20, "vpn-1"), (20, 30, "gap")]
     past.read(taken(40))
-    assert past.told(50) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, 50, "vpn-2")]
-    assert Past(taken(40)).told(50) == [(0, 40, "unknown"), (40, 40, "gap"), (40, 50, "vpn-2")]
+    assert past.shown(50) == [(0, 20, "vpn-1"), (20, 40, "gap"), (40, 50, "vpn-2")]
+    assert Past(taken(40)).shown(50) == [(0, 40, "unknown"), (40, 40, "gap"), (40, 50, "vpn-2")]
 
 
 def test_a_session_with_nothing_but_a_refusal_has_a_lane():
     past = Past(event("Refused", 5, "vpn-2", session_id="s"))
-    assert past.told(9, [("s", Phase("vpn-1", 1, "ATTACHED"))]) == [(0, 9, "vpn-1")]
+    assert past.shown(9, [("s", Phase("vpn-1", 1, "ATTACHED"))]) == [(0, 9, "vpn-1")]
 
 
 def test_ending_a_session_twice_leaves_no_mark():

@@ -47,7 +47,7 @@ def move_and_power_off(cloud, go_on):
     cloud.power_off(standby)
     cloud.wait_until_served_by(holder)
     go_on()
-    cloud.wait(lambda: cloud.told(holder).get("address", {}).get("state") == "announced")
+    cloud.wait(lambda: cloud.status_of(holder).get("address", {}).get("state") == "announced")
 
 
 def test_a_secondary_address_moves_although_the_image_puts_it_on_the_interface(stack, tmp_path):
@@ -86,20 +86,20 @@ def test_a_standby_with_expired_credentials_says_so_and_still_takes_over(stack, 
     previous, holder = cloud.holder_and_standby()
     api.expired.add(previous)
     cloud.move_to(holder)  # A gateway runs the check when it becomes a standby.
-    cloud.wait(lambda: "unable to announce" in str(cloud.told(previous)["warnings"]))
+    cloud.wait(lambda: "unable to announce" in str(cloud.status_of(previous)["warnings"]))
     status = cloud.command("status")
     assert status.exit_code == 6 and f"{previous} warns: it may be unable to announce" in status.stdout
     assert "doubtful: the check of its announce program fails" in status.stdout
-    assert (cloud.told(previous)["fitness"], "address" in cloud.told(holder)) == ("healthy", True)
+    assert (cloud.status_of(previous)["fitness"], "address" in cloud.status_of(holder)) == ("healthy", True)
     api.expired.clear()
     cloud.power_off(holder)
     cloud.wait(cloud.is_served)
-    cloud.wait(lambda: "announce_problem" not in cloud.told(previous))
+    cloud.wait(lambda: "announce_problem" not in cloud.status_of(previous))
 
 
 def test_a_gateway_without_a_program_is_reported_and_cannot_serve_a_translated_address(stack, tmp_path):
     cloud, _ = on_aws(stack, tmp_path, "Across zones", gateways=["vpn-1"])
     cloud.connect_client()
-    assert (cloud.told("vpn-2")["fitness"], cloud.told("vpn-2")["trouble"]) == ("unable", NEEDS_PROGRAM)
+    assert (cloud.status_of("vpn-2")["fitness"], cloud.status_of("vpn-2")["trouble"]) == ("unable", NEEDS_PROGRAM)
     status = cloud.command("status")
     assert status.exit_code == 6 and "the same --announce, but vpn-1 has a program, vpn-2 has none" in status.stdout

@@ -86,5 +86,7 @@ def check_nothing_lost(cluster, acknowledged):
     for _, was in acknowledged:  # A node that has caught up from a snapshot has a gap in its own trail.
         key = was["session_id"], was["state_version"]
         events = [trail[key] for trail in trails if key in trail]
-        told = {(event["owner"], event["epoch"], event["to_state"]) for event in events}
-        assert told == {(was["owner"], was["epoch"], was["state"])}, f"{was} was acknowledged, but trails say {told}"
+        reported = {(event["owner"], event["epoch"], event["to_state"]) for event in events}
+        assert reported == {(was["owner"], was["epoch"], was["state"])}, (
+            f"{was} was acknowledged, but trails say {reported}"
+        )

@@ -134,8 +134,8 @@ def test_each_directory_on_its_own_machine(left, cluster, tmp_path):
     for node_id, machine in machines.items():
         for changed in (True, False):
             ended = PRESENT.raftstore("upgrade", *options, "-o", "json", cwd=machine)
-            (told,) = json.loads(ended.stdout)["nodes"]
-            assert (told["node"], told["changed"]) == (node_id, changed) and told["founder"] != BEHIND
+            (report,) = json.loads(ended.stdout)["nodes"]
+            assert (report["node"], report["changed"]) == (node_id, changed) and report["founder"] != BEHIND
         shutil.move(machine / "data" / node_id, cluster.directory / "data")
     check_serves(left)
 

@@ -264,7 +264,7 @@ async def gateways(
             path = DataPath(node, paths, has_gate=node.node_id != without_gate, mode=mode)
             path.engine.health.ready_by(0)  # No gateway has served clients yet, so there is no lease to wait for.
             await path.start()
-        await until(lambda: all(is_well(path, other) for path in paths for other in paths))
+        await until(lambda: all(is_healthy(path, other) for path in paths for other in paths))
         for path in paths:
             path.engine.reconciler.refresh_cluster()
         try:
@@ -279,7 +279,7 @@ async def gateways(
         assert [path.mistakes for path in paths] == [[]] * len(paths)
 
 
-def is_well(path: DataPath, other: DataPath) -> bool:
+def is_healthy(path: DataPath, other: DataPath) -> bool:
     """Whether `path` knows that the other gateway is healthy."""
     report = path.node.table().entries.get(GATEWAYS + other.node.node_id, b"{}")
     return bool(json.loads(report).get("well_since_ms"))

@@ -20,18 +20,18 @@ LINE_ENDS = ("", " ", " # ok")
 SPACES = (" ", "\xa0", "\u202f")
 
 
-def as_edited(text, encoding, chance):
+def as_edited(text, encoding, rng):
     """Return the bytes with different margins, unquoted spaces and line endings. The final newline may be missing."""
-    space, newline = chance.choice(SPACES), chance.choice(NEWLINES)
+    space, newline = rng.choice(SPACES), rng.choice(NEWLINES)
     text = re.sub(r'"[^"\n]*"| ', lambda found: space if found[0] == " " else found[0], text)
-    lines = [chance.choice(MARGINS) + line + chance.choice(MARGINS) for line in text.removesuffix("\n").split("\n")]
-    return ENCODINGS[encoding](newline.join(lines) + chance.choice([newline, ""]))
+    lines = [rng.choice(MARGINS) + line + rng.choice(MARGINS) for line in text.removesuffix("\n").split("\n")]
+    return ENCODINGS[encoding](newline.join(lines) + rng.choice([newline, ""]))
 
 
-def with_comments(text, chance):
+def with_comments(text, rng):
     """Return the text with empty lines and comments, between its lines and at their ends."""
     lines = ["# saved"]
     for line in text.splitlines():
-        lines += chance.sample(EMPTY_LINES, chance.choice((0, 0, 0, 1, 2)))
-        lines.append(line + chance.choice(LINE_ENDS))
+        lines += rng.sample(EMPTY_LINES, rng.choice((0, 0, 0, 1, 2)))
+        lines.append(line + rng.choice(LINE_ENDS))
     return "\n".join(lines)

@@ -83,9 +83,9 @@ class ReplicaRig:
         self.owned = Owned(self.clock)
         self.proposals = Proposals(pending_ops_max=100)
         self.cluster_clock = ClusterClock(self.clock)
-        self.told_soon: list[tuple[str, int]] = []
+        self.notified_soon: list[tuple[str, int]] = []
         self.raft = SimpleNamespace(
-            is_leader_ready=False, seats={ME: 1}, want_commit=lambda *wanted: self.told_soon.append(wanted)
+            is_leader_ready=False, seats={ME: 1}, want_commit=lambda *wanted: self.notified_soon.append(wanted)
         )
         core: Any = SimpleNamespace(
             node_id=ME,
@@ -125,33 +125,33 @@ class ReplicaRig:
         self.raft.received_ns = self.clock.ns
         self.replica.apply(self.index, 1, encode_map(1, members, settings, level=level, stamp_ms=self.stamp_ms))
 
-    def submit(self, request: Request, *, timeout_ms: int = 2_000) -> Told:
+    def submit(self, request: Request, *, timeout_ms: int = 2_000) -> PendingCall:
         """Submit a caller's operation, as the core does."""
         if request.gives_up and request.session_id is not None:
             self.owned.begin_giving_up(request.session_id)
-        told = Told()
-        told.ticket = Ticket(request, told.answers.append)
+        call = PendingCall()
+        call.ticket = Ticket(request, call.answers.append)
         self.proposals.submit(
-            told.ticket,
+            call.ticket,
             deadline_ms=self.stamp_ms + timeout_ms,
             timeout_ns=self.clock.ns + timeout_ms * MS,
             begun_ns=self.clock.ns,
         )
-        told.low_seq = self.proposals.low_seq
+        call.low_seq = self.proposals.low_seq
         self.proposals.take(100, 10**6)
-        return told
+        return call
 
-    def group(self, *told: Told) -> tuple[str, int, int, list[bytes]]:
+    def group(self, *calls: PendingCall) -> tuple[str, int, int, list[bytes]]:
         """The operations as this node sends them, with its `low_seq` at that time."""
-        return (ME, INCARNATION, min(t.low_seq for t in told), [t.ticket.op for t in told])
+        return (ME, INCARNATION, min(t.low_seq for t in calls), [t.ticket.op for t in calls])
 
-    def commit(self, *told: Told) -> None:
-        self.entry(self.group(*told))
+    def commit(self, *calls: PendingCall) -> None:
+        self.entry(self.group(*calls))
 
     def do(self, request: Request) -> Answer:
-        told = self.submit(request)
-        self.commit(told)
-        return told.answers[0]
+        call = self.submit(request)
+        self.commit(call)
+        return call.answers[0]
 
     def by(self, node_id: str, op: ops.Operation, *args: Any, inc: int | None = None) -> None:
         """Apply another node's operation."""
@@ -163,12 +163,12 @@ class ReplicaRig:
         self._seq_of_others += 1
         return (node_id, inc or OTHERS[node_id], 0, [pack(op, 100 + self._seq_of_others, 2**50, *args)])
 
-    def tell_unknown(self, told: Told) -> None:
+    def tell_unknown(self, call: PendingCall) -> None:
         """Advance time until the caller is told that the outcome is unknown. The lease is renewed meanwhile."""
         self.clock.pass_ms(3_000)
         for pending, answer in self.proposals.timed_out(self.clock.ns, self.replica.machine.clock_ms):
             self.replica.finish(pending, answer, self.clock.ns)
-        assert [a.decided for a in told.answers] == [False]
+        assert [a.decided for a in call.answers] == [False]
         self.owned.extend_lease(self.clock.ns + 3_000 * MS)
         self.owned.keep_until(self.clock.ns + 3_000 * MS)
 
@@ -202,7 +202,7 @@ class Elsewhere:
         self.rig.replica.install(copy_of(self.machine))
 
 
-class Told:
+class PendingCall:
     """A caller, its operation and the answers that it got."""
 
     def __init__(self) -> None:

@@ -126,8 +126,8 @@ def change_the_dns_server(office, admin):
 
 
 def rotate_the_key(office, admin):
-    told = admin.guide.follow("rotate-key")
-    assert "PublicKey = " in told and public_key(KEYS["server"]) not in told
+    output = admin.guide.follow("rotate-key")
+    assert "PublicKey = " in output and public_key(KEYS["server"]) not in output
 
     def nobody_is_served():
         has_clients = any("10.8.0.2/32" in office[name].type("wg show wg0 allowed-ips") for name in GATEWAYS)
@@ -141,7 +141,7 @@ def rotate_the_key(office, admin):
     installed = admin.guide.follow("systemctl restart")
     assert installed.count("is still running with its old server.key. Restart it now") == 2
     for name in ("phone", "site"):
-        admin.edit_client(name, told, "PublicKey")
+        admin.edit_client(name, output, "PublicKey")
     admin.copy_to_second_machine()
     admin.fail_over()
     assert PRESHARED["lost"] in admin.type("wireguard show lost", at="vpn-2")

@@ -12,7 +12,7 @@ from raftstore.testing.waiting import until
 PATIENCE_S = 60.0
 
 
-async def until_told(api: Client, condition: Callable[[Any], object], *, session: str = "") -> Any:
+async def until_reported(api: Client, condition: Callable[[Any], object], *, session: str = "") -> Any:
     """Wait until the condition holds for the session or, if none is given, for the node's status."""
 
     async def fitting_answer() -> Any:

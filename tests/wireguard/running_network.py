@@ -66,7 +66,7 @@ class RunningNetwork(ExampleNetwork):
         self.nodes.kill(name)
         self.nodes.start(name, config=own)
 
-    def told(self, name):
+    def status_of(self, name):
         """Return the status of a node, which is empty if it does not answer."""
         return asyncio.run(self.nodes.status(name)) or {}
 
@@ -81,7 +81,7 @@ class RunningNetwork(ExampleNetwork):
         except Exception as problem:
             problem.add_note(self.command("status").output)
             for name in self.machines:
-                problem.add_note(f"{name}: {self.told(name).get('probed')}\n{self.nodes.log(name)[-2_000:]}")
+                problem.add_note(f"{name}: {self.status_of(name).get('probed')}\n{self.nodes.log(name)[-2_000:]}")
             raise
 
     def move_to(self, name):
@@ -93,18 +93,20 @@ class RunningNetwork(ExampleNetwork):
         """Wait for the holder of the virtual IP, and return it with the next gateway."""
 
         def holder():
-            return next((n for n in self.machines if self.told(n).get("address", {}).get("state") == "announced"), None)
+            return next(
+                (n for n in self.machines if self.status_of(n).get("address", {}).get("state") == "announced"), None
+            )
 
         found = self.wait(holder)
         return found, next(name for name in self.machines if name != found)
 
     def wait_for_steps(self, name, **results):
-        self.wait(lambda: self.told(name).get("probed", {}).items() >= results.items())
+        self.wait(lambda: self.status_of(name).get("probed", {}).items() >= results.items())
 
     def wait_until_proven(self):
         """Wait until each gateway passes all steps, and `status` exits with status 0."""
         for name in self.machines:
-            self.wait(lambda name=name: set(self.told(name).get("probed", {}).values()) == {"passes"})
+            self.wait(lambda name=name: set(self.status_of(name).get("probed", {}).values()) == {"passes"})
         self.wait(lambda: self.command("status").exit_code == 0)
 
     def alarms(self):

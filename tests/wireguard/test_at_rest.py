@@ -201,8 +201,8 @@ def test_without_notifications_a_gateway_polls_and_says_so(bench, monkeypatch, c
         gateway.sh("ip rule del priority 5182; ip route del 10.20.128.1 dev wg0")
         bench.round()
     assert "5182" in gateway.sh("ip rule") and "10.20.128.1" in gateway.sh("ip route")
-    told = "vpn-1 is polling nftables, because it gets no notifications about them: Operation not permitted"
-    assert caplog.messages.count(told) == 1
+    message = "vpn-1 is polling nftables, because it gets no notifications about them: Operation not permitted"
+    assert caplog.messages.count(message) == 1
 
 
 def test_many_clients_and_many_routes_are_compared_less_often(bench, monkeypatch):

@@ -47,7 +47,7 @@ def set_entries(net, name, entries):
 
 
 def warnings_of(net, name):
-    return " ".join(net.told(name).get("warnings", []))
+    return " ".join(net.status_of(name).get("warnings", []))
 
 
 def lost_pings(host):
@@ -61,15 +61,15 @@ def test_a_full_table_is_named_without_a_move(net, is_holder):
     holder, standby = net.holder_and_standby()
     full = holder if is_holder else standby
     host = net.machines[full].host
-    epoch, earlier_alarms = net.told(holder)["address"]["epoch"], net.alarms()
+    epoch, earlier_alarms = net.status_of(holder)["address"]["epoch"], net.alarms()
 
     set_entries(net, full, LIMIT)
     host.run("nft", "-f", "-", text=DROPS)
     net.wait(lambda: lost_pings(host) >= LOST_PINGS)
-    assert net.told(holder).get("address", {}).get("epoch") == epoch
+    assert net.status_of(holder).get("address", {}).get("epoch") == epoch
     [alarm] = [line for line in net.alarms() if line not in earlier_alarms]
     assert "the conntrack table is full" in alarm and RAISE in alarm
-    assert [net.told(name)["conntrack_full"] for name in (holder, standby, "witness")] == [[full]] * 3
+    assert [net.status_of(name)["conntrack_full"] for name in (holder, standby, "witness")] == [[full]] * 3
     said = " ".join(net.command("status").output.split())
     assert f"The conntrack table of {full} is full" in said and "firewall" not in said
     causes = json.loads(net.command("status", "-o", "json").stdout)["causes"]
@@ -83,7 +83,7 @@ def test_a_full_table_is_named_without_a_move(net, is_holder):
     set_entries(net, full, 0)
     net.wait(lambda: not warnings_of(net, full))
     net.wait_until_proven()
-    assert net.told(holder)["address"]["epoch"] == epoch
+    assert net.status_of(holder)["address"]["epoch"] == epoch
 
 
 def test_only_a_gateway_that_tracks_connections_warns(net):

@@ -43,7 +43,7 @@ def connect_contractor(net, holder):
     addresses = [f"--address={address}" for address in CONTRACTOR]
     added = net.command("wireguard", "add", "contractor", "--public-key", net.key, *addresses)
     assert added.exit_code == 0, added.output
-    net.wait(lambda: "contractor" in net.told(holder)["clients"])
+    net.wait(lambda: "contractor" in net.status_of(holder)["clients"])
     net.connect(addresses=CONTRACTOR)
     sh(net.client, "wg set wg0 peer $(wg show wg0 peers) allowed-ips 0.0.0.0/0,::/0")
     sh(net.client, f"ip route add {VIRTUAL_IP} via 198.51.100.1; ip route add 10.0.0.0/24 dev wg0")
@@ -59,7 +59,7 @@ def fetch_from_web_server(net):
 
 def forbidden_places_reached(net, holder):
     """Return for each forbidden place whether a datagram gets there. The allowed request that follows must succeed."""
-    net.wait(lambda: net.told(holder)["client_counts"]["connected"])
+    net.wait(lambda: net.status_of(holder)["client_counts"]["connected"])
     fetch_from_web_server(net)
     gateway = net.machines[holder]
     places = dict.fromkeys((WEB_SERVER, *SERVERS.values()), net.router)

@@ -39,13 +39,13 @@ async def set_entry(client, name, value):
     await until(is_set, within_s=WAIT_S, poll_s=0.2, forgiven=(Unavailable, OutcomeUnknown))
 
 
-def told(health, key):
+def reported_by(health, key):
     """Return what the nodes report under this key of their status, unless it is empty."""
     return {name: status[key] for name, status in answers(health.views).items() if status.get(key)}
 
 
 def holders(health):
-    return list(told(health, "address"))
+    return list(reported_by(health, "address"))
 
 
 async def test_a_different_key_a_refused_client_and_a_lost_file_show_until_they_are_fixed(monkeypatch):
@@ -73,10 +73,12 @@ async def test_a_different_key_a_refused_client_and_a_lost_file_show_until_they_
         site.start(odd, config=odd_desk.config_path)
         health = await until_health(
             cluster,
-            lambda health: told(health, "fitness").get(odd) == "unable" and len(told(health, "differs_in")) == 3,
+            lambda health: (
+                reported_by(health, "fitness").get(odd) == "unable" and len(reported_by(health, "differs_in")) == 3
+            ),
         )
         assert health.verdict.condition == 6 and f"{odd} has {public_key(other_key)}" in health.verdict.sentence
-        assert all(names == ["public_key"] for names in told(health, "differs_in").values())
+        assert all(names == ["public_key"] for names in reported_by(health, "differs_in").values())
         with pytest.raises(manage.RefusedError, match="is not the gateways' key"):
             await manage.add_wireguard_client(odd_desk, "bob")
 
@@ -108,7 +110,7 @@ async def test_after_a_rotation_the_first_restarted_gateway_serves_the_clients(m
     monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", WAIT_S)
 
     def serving(health):
-        return [name for name, counts in told(health, "client_counts").items() if counts["never_seen"]]
+        return [name for name, counts in reported_by(health, "client_counts").items() if counts["never_seen"]]
 
     async with Site(BUSY_TIMING) as site:
         cluster = manage.Cluster(site.directory / "cluster.conf", timeout_s=WAIT_S)

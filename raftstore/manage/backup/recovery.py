@@ -137,7 +137,7 @@ def recover_cluster(
         cluster=config.cluster,
         node_id=node.id,
         bounds=config.audit,
-        on_trouble=problems.__setitem__,
+        on_problem=problems.__setitem__,
         disk=DATA_DISK,
     )
     with stopped_node(node.data_dir, trail=trail) as found:

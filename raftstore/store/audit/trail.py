@@ -48,7 +48,7 @@ class Pace(NamedTuple):
 class AuditTrail:
     """Writes the audit trail of one node. The event loop appends events. Any thread may call `read` and `wait_durable`.
 
-    `on_trouble(kind, detail)` receives what an operator should know about. Both the event loop and the writer thread
+    `on_problem(kind, detail)` receives what an operator should know about. Both the event loop and the writer thread
     call it, possibly concurrently. It must be quick and must not raise.
 
     These attributes are public. `last_number` is the newest event that was queued, and `durable_number` the newest one
@@ -62,7 +62,7 @@ class AuditTrail:
         cluster: str,
         node_id: str,
         bounds: AuditTable,
-        on_trouble: Callable[[str, str], None],
+        on_problem: Callable[[str, str], None],
         disk: Disk = OS_DISK,
         pace: Pace | None = None,
         monotonic: Callable[[], float] = time.monotonic,
@@ -72,7 +72,7 @@ class AuditTrail:
         self._files = AuditFileWriter(directory, cluster=cluster, node_id=node_id, bounds=bounds, disk=disk)
         self._backlog_events_max = bounds.backlog_events_max
         self._group_events = min(GROUP_EVENTS, bounds.backlog_events_max // 2)
-        self._on_trouble = on_trouble
+        self._on_problem = on_problem
         self._pace = pace or Pace()
         self._monotonic = monotonic
         self.last_number = self.durable_number = self.durable_index = self.backlog = 0
@@ -220,7 +220,7 @@ class AuditTrail:
 
     def _report(self, troubles: list[Trouble]) -> None:
         for kind, detail in troubles:
-            self._on_trouble(kind, detail)
+            self._on_problem(kind, detail)
 
     # -- the writer
 
@@ -251,7 +251,7 @@ class AuditTrail:
                 wait_s = self.turn()
             self._finish()
         except Exception as error:  # A bug, or out of memory. The node must be notified, and keeps running.
-            self._on_trouble("AUDIT_WRITER_DIED", f"no audit events are written until a restart: {error!r}")
+            self._on_problem("AUDIT_WRITER_DIED", f"no audit events are written until a restart: {error!r}")
 
     def _finish(self) -> None:
         self._write_all()
@@ -288,7 +288,7 @@ class AuditTrail:
                 data = batch_lines(item.events, item.head, self._pause_briefly)
             except (ValueError, TypeError, LookupError) as error:  # A bug here must not stop the trail.
                 detail = f"events {item.first} to {item.last} (log index {item.log_index}): {error!r}"
-                self._on_trouble("AUDIT_UNREADABLE_EVENT", detail)
+                self._on_problem("AUDIT_UNREADABLE_EVENT", detail)
             self._rendered_since_pause += len(item.events)
             if self._rendered_since_pause >= RENDER_SLICE_EVENTS:  # Many small batches add up, too.
                 self._pause_briefly()
@@ -314,18 +314,18 @@ class AuditTrail:
             self._changed.notify_all()
         if self._failures:
             self._failures = 0
-            self._on_trouble("AUDIT_DISK_RECOVERED", f"durable up to event {newest.last}")
+            self._on_problem("AUDIT_DISK_RECOVERED", f"durable up to event {newest.last}")
 
     def _failed(self, error: OSError) -> float:
         self._failures += 1
         if self._failures == 1:
             detail = f"{self._directory}: {error}; durable up to event {self.durable_number}, retrying"
-            self._on_trouble("AUDIT_DISK", detail)
+            self._on_problem("AUDIT_DISK", detail)
         doublings = min(self._failures - 1, 16)
         return min(self._pace.retry_first_s * (1 << doublings), self._pace.retry_last_s)
 
     def _check_speed(self, took_s: float) -> None:
         is_slow = took_s > SLOW_WRITE_S
         if is_slow and not self._was_slow:
-            self._on_trouble("AUDIT_SLOW", f"{self._directory}: a group took {took_s * 1000:.0f} ms")
+            self._on_problem("AUDIT_SLOW", f"{self._directory}: a group took {took_s * 1000:.0f} ms")
         self._was_slow = is_slow

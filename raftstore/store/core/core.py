@@ -154,7 +154,7 @@ class Core:
         self.removed_by = self.membership.removed_by
         self._followed: ClusterMap | None = None  # the cluster map whose members the links connect to
         self._announced_cluster_id = self.known_map().cluster_id  # what this node announces in its hellos
-        self._unspoken: list[Callable[[], None]] = []  # see `speak_soon`
+        self._deferred: list[Callable[[], None]] = []  # see `run_and_send_soon`
         self._step_asked = False
         self._timer = StepTimer(loop, clock, self._step)
         self._tick_due_ns = clock.now_ns()
@@ -294,20 +294,20 @@ class Core:
         elif self.outbox.has_work:
             self._guard(self._send_out)
 
-    def speak(self, work: Callable[[], None]) -> None:
+    def run_and_send(self, work: Callable[[], None]) -> None:
         """Run `work` outside a step and send its messages. Does nothing once the node has stopped."""
         self._guard(work)
         self._guard(self._send_out)
 
-    def speak_soon(self, work: Callable[[], None]) -> None:
-        """Like `speak`, but in the loop's next iteration, so that the messages of many callers share one write."""
-        if not self._unspoken:
-            self._loop.call_soon(self._speak_all)
-        self._unspoken.append(work)
+    def run_and_send_soon(self, work: Callable[[], None]) -> None:
+        """Like `run_and_send`, but in the loop's next iteration, so that many callers' messages share one write."""
+        if not self._deferred:
+            self._loop.call_soon(self._run_deferred)
+        self._deferred.append(work)
 
-    def _speak_all(self) -> None:
-        unspoken, self._unspoken = self._unspoken, []
-        for work in unspoken:
+    def _run_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, []
+        for work in deferred:
             self._guard(work)
         self._guard(self._send_out)
 

@@ -152,7 +152,7 @@ class Owned:
         self.before_grant: Callable[[str], None] | None = None  # ends the handle of the session's previous binding
         self.on_removal: Callable[[Sequence[str], str], None] | None = None  # ends the handles of these sessions
         self.on_earlier_expiry: Callable[[str], None] | None = None  # called when a renewal has shortened a session
-        self._emptying: list[None] = []  # one item for each thread in `strike_all`
+        self._emptying: list[None] = []  # one item for each thread in `revoke_all`
         self.lease_until_ns = 0  # when this node's lease expires, by its own monotonic clock
         self._own_until_ns = 0  # `owns` is false from this time on. Never later than the lease expiry.
 
@@ -320,7 +320,7 @@ class Owned:
         """Return the sessions that the application may be serving, with their epochs. It must be notified of a loss."""
         return self.held() + [(session_id, epoch) for session_id, epoch in self._released.copy().items() if epoch > 0]
 
-    def strike(self, session_id: str, reason: str = GIVEN_UP) -> bool:
+    def revoke(self, session_id: str, reason: str = GIVEN_UP) -> bool:
         """Record that this node has lost the session. Returns whether the application may be serving it."""
         is_carried = self.carried_epoch(session_id) is not None
         if session_id in self._released:
@@ -349,9 +349,9 @@ class Owned:
         """
         self._own_until_ns = 0  # first, so that `owns` is false immediately, however long the list is
         self.lease_until_ns = 0
-        return self.strike_all(reason)
+        return self.revoke_all(reason)
 
-    def strike_all(self, reason: str = LEASE_LAPSED) -> list[tuple[str, int]]:
+    def revoke_all(self, reason: str = LEASE_LAPSED) -> list[tuple[str, int]]:
         """Empty the list but keep the lease. Returns the sessions that the application may be serving, with epochs."""
         self._emptying.append(None)
         lost = self.carried()
@@ -525,7 +525,7 @@ class LeaseKeeper:
         """Empty the list and notify the application if `until_ns` has passed. Returns whether it has."""
         if self._clock.now_ns() < until_ns:
             return False
-        if lost := self._owned.strike_all(reason):
+        if lost := self._owned.revoke_all(reason):
             self._core.observer.fenced(lost, reason)
         return True
 

@@ -217,7 +217,7 @@ class Replica:
                         self._take_binding(ticket, taken, waits, now_ns)
         elif ticket.request.op is ops.renew:
             if not self._owned.renew(record.session_id, record.epoch, self._expires_ns(record, now_ns)):
-                self._owned.strike(record.session_id, TTL_EXPIRED)
+                self._owned.revoke(record.session_id, TTL_EXPIRED)
                 self._lose(record.session_id, record.epoch, TTL_EXPIRED)
         elif ticket.request.binds and record.state == ATTACHED:
             self._take_binding(ticket, record, waits, now_ns)
@@ -228,7 +228,7 @@ class Replica:
             self._grant(record, now_ns)
         else:
             self._report_lost()  # now, because the application may want this binding, and an earlier loss comes first
-            if self._owned.strike(record.session_id, LATE_COMMIT):  # This binding has replaced a valid one.
+            if self._owned.revoke(record.session_id, LATE_COMMIT):  # This binding has replaced a valid one.
                 self._observer.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
             self._observer.committed_late(ticket.seq, record)
 
@@ -352,7 +352,7 @@ class Replica:
         if mine and record.fence_until_ms > self.last_fence_ms:
             self.last_fence_ms = record.fence_until_ms
         if epoch is not None and self._is_taken_away(session_id, epoch):
-            self._owned.strike(session_id, self._why_lost(session_id))
+            self._owned.revoke(session_id, self._why_lost(session_id))
             self._lose(session_id, epoch)
         # A later operation of the same entry may have changed the session again. Only its last state is reported.
         if mine and self.waits_here(record) and self.machine.sessions.get(session_id) == record:
@@ -455,7 +455,7 @@ class Replica:
         self.recent_events = RecentEvents()  # The numbers jump here, and readers rely on there being no gap.
         self._agreement.loaded(machine)
         self._lease_terms = NO_LEASE  # The parameters of a renewal that the snapshot covers are unknown.
-        self._strike_what_is_lost()
+        self._revoke_what_is_lost()
         self._clock.anchor(machine.clock_ms)
         self._settle_from(machine)
         self._report_lost()
@@ -469,11 +469,11 @@ class Replica:
         if record is not None and record.lease_index:
             self.early_ends += 1
 
-    def _strike_what_is_lost(self) -> None:
+    def _revoke_what_is_lost(self) -> None:
         """Take every session off the list that the new state does not give to this process."""
         lost = [(s, e) for s, e in self._owned.carried() if self._is_taken_away(s, e)]
         for session_id, _ in lost:
-            self._owned.strike(session_id, SNAPSHOT_INSTALLED)
+            self._owned.revoke(session_id, SNAPSHOT_INSTALLED)
         if lost:
             self._observer.fenced(lost, SNAPSHOT_INSTALLED)
 
@@ -503,7 +503,7 @@ class Replica:
         elif ticket.request.binds and waits and answer.reason is None:
             # The caller learns that its binding was committed. But the session has changed since, so it is already
             # lost.
-            self._owned.strike(record.session_id, SNAPSHOT_INSTALLED)  # An earlier binding may still be on the list.
+            self._owned.revoke(record.session_id, SNAPSHOT_INSTALLED)  # An earlier binding may still be on the list.
             self._lose(record.session_id, record.epoch, SNAPSHOT_INSTALLED)
         self.finish(ticket, answer, now_ns, waits)
 

@@ -268,7 +268,7 @@ class ShortLease:
         self.voter = Voter(core)
         self.early_ends = EarlyEnds(core)
         self._started_ns = core.clock.now_ns()
-        self._timer = StepTimer(loop, core.clock, lambda: core.speak(self._work))
+        self._timer = StepTimer(loop, core.clock, lambda: core.run_and_send(self._work))
         self._is_running = False  # whether the timer is set
 
     def tick(self) -> None:

@@ -123,20 +123,21 @@ class GatewayApi:
     def attach(self, *, status: Callable[[], GatewayStatus], why_not_serving: Callable[[], str | None]) -> None:
         """Become the node's gateway, or raise InvalidArgument if it has one. The node's status calls both functions.
 
-        From now on the node does not announce that it is leaving until `allow_goodbye` is called. Packets may already
+        From now on the node does not announce that it is leaving until `allow_leave` is called. Packets may already
         be flowing, because a previous process may have left its data path behind.
         """
         gateway = self._runtime.gateway
-        if not gateway.may_say_goodbye:  # Two would share the gate, and one could open it while the other is stopping.
+        # Two would share the gate, and one could open it while the other is stopping.
+        if not gateway.may_announce_leave:
             raise InvalidArgument("node", "already has a gateway; use one gateway for all clients")
         self._runtime.server.admit("gateway")
-        gateway.may_say_goodbye = False
+        gateway.may_announce_leave = False
         gateway.status = status
         gateway.why_not_serving = why_not_serving
 
-    def allow_goodbye(self) -> None:
+    def allow_leave(self) -> None:
         """Declare that forwarding has stopped for good, so that others can take over as soon as the node stops."""
-        self._runtime.gateway.may_say_goodbye = True
+        self._runtime.gateway.may_announce_leave = True
 
     def withhold_lease(self, why: str | None) -> None:
         """Stop the node from requesting a lease, and give callers this reason. It keeps voting. None undoes this."""
@@ -510,7 +511,7 @@ class Reporter:
         return fitness if fitness is Fitness.HEALTHY or self._has_ranks() else Fitness.UNABLE
 
     def _report(
-        self, fitness: Fitness, *, has_gate: bool, is_ill: bool, checked_ms: int, info: DataPathInfo
+        self, fitness: Fitness, *, has_gate: bool, is_unhealthy: bool, checked_ms: int, info: DataPathInfo
     ) -> GatewayReport:
         since_ms = self.published().since_ms if self.is_known(has_gate=has_gate, fitness=fitness) else 0
         if since_ms <= self._outdated_ms:
@@ -518,7 +519,7 @@ class Reporter:
         report = GatewayReport(self._run, since_ms if fitness is Fitness.HEALTHY else 0, has_gate)
         if not self._has_ranks():
             return report
-        if is_ill:
+        if is_unhealthy:
             report = report._replace(rank=int(fitness), ill_since_ms=since_ms)
         return report._replace(checked_ms=checked_ms, addresses=info.addresses, terms=info.terms, probes=info.probes)
 
@@ -527,7 +528,7 @@ class Reporter:
         *,
         has_gate: bool,
         fitness: Fitness,
-        is_ill: bool = False,
+        is_unhealthy: bool = False,
         checked_ms: int = 0,
         info: DataPathInfo = NO_PEER_INFO,
     ) -> None:
@@ -535,7 +536,9 @@ class Reporter:
         self._run = GatewayReport.run_of(self._node._runtime.incarnation)
         for _ in range(REPORT_TRIES):
             previous = GatewayReport.read(self._node.table(), self._node.node_id)
-            report = self._report(fitness, has_gate=has_gate, is_ill=is_ill, checked_ms=checked_ms, info=info)
+            report = self._report(
+                fitness, has_gate=has_gate, is_unhealthy=is_unhealthy, checked_ms=checked_ms, info=info
+            )
             if not has_gate:
                 report = report._replace(clients=self._clients_sum, released_ms=self._released_ms(previous))
             report = report.fitted()

@@ -199,7 +199,7 @@ class Node(Caller):
             return
         if runtime.dispatcher.loop is not None and not self._bridge.has_ended:
             with suppress(Unavailable):  # The node's loop has already ended, for example in another stop.
-                await self._bridge.run(runtime.stop(drain=drain, may_say_goodbye=runtime.gateway.may_say_goodbye))
+                await self._bridge.run(runtime.stop(drain=drain, may_announce_leave=runtime.gateway.may_announce_leave))
                 if self._health_port is not None:
                     await self._bridge.run(self._health_port.close())
             await self._bridge.close()
@@ -722,7 +722,7 @@ class Node(Caller):
     # Gateways set these through `raftstore/store/node/gateway_api.py`. Older programs may read and set them.
     more_status: Callable[[], GatewayStatus] = of_gateway("status")
     why_not_serving: Callable[[], str | None] = of_gateway("why_not_serving")
-    may_say_goodbye: bool = of_gateway("may_say_goodbye")
+    may_say_goodbye: bool = of_gateway("may_announce_leave")
 
     # --- deprecated --------------------------------------------------------------------------------------------------
     mapping = compat.mapping

@@ -107,7 +107,7 @@ class Runtime(ServingNode):
             cluster=self.config.cluster,
             node_id=self.node_id,
             bounds=self.config.audit,
-            on_trouble=lambda kind, detail: self.post(lambda: self.report(kind, detail)),
+            on_problem=lambda kind, detail: self.post(lambda: self.report(kind, detail)),
             disk=self.persistence.files,
         )
         conversion = self.persistence.conversion
@@ -211,15 +211,15 @@ class Runtime(ServingNode):
             raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was stopped")
         return f"{self.failed[0]}: {self.failed[1]}"
 
-    async def stop(self, *, drain: bool, may_say_goodbye: bool = True) -> None:
+    async def stop(self, *, drain: bool, may_announce_leave: bool = True) -> None:
         """Shut the node down gracefully. A second call waits for the first."""
         self.is_stop_wanted = True  # A start that is waiting for the data directory gives up.
         async with self._opening:  # A start that was cancelled releases everything first.
             if self._stop_task is None:
-                self._stop_task = asyncio.get_running_loop().create_task(self._stop(drain, may_say_goodbye))
+                self._stop_task = asyncio.get_running_loop().create_task(self._stop(drain, may_announce_leave))
         await shielded(self._stop_task)
 
-    async def _stop(self, drain: bool, may_say_goodbye: bool) -> None:
+    async def _stop(self, drain: bool, may_announce_leave: bool) -> None:
         if not self.is_open:
             self.file_threads.shutdown()
             return
@@ -238,7 +238,7 @@ class Runtime(ServingNode):
             core.stop_taking()
             self.comeback.cancel()
             self.takeovers.cancel()
-            has_released = await self.releases.release_all() and may_say_goodbye
+            has_released = await self.releases.release_all() and may_announce_leave
             # From here on this node owns nothing. Only now may it announce that it has left, because the next owner may
             # act as soon as that is committed. If any step fails, the node exits silently, and the others wait until
             # its lease expires.
@@ -329,7 +329,7 @@ class Runtime(ServingNode):
 
         async def work() -> None:
             refusal = await hand_over(self, to, request)
-            self.core.speak_soon(lambda: answer(refusal))
+            self.core.run_and_send_soon(lambda: answer(refusal))
 
         if len(self._handing_over) >= HAND_OVERS_MAX:
             answer(HandOverAnswer(Reason.OVERLOADED, f"{self.node_id} is handing over too many sessions"))

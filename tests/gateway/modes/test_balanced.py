@@ -12,7 +12,7 @@ from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes import balanced
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.testing.waiting import until
-from tests.support.data_path import carrier, change, drain, gateways, is_well, names_for, serve
+from tests.support.data_path import carrier, change, drain, gateways, is_healthy, names_for, serve
 
 HOME = "198.51.100.7:1"  # where the fake data path first sees a new client
 AWAY = "198.51.100.8:1"
@@ -126,7 +126,7 @@ async def test_gateways_whose_checks_all_fail_pass_the_balancers_check_and_fetch
     async with site() as paths:
         for path in paths:
             path.trouble = Fault("the health address does not answer")
-        await until(lambda: not any(is_well(path, other) for path in paths for other in paths))
+        await until(lambda: not any(is_healthy(path, other) for path in paths for other in paths))
         await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
         for taker in paths:
 

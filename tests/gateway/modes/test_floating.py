@@ -239,7 +239,7 @@ async def test_the_mode_waits_for_protocol_level_2(monkeypatch):
 async def test_a_cluster_whose_gateways_differ_in_mode_does_not_count_as_serving():
     async with gateways(3) as paths:
         await until(lambda: verdict(views(paths)).condition is Condition.OK)
-        told = views(paths)
-        told["vpn-2"]["mode"] = "floating"
-        assert 'vpn-1 has "shared", vpn-2 has "floating"' in verdict(told).sentence
-        assert verdict(told).condition is Condition.DEGRADED
+        reported = views(paths)
+        reported["vpn-2"]["mode"] = "floating"
+        assert 'vpn-1 has "shared", vpn-2 has "floating"' in verdict(reported).sentence
+        assert verdict(reported).condition is Condition.DEGRADED

@@ -25,7 +25,7 @@ def entry(case: str, peer: str, **figures: Any) -> dict[str, Any]:
     return {"case": case, "peer": peer, **figures}
 
 
-def told(found: list[Figure]) -> str:
+def findings_text(found: list[Figure]) -> str:
     text = io.StringIO()
     Console(file=text, width=200).print(*findings.tables(findings.figures(found)))
     return text.getvalue()
@@ -47,7 +47,7 @@ def test_a_target_is_met_up_to_and_including_its_bound() -> None:
 def test_figures_without_bounds_are_shown() -> None:
     """A figure without a bound is shown too, and stays out of `targets`."""
     found = [Figure("4", "leader killed", 2_000.0, "ms", 1_234.0), Figure("7", "leader", 8.5, "%")]
-    text = told(found)
+    text = findings_text(found)
     assert "2,000 ms" in text and "8.50 %" in text
     assert "1,234" not in text and "MISSED" not in text
     assert [one["what"] for one in findings.rows(found)] == ["leader killed"]
@@ -56,9 +56,9 @@ def test_figures_without_bounds_are_shown() -> None:
 def test_what_could_not_be_measured_has_a_row_unless_it_was_not_requested() -> None:
     """Such a target counts as neither met nor missed."""
     assert row(measured=None)["met"] is None
-    text = told([Figure("4", "outage", None, "ms", 1.0, note="nobody led")])
+    text = findings_text([Figure("4", "outage", None, "ms", 1.0, note="nobody led")])
     assert "not measured" in text and "nobody led" in text
-    assert told([parts.missing(MadeUp(), f"{findings.NOT_ASKED}: --parts outage")]).strip() == ""
+    assert findings_text([parts.missing(MadeUp(), f"{findings.NOT_ASKED}: --parts outage")]).strip() == ""
 
 
 def test_a_reconnect_is_compared_with_a_save_of_the_same_case() -> None:

@@ -115,7 +115,7 @@ def test_the_gate_is_measured_only_with_packets_that_pass_it(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize(
-    ("option", "value", "told"),
+    ("option", "value", "message"),
     [
         ("--clients", "0", "from 1 to"),
         ("--clients", "many", "comma-separated integers"),
@@ -124,7 +124,7 @@ def test_the_gate_is_measured_only_with_packets_that_pass_it(tmp_path, monkeypat
         ("--measure", "", "choose from import, rest"),
     ],
 )
-def test_a_wrong_option_is_explained(option, value, told):
+def test_a_wrong_option_is_explained(option, value, message):
     ended = CliRunner().invoke(bench_command, ["--parts", "gateways", option, value])
     assert ended.exit_code == 2
-    assert told in ended.output
+    assert message in ended.output

@@ -89,47 +89,47 @@ async def test_callers_go_through_all_sessions_of_a_working_set_evenly() -> None
     target = Dictionary()
     load = BenchLoad(target)
     await load.prepare(100)
-    told = await load.run("transition-many", 4, SECONDS)
-    assert (len(target.versions), told["refused"]) == (100, 0)
+    report = await load.run("transition-many", 4, SECONDS)
+    assert (len(target.versions), report["refused"]) == (100, 0)
     assert 1 < min(target.versions.values()) >= max(target.versions.values()) - 2
 
 
 def test_each_caller_moves_a_session_of_its_own() -> None:
     """There is one session per caller, and every success counts as one version and one latency."""
     target = Dictionary()
-    told = run(target, "transition", 5)
+    report = run(target, "transition", 5)
     assert len(target.versions) == 5
     assert {len(session_id) for session_id in target.versions} == {32}
-    assert sum(target.versions.values()) - 5 == told["ops"] == sum(told["latency"]["counts"].values()) > 0
-    assert (told["refused"], told["failures"]) == (0, {})
+    assert sum(target.versions.values()) - 5 == report["ops"] == sum(report["latency"]["counts"].values()) > 0
+    assert (report["refused"], report["failures"]) == (0, {})
 
 
 def test_racers_share_a_session_and_the_losers_are_refused() -> None:
     """Only successful changes are counted, and each adds one version to the shared session."""
     target = Dictionary()
-    told = run(target, "race", RACERS)
+    report = run(target, "race", RACERS)
     moved = [version for version in target.versions.values() if version > 1]
-    assert moved == [told["ops"] + 1]
-    assert told["refused"] > 0
+    assert moved == [report["ops"] + 1]
+    assert report["refused"] > 0
 
 
 def test_a_mix_is_a_mix() -> None:
     """Half of the operations are changes. The rest are reads of both kinds, in the stated shares."""
     target = Dictionary()
-    told = run(target, "mixed", 1)
-    assert sum(target.asked.values()) == told["ops"]
-    assert abs(target.asked["change"] * 2 - told["ops"]) <= len(MIXED)
-    assert abs(target.asked["read-local"] * 10 - told["ops"]) <= 10 * len(MIXED)
+    report = run(target, "mixed", 1)
+    assert sum(target.asked.values()) == report["ops"]
+    assert abs(target.asked["change"] * 2 - report["ops"]) <= len(MIXED)
+    assert abs(target.asked["read-local"] * 10 - report["ops"]) <= 10 * len(MIXED)
 
 
 def test_failures_are_counted_by_name_and_the_callers_continue() -> None:
     """A lost answer is neither a success nor a refusal."""
     target = Dictionary(fails_every=50)
-    told = run(target, "transition", 2)
+    report = run(target, "transition", 2)
     lost = target.asked["change"] // 50
     assert lost > 2  # So a caller has continued after its failure.
-    assert told["failures"] == {"ConnectionResetError": lost}
-    assert (told["ops"], told["refused"]) == (target.asked["change"] - lost, 0)
+    assert report["failures"] == {"ConnectionResetError": lost}
+    assert (report["ops"], report["refused"]) == (target.asked["change"] - lost, 0)
 
 
 async def test_too_many_failures_end_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:

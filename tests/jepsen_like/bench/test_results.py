@@ -165,16 +165,16 @@ def test_usage_per_op_covers_all_processes_between_two_samples() -> None:
     answer = {"ops": 5, "refused": 1, "failures": {"Lost": 2}, "seconds": 0.5, "latency": HdrHistogram([7]).as_json()}
     before = Usage({"n1": 1.0, "n2": 2.0}, {"n1": 100, "n2": None}, 1_000, 10)
     after = Usage({"n1": 1.5, "n2": 2.5}, {"n1": 300, "n2": None}, 3_000, 30)
-    told = figures([answer, answer], before, after)
-    assert (told["ops"], told["refused"], told["failures"], told["per_second"]) == (10, 2, {"Lost": 4}, 20.0)
-    assert (told["cpu_us_per_op"], told["syncs_per_op"], told["wire_bytes_per_op"]) == (100_000.0, 2.0, 200.0)
-    assert told["disk_bytes_per_op"] is None
-    assert told["node_cpu_us_per_op"] is None  # The callers run inside the nodes' processes.
+    report = figures([answer, answer], before, after)
+    assert (report["ops"], report["refused"], report["failures"], report["per_second"]) == (10, 2, {"Lost": 4}, 20.0)
+    assert (report["cpu_us_per_op"], report["syncs_per_op"], report["wire_bytes_per_op"]) == (100_000.0, 2.0, 200.0)
+    assert report["disk_bytes_per_op"] is None
+    assert report["node_cpu_us_per_op"] is None  # The callers run inside the nodes' processes.
 
 
 def test_the_cpu_time_of_the_nodes_excludes_their_callers() -> None:
     answer = {"ops": 10, "refused": 0, "failures": {}, "seconds": 0.5, "latency": HdrHistogram([7]).as_json()}
     before = Usage({"n1": 1.0, "n1 callers": 2.0}, {}, None, None)
     after = Usage({"n1": 1.5, "n1 callers": 4.0}, {}, None, None)
-    told = figures([answer], before, after)
-    assert (told["cpu_us_per_op"], told["node_cpu_us_per_op"]) == (250_000.0, 50_000.0)
+    report = figures([answer], before, after)
+    assert (report["cpu_us_per_op"], report["node_cpu_us_per_op"]) == (250_000.0, 50_000.0)

@@ -69,14 +69,14 @@ def test_answers_find_their_calls_in_any_order_and_in_any_pieces() -> None:
     on_loop(work)
 
 
-@pytest.mark.parametrize("told", [frame(1, 5, 1), frame(3, 0, 1, b"\0\0\0\1"), frame(0, 1, 1, b"\0\0\0\0\5abc")])
-def test_an_answer_without_a_whole_message_is_a_failure(told: bytes) -> None:
+@pytest.mark.parametrize("reply", [frame(1, 5, 1), frame(3, 0, 1, b"\0\0\0\1"), frame(0, 1, 1, b"\0\0\0\0\5abc")])
+def test_an_answer_without_a_whole_message_is_a_failure(reply: bytes) -> None:
     """It may consist of trailers only, of a reset, or of a message that is too short."""
 
     async def work() -> None:
         connection, _ = grpc()
         call = connection.call(b"", b"a")
-        connection.data_received(told)
+        connection.data_received(reply)
         with pytest.raises(grpc_wire.CallFailed):
             await call
 
@@ -131,9 +131,9 @@ def test_a_lost_connection_fails_every_call() -> None:
 
 def test_a_transaction_names_key_version_and_value_as_etcd_numbers_them() -> None:
     """The comparison is in field 1 and the put in field 2. A version of 0 is sent, too."""
-    told = dict(etcd_wire.fields(etcd_wire.txn(b"key", 0, b"v" * 300)))
-    assert dict(etcd_wire.fields(bytes(told[1]))) == {3: b"key", 4: 0}  # type: ignore[arg-type]
-    put = dict(etcd_wire.fields(bytes(told[2])))[2]  # type: ignore[arg-type]
+    reply = dict(etcd_wire.fields(etcd_wire.txn(b"key", 0, b"v" * 300)))
+    assert dict(etcd_wire.fields(bytes(reply[1]))) == {3: b"key", 4: 0}  # type: ignore[arg-type]
+    put = dict(etcd_wire.fields(bytes(reply[2])))[2]  # type: ignore[arg-type]
     assert dict(etcd_wire.fields(bytes(put))) == {1: b"key", 2: b"v" * 300}  # type: ignore[arg-type]
 
 
@@ -148,13 +148,13 @@ def test_numbers_of_any_size_round_trip(value: int) -> None:
 
 def test_syncs_are_read_from_etcds_metrics() -> None:
     """The syncs of the log and of the database count. Buckets and comments in the metrics do not."""
-    told = (
+    reply = (
         "# TYPE etcd_disk_wal_fsync_duration_seconds histogram\n"
         'etcd_disk_wal_fsync_duration_seconds_bucket{le="0.001"} 900\n'
         "etcd_disk_wal_fsync_duration_seconds_count 1e+03\n"
         "etcd_disk_backend_commit_duration_seconds_count 7\n"
     )
-    assert syncs_in(told) == 1_007
+    assert syncs_in(reply) == 1_007
 
 
 def redis() -> tuple[redis_wire.RedisConnection, Pipe]:

@@ -9,7 +9,7 @@ from jepsen_like.check.journal import JournalReader, JournalWriter
 MS = 1_000_000
 
 
-class Told:
+class AccountFeeder:
     """Feeds an account with events about the client alice."""
 
     def __init__(self, node, *, gate=False, has_probe=False, in_user_space=False, is_attached=True):
@@ -38,12 +38,12 @@ class Told:
         self.account.probed("alice", True, asked * MS, answered * MS)
 
 
-def kinds(*told, removals=()):
-    return {finding.kind for finding in Judge([one.account for one in told], removals, 100).findings(["alice"])}
+def kinds(*feeders, removals=()):
+    return {finding.kind for finding in Judge([one.account for one in feeders], removals, 100).findings(["alice"])}
 
 
 def serving(begin, end):
-    other = Told("vpn-2")
+    other = AccountFeeder("vpn-2")
     other.call("carry", begin, begin)
     other.listed(end, end)
     return other
@@ -51,7 +51,7 @@ def serving(begin, end):
 
 @pytest.mark.parametrize("witness", ["listed", "probed"])
 def test_an_answer_that_arrives_late_proves_nothing_about_its_arrival(witness):
-    first = Told("vpn-1", has_probe=witness == "probed")
+    first = AccountFeeder("vpn-1", has_probe=witness == "probed")
     first.call("carry", 10, 11)
     getattr(first, witness)(20, 21)
     first.call("release", 40, 50)
@@ -60,7 +60,7 @@ def test_an_answer_that_arrives_late_proves_nothing_about_its_arrival(witness):
 
 
 def test_an_answer_from_after_the_release_is_a_violation():
-    first = Told("vpn-1")
+    first = AccountFeeder("vpn-1")
     first.call("carry", 10, 11)
     first.call("release", 40, 50)
     first.listed(51, 52)
@@ -70,7 +70,7 @@ def test_an_answer_from_after_the_release_is_a_violation():
 
 
 def test_a_client_that_left_and_came_back_between_two_answers_was_not_served_in_between():
-    first = Told("vpn-1", has_probe=True)
+    first = AccountFeeder("vpn-1", has_probe=True)
     first.call("carry", 10, 11)
     first.probed(20, 21)
     first.call("release", 40, 50)
@@ -82,7 +82,7 @@ def test_a_client_that_left_and_came_back_between_two_answers_was_not_served_in_
 
 @pytest.mark.parametrize(("deadline", "found"), [(100, set()), (101, {TWO})])
 def test_packets_count_only_until_the_deadline_of_the_gate(deadline, found):
-    first = Told("vpn-1", gate=True, has_probe=True)
+    first = AccountFeeder("vpn-1", gate=True, has_probe=True)
     first.gate(5, deadline)
     first.call("carry", 10, 11)
     first.probed(20, 21)
@@ -91,7 +91,7 @@ def test_packets_count_only_until_the_deadline_of_the_gate(deadline, found):
 
 
 def test_a_gate_that_was_closed_early_stays_closed_until_it_reopens():
-    first = Told("vpn-1", gate=True)
+    first = AccountFeeder("vpn-1", gate=True)
     first.gate(5, 400)
     first.call("carry", 10, 11)
     first.gate(90, 0)
@@ -102,7 +102,7 @@ def test_a_gate_that_was_closed_early_stays_closed_until_it_reopens():
 
 
 def test_a_data_path_may_lose_a_client_if_it_reports_that():
-    first = Told("vpn-1")
+    first = AccountFeeder("vpn-1")
     first.call("carry", 10, 11)
     first.listed(20, 21)
     first.listed(30, 31, [])
@@ -111,7 +111,7 @@ def test_a_data_path_may_lose_a_client_if_it_reports_that():
 
 
 def test_a_crashed_process_serves_only_as_long_as_it_was_seen_to():
-    first = Told("vpn-1")
+    first = AccountFeeder("vpn-1")
     first.call("carry", 10, 11)
     first.listed(20, 21)
     first.start(400)
@@ -120,7 +120,7 @@ def test_a_crashed_process_serves_only_as_long_as_it_was_seen_to():
 
 
 def test_a_client_that_has_stayed_during_a_restart_is_served_without_another_carry():
-    first = Told("vpn-1")
+    first = AccountFeeder("vpn-1")
     first.call("carry", 10, 11)
     first.start(400)
     assert not first.account.serves("alice", 400 * MS)
@@ -129,7 +129,7 @@ def test_a_client_that_has_stayed_during_a_restart_is_served_without_another_car
 
 
 def test_at_the_end_a_carry_is_not_evidence_against_endpoints():
-    first = Told("vpn-1")
+    first = AccountFeeder("vpn-1")
     first.call("carry", 10, 11)
     first.listed(20, 21, [])
     assert first.account.serves("alice", 0)
@@ -138,7 +138,7 @@ def test_at_the_end_a_carry_is_not_evidence_against_endpoints():
 
 @pytest.mark.parametrize("has_probe", [False, True])
 def test_a_carry_that_did_nothing_is_suspected_unless_a_probe_has_seen_the_client(has_probe):
-    first = Told("vpn-1", has_probe=has_probe)
+    first = AccountFeeder("vpn-1", has_probe=has_probe)
     first.call("carry", 10, 11)
     for asked in (20, 500):
         first.listed(asked, asked + 1, [])
@@ -151,7 +151,7 @@ def test_a_carry_that_did_nothing_is_suspected_unless_a_probe_has_seen_the_clien
 
 @pytest.mark.parametrize(("is_excused", "found"), [(True, set()), (False, {TWO})])
 def test_what_an_operator_would_have_stopped_does_not_count(is_excused, found):
-    first = Told("vpn-1")
+    first = AccountFeeder("vpn-1")
     first.call("carry", 10, 11)
     if is_excused:
         first.account.excuse()
@@ -165,7 +165,7 @@ def test_what_an_operator_would_have_stopped_does_not_count(is_excused, found):
     [(True, 240, 999, set()), (True, 260, 999, {REMOVED}), (True, 260, 200, set()), (False, 260, 999, set())],
 )
 def test_a_removed_client_may_stay_for_two_leases_behind_a_gate(gate, seen, back, found):
-    first = Told("vpn-1", gate=gate)
+    first = AccountFeeder("vpn-1", gate=gate)
     first.gate(5, 900)
     first.call("carry", 10, 11)
     first.listed(seen, seen + 1)
@@ -174,7 +174,7 @@ def test_a_removed_client_may_stay_for_two_leases_behind_a_gate(gate, seen, back
 
 @pytest.mark.parametrize("kind", [{"in_user_space": True}, {"is_attached": False}])
 def test_a_data_path_that_checks_its_own_gate_serves_no_client_during_a_pause(kind):
-    first = Told("vpn-1", gate=True, has_probe=True, **kind)
+    first = AccountFeeder("vpn-1", gate=True, has_probe=True, **kind)
     first.gate(5, 100)
     first.call("carry", 10, 11)
     first.listed(20, 21)
@@ -188,7 +188,7 @@ def test_a_data_path_that_checks_its_own_gate_serves_no_client_during_a_pause(ki
 
 @pytest.mark.parametrize("kind", [{"in_user_space": True}, {"is_attached": False}])
 def test_a_packet_that_passes_such_a_gate_while_it_is_closed_is_a_violation(kind):
-    first = Told("vpn-1", gate=True, has_probe=True, **kind)
+    first = AccountFeeder("vpn-1", gate=True, has_probe=True, **kind)
     first.gate(5, 100)
     first.call("carry", 10, 11)
     first.probed(200, 201)
@@ -197,7 +197,7 @@ def test_a_packet_that_passes_such_a_gate_while_it_is_closed_is_a_violation(kind
 
 @pytest.mark.parametrize(("has_left", "hint"), [(True, "came back without"), (False, "`release` at vpn-1 returned")])
 def test_release_is_not_blamed_for_a_client_that_was_seen_gone_and_came_back(has_left, hint):
-    first = Told("vpn-1", has_probe=True)
+    first = AccountFeeder("vpn-1", has_probe=True)
     first.call("carry", 10, 11)
     first.call("release", 40, 50)
     first.listed(51, 52, [])  # Only reports from the same observer count.
@@ -209,7 +209,7 @@ def test_release_is_not_blamed_for_a_client_that_was_seen_gone_and_came_back(has
 
 
 def test_a_release_is_suspected_of_needing_an_entry_that_has_changed():
-    first = Told("vpn-1")
+    first = AccountFeeder("vpn-1")
     first.call("carry", 10, 11)
     first.call("release", 40, 50)
     first.listed(51, 52)
@@ -220,7 +220,7 @@ def test_a_release_is_suspected_of_needing_an_entry_that_has_changed():
 
 @pytest.mark.parametrize(("released", "found"), [(25, [("alice", "bob")]), (15, [])])
 def test_a_client_counts_as_evicted_only_if_it_is_lost_during_a_release(released, found):
-    first = Told("vpn-1")
+    first = AccountFeeder("vpn-1")
     first.call("carry", 10, 11)
     release = [(f, released, {"what": "release", "client": "bob"}) for f in ("call", "done")]
     listings = [
@@ -233,7 +233,7 @@ def test_a_client_counts_as_evicted_only_if_it_is_lost_during_a_release(released
 
 
 def test_the_previous_gateway_is_blamed_if_the_probe_started_before_the_carry_of_the_next_one():
-    later = Told("vpn-1", has_probe=True)
+    later = AccountFeeder("vpn-1", has_probe=True)
     later.call("carry", 200, 201)
     later.probed(199, 205)
     [finding] = Judge([later.account, serving(10, 1_000).account], [], 100).findings(["alice"])
@@ -241,7 +241,7 @@ def test_the_previous_gateway_is_blamed_if_the_probe_started_before_the_carry_of
 
 
 def test_a_gate_that_stays_open_for_a_lost_client_is_suspected():
-    first = Told("vpn-1", gate=True)
+    first = AccountFeeder("vpn-1", gate=True)
     first.gate(5, 5_000)
     first.call("carry", 10, 11)
     first.listed(500, 501)

@@ -27,8 +27,8 @@ def test_gaps_and_recovery_are_reported_per_fault() -> None:
         *op(1_010, 1_300, "ok", 1),
     )
     verdict = availability.check(history, TEST)
-    (told,) = verdict.stats["faults"]
-    assert told == {
+    (reported,) = verdict.stats["faults"]
+    assert reported == {
         "kind": "partition",
         "nodes": ["n1"],
         "begin_s": 0.2,

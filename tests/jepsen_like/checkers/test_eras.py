@@ -46,8 +46,8 @@ def test_a_node_of_the_old_cluster_belongs_to_it_until_its_directory_is_emptied(
 
 
 def lower_number(history: list[Event], value: Mapping[str, Any]) -> None:
-    told = [event for event in history if event["type"] == "ok" and event["f"] == "get" and event["value"]]
-    told[-1]["value"] = {**told[-1]["value"], "epoch": 1}
+    reply = [event for event in history if event["type"] == "ok" and event["f"] == "get" and event["value"]]
+    reply[-1]["value"] = {**reply[-1]["value"], "epoch": 1}
 
 
 def lost_session(history: list[Event], value: Mapping[str, Any]) -> None:

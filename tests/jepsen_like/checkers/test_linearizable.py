@@ -30,7 +30,7 @@ def session(
     return {"session_id": "s", **fields}
 
 
-class Told:
+class HistoryWriter:
     """Writes the history of one session, one operation at a time."""
 
     def __init__(self) -> None:
@@ -54,11 +54,11 @@ class Told:
         return linearizable.check(self.history, TEST).valid
 
 
-def begun() -> Told:
+def begun() -> HistoryWriter:
     """Start a history with a session that n1 owns, with version 1 and binding t1."""
-    told = Told()
-    told.do("create", session(1, binding="t1"), binding="t1")
-    return told
+    writer = HistoryWriter()
+    writer.do("create", session(1, binding="t1"), binding="t1")
+    return writer
 
 
 # -- the session -------------------------------------------------------------------------------------------------------
@@ -66,17 +66,17 @@ def begun() -> Told:
 
 def test_the_life_of_a_session_is_explained() -> None:
     """The history has every kind of operation, and a read after each."""
-    told = begun()
-    told.do("reattach", session(2, binding="t2"), expected_version=1, binding="t2")
-    told.do("renew", session(3, binding="t2"), expected_version=2)
-    told.do("detach", session(4, "RECOVERING"), expected_version=3)
-    told.do("migrate", session(6, "FROZEN", "n2", 2), expected_version=4, to="n2")
-    told.do("resume", session(7, "ATTACHED", "n2", 2, "t3"), "n2", expected_version=6, binding="t3")
-    told.do("failover", session(8, "RECOVERING", "n3", 3), "n3", expected_version=7)
-    told.do("get", session(8, "RECOVERING", "n3", 3), "n1")
-    told.do("terminate", session(9, "TERMINATED", "n3", 3), "n3", expected_version=8)
-    told.do("get", session(9, "TERMINATED", "n3", 3))
-    assert told.valid is True
+    writer = begun()
+    writer.do("reattach", session(2, binding="t2"), expected_version=1, binding="t2")
+    writer.do("renew", session(3, binding="t2"), expected_version=2)
+    writer.do("detach", session(4, "RECOVERING"), expected_version=3)
+    writer.do("migrate", session(6, "FROZEN", "n2", 2), expected_version=4, to="n2")
+    writer.do("resume", session(7, "ATTACHED", "n2", 2, "t3"), "n2", expected_version=6, binding="t3")
+    writer.do("failover", session(8, "RECOVERING", "n3", 3), "n3", expected_version=7)
+    writer.do("get", session(8, "RECOVERING", "n3", 3), "n1")
+    writer.do("terminate", session(9, "TERMINATED", "n3", 3), "n3", expected_version=8)
+    writer.do("get", session(9, "TERMINATED", "n3", 3))
+    assert writer.valid is True
 
 
 @pytest.mark.parametrize(
@@ -105,53 +105,53 @@ def test_the_life_of_a_session_is_explained() -> None:
 )
 def test_what_a_session_cannot_do_is_found(f: str, node: str, args: Event, result: Event | None) -> None:
     """For a session at n1 with version 1, each of these answers is impossible."""
-    told = begun()
-    told.do(f, result, node, **args)
-    assert told.valid is False
+    writer = begun()
+    writer.do(f, result, node, **args)
+    assert writer.valid is False
 
 
-def lives_again() -> Told:
+def lives_again() -> HistoryWriter:
     """The session from `begun` ends at version 2, is revived, and ends again at version 4."""
-    told = begun()
-    told.do("terminate", session(2, "TERMINATED"), expected_version=1)
-    told.do("revive", session(3, epoch=2, binding="t2"), expected_version=2, binding="t2")
-    told.do("terminate", session(4, "TERMINATED", epoch=2), expected_version=3)
-    return told
+    writer = begun()
+    writer.do("terminate", session(2, "TERMINATED"), expected_version=1)
+    writer.do("revive", session(3, epoch=2, binding="t2"), expected_version=2, binding="t2")
+    writer.do("terminate", session(4, "TERMINATED", epoch=2), expected_version=3)
+    return writer
 
 
-def valid_above(told: Told, floor: int) -> bool | str:
+def valid_above(writer: HistoryWriter, floor: int) -> bool | str:
     """The verdict if the cluster has forgotten sessions up to that version, and the next life starts above it."""
     model = Session(floor=floor, births={"s": [1, floor + 1]})
-    return linearizable.check_ops(by_key(pair(told.history)), model, {}).valid
+    return linearizable.check_ops(by_key(pair(writer.history)), model, {}).valid
 
 
 def test_an_ended_session_lives_again() -> None:
     """A revived session continues where it was. A forgotten one is not found, and then starts above the floor."""
-    told = lives_again()
-    assert told.valid is True
-    told.answer(told.invoke("get"), "fail", {"reason": "SESSION_NOT_FOUND"})
-    unknown = told.invoke("create", "n2", binding="t3")
-    told.answer(unknown, "info", {"reason": "DEADLINE_PASSED"})
-    told.do("get", session(10, owner="n2", epoch=10, binding="t3"))
-    assert valid_above(told, 9) is True
+    writer = lives_again()
+    assert writer.valid is True
+    writer.answer(writer.invoke("get"), "fail", {"reason": "SESSION_NOT_FOUND"})
+    unknown = writer.invoke("create", "n2", binding="t3")
+    writer.answer(unknown, "info", {"reason": "DEADLINE_PASSED"})
+    writer.do("get", session(10, owner="n2", epoch=10, binding="t3"))
+    assert valid_above(writer, 9) is True
 
 
 def test_a_life_that_cannot_have_begun_is_found() -> None:
     """It was forgotten above the floor, vanished while alive, or started in the middle of the previous life."""
-    told = lives_again()
-    told.do("get", None)
-    assert valid_above(told, 3) is False and valid_above(told, 4) is True
-    told = begun()
-    told.do("get", None)
-    told.do("get", session(1, binding="t1"))
-    assert valid_above(told, 9) is False
-    told = begun()
-    told.do("create", session(10, owner="n2", epoch=10, binding="t3"), "n2", binding="t3")
-    told.do("get", session(1, binding="t1"))
-    assert valid_above(told, 9) is False
-    told = begun()
-    told.do("revive", session(2, epoch=2, binding="t2"), expected_version=1, binding="t2")
-    assert told.valid is False
+    writer = lives_again()
+    writer.do("get", None)
+    assert valid_above(writer, 3) is False and valid_above(writer, 4) is True
+    writer = begun()
+    writer.do("get", None)
+    writer.do("get", session(1, binding="t1"))
+    assert valid_above(writer, 9) is False
+    writer = begun()
+    writer.do("create", session(10, owner="n2", epoch=10, binding="t3"), "n2", binding="t3")
+    writer.do("get", session(1, binding="t1"))
+    assert valid_above(writer, 9) is False
+    writer = begun()
+    writer.do("revive", session(2, epoch=2, binding="t2"), expected_version=1, binding="t2")
+    assert writer.valid is False
 
 
 def test_an_unobserved_creation_may_have_any_version() -> None:
@@ -159,9 +159,9 @@ def test_an_unobserved_creation_may_have_any_version() -> None:
 
     With a complete trail, the first life must start with the version that the trail shows.
     """
-    told = Told()
-    told.answer(told.invoke("create", "n3", binding="t1"), "info", {"reason": "DEADLINE_PASSED"})
-    told.do("get", session(2, owner="n2", epoch=2, binding="t1"), "n2")
+    writer = HistoryWriter()
+    writer.answer(writer.invoke("create", "n3", binding="t1"), "info", {"reason": "DEADLINE_PASSED"})
+    writer.do("get", session(2, owner="n2", epoch=2, binding="t1"), "n2")
     test = TEST | {"takeover": "auto", "nodes": ["n2", "n3"]}
     born = dict.fromkeys(FIELDS) | {"number": 2, "event": "SessionCreated", "session_id": "s", "state_version": 2}
     for lines, valid in (
@@ -170,129 +170,129 @@ def test_an_unobserved_creation_may_have_any_version() -> None:
         ([born | {"number": 1}], False),
         ([{"event": "AuditGap", "from": 1, "to": 1}, born], True),
     ):
-        assert linearizable.check(told.history, test, {"n1": {"events": lines}}).valid is valid, lines
+        assert linearizable.check(writer.history, test, {"n1": {"events": lines}}).valid is valid, lines
 
 
 def test_an_operator_may_terminate_from_anywhere() -> None:
     """The model knows who may do what, and an operator may terminate at any node."""
-    told = begun()
-    told.do("terminate", session(2, "TERMINATED"), "n3", expected_version=1, operator=True)
-    assert told.valid is True
+    writer = begun()
+    writer.do("terminate", session(2, "TERMINATED"), "n3", expected_version=1, operator=True)
+    assert writer.valid is True
 
 
 def test_of_two_reattaches_from_one_version_one_wins() -> None:
     """If both succeed from the same version, that is an error, whichever versions they show."""
     for second in (2, 3):
-        told = begun()
-        one = told.invoke("reattach", expected_version=1, binding="t2")
-        other = told.invoke("reattach", expected_version=1, binding="t3")
-        told.answer(one, "ok", session(2, binding="t2"))
-        told.answer(other, "ok", session(second, binding="t3"))
-        assert told.valid is False
+        writer = begun()
+        one = writer.invoke("reattach", expected_version=1, binding="t2")
+        other = writer.invoke("reattach", expected_version=1, binding="t3")
+        writer.answer(one, "ok", session(2, binding="t2"))
+        writer.answer(other, "ok", session(second, binding="t3"))
+        assert writer.valid is False
 
 
 def test_a_stale_read_is_found_only_if_it_began_after_the_change_was_answered() -> None:
     """A read that overlaps a change may show the old or the new state. A later read must show the new one."""
-    told = begun()
-    renewal = told.invoke("renew", expected_version=1)
-    told.do("get", session(1, binding="t1"), "n2")
-    told.do("get", session(2, binding="t1"), "n3")
-    told.answer(renewal, "ok", session(2, binding="t1"))
-    assert told.valid is True
-    told.do("get", session(1, binding="t1"), "n2")
-    assert told.valid is False
+    writer = begun()
+    renewal = writer.invoke("renew", expected_version=1)
+    writer.do("get", session(1, binding="t1"), "n2")
+    writer.do("get", session(2, binding="t1"), "n3")
+    writer.answer(renewal, "ok", session(2, binding="t1"))
+    assert writer.valid is True
+    writer.do("get", session(1, binding="t1"), "n2")
+    assert writer.valid is False
 
 
 def test_two_reads_concurrent_with_a_change_may_not_see_it_go_back() -> None:
     """Once a reader has seen the new version, later readers must see it, too."""
-    told = begun()
-    told.invoke("renew", expected_version=1)
-    told.do("get", session(2, binding="t1"), "n3")
-    told.do("get", session(1, binding="t1"), "n2")
-    assert told.valid is False
+    writer = begun()
+    writer.invoke("renew", expected_version=1)
+    writer.do("get", session(2, binding="t1"), "n3")
+    writer.do("get", session(1, binding="t1"), "n2")
+    assert writer.valid is False
 
 
 def test_a_local_read_may_be_stale() -> None:
     """A local read does not promise the newest state."""
-    told = begun()
-    told.do("renew", session(2, binding="t1"), expected_version=1)
-    told.do("get-local", session(1, binding="t1"), "n2")
-    assert told.valid is True
+    writer = begun()
+    writer.do("renew", session(2, binding="t1"), expected_version=1)
+    writer.do("get-local", session(1, binding="t1"), "n2")
+    assert writer.valid is True
 
 
 def test_an_unknown_op_may_take_effect_long_after_or_never() -> None:
     """The outcome is unknown, so there is no latest time. But it may take effect only once."""
-    told = begun()
-    lost = told.invoke("reattach", expected_version=1, binding="t2")
-    told.answer(lost, "info")
-    told.do("get", session(1, binding="t1"), "n2")
-    assert told.valid is True
-    told.do("get", session(2, binding="t2"), "n2")
-    assert told.valid is True
-    told.do("detach", session(3, "RECOVERING"), expected_version=2)
-    told.do("reattach", session(4, binding="t4"), expected_version=3, binding="t4")
-    assert told.valid is True
-    told.do("get", session(5, binding="t2"), "n2")
-    assert told.valid is False
+    writer = begun()
+    lost = writer.invoke("reattach", expected_version=1, binding="t2")
+    writer.answer(lost, "info")
+    writer.do("get", session(1, binding="t1"), "n2")
+    assert writer.valid is True
+    writer.do("get", session(2, binding="t2"), "n2")
+    assert writer.valid is True
+    writer.do("detach", session(3, "RECOVERING"), expected_version=2)
+    writer.do("reattach", session(4, binding="t4"), expected_version=3, binding="t4")
+    assert writer.valid is True
+    writer.do("get", session(5, binding="t2"), "n2")
+    assert writer.valid is False
 
 
 def test_a_refused_op_has_no_effect() -> None:
     """A state that only the refused operation can have caused is an error."""
-    told = begun()
-    refused = told.invoke("reattach", expected_version=1, binding="t2")
-    told.answer(refused, "fail", {"reason": "NO_QUORUM", "session": None})
-    told.do("get", session(2, binding="t2"), "n2")
-    assert told.valid is False
+    writer = begun()
+    refused = writer.invoke("reattach", expected_version=1, binding="t2")
+    writer.answer(refused, "fail", {"reason": "NO_QUORUM", "session": None})
+    writer.do("get", session(2, binding="t2"), "n2")
+    assert writer.valid is False
 
 
 def test_a_refusal_with_a_session_is_a_read() -> None:
     """VERSION_MISMATCH must show the current state. A refusal before the proposal may show a stale one."""
     for reason, valid in (("VERSION_MISMATCH", False), ("OWNERSHIP_CONFLICT", False), ("LEASE_LOST", True)):
-        told = begun()
-        told.do("renew", session(2, binding="t1"), expected_version=1)
-        refused = told.invoke("renew", expected_version=7)
-        told.answer(refused, "fail", {"reason": reason, "session": session(1, binding="t1")})
-        assert told.valid is valid
+        writer = begun()
+        writer.do("renew", session(2, binding="t1"), expected_version=1)
+        refused = writer.invoke("renew", expected_version=7)
+        writer.answer(refused, "fail", {"reason": reason, "session": session(1, binding="t1")})
+        assert writer.valid is valid
 
 
 def test_not_found_after_an_acknowledged_create_is_a_lost_session() -> None:
     """ "Not found" is an answer about the state, too."""
-    told = begun()
-    refused = told.invoke("get", "n2")
-    told.answer(refused, "fail", {"reason": "SESSION_NOT_FOUND", "session": None})
-    assert told.valid is False
+    writer = begun()
+    refused = writer.invoke("get", "n2")
+    writer.answer(refused, "fail", {"reason": "SESSION_NOT_FOUND", "session": None})
+    assert writer.valid is False
 
 
 def test_the_intermediate_state_of_a_migration_is_visible() -> None:
     """Others may see the frozen session before the transfer, but not in the other order."""
-    told = begun()
-    move = told.invoke("migrate", expected_version=1, to="n2")
-    told.do("get", session(2, "FROZEN"), "n3")
-    told.do("get", session(3, "FROZEN", "n2", 2), "n3")
-    told.answer(move, "ok", session(3, "FROZEN", "n2", 2))
-    assert told.valid is True
-    told.do("get", session(2, "FROZEN"), "n3")
-    assert told.valid is False
+    writer = begun()
+    move = writer.invoke("migrate", expected_version=1, to="n2")
+    writer.do("get", session(2, "FROZEN"), "n3")
+    writer.do("get", session(3, "FROZEN", "n2", 2), "n3")
+    writer.answer(move, "ok", session(3, "FROZEN", "n2", 2))
+    assert writer.valid is True
+    writer.do("get", session(2, "FROZEN"), "n3")
+    assert writer.valid is False
 
 
 def test_an_unknown_migration_may_stop_halfway_and_thaw() -> None:
     """The migration froze the session and never finished, so the session returns to its old owner after the timeout."""
-    told = begun()
-    told.answer(told.invoke("migrate", expected_version=1, to="n2"), "info")
-    told.do("get", session(3, "RECOVERING"), "n3")
-    told.do("reattach", session(4, binding="t2"), expected_version=3, binding="t2")
-    assert told.valid is True
+    writer = begun()
+    writer.answer(writer.invoke("migrate", expected_version=1, to="n2"), "info")
+    writer.do("get", session(3, "RECOVERING"), "n3")
+    writer.do("reattach", session(4, binding="t2"), expected_version=3, binding="t2")
+    assert writer.valid is True
 
 
 def test_a_refused_migration_may_have_frozen_but_never_moved() -> None:
     """It may have frozen and resumed the session, but must not leave it with a new owner."""
-    told = begun()
-    refused = told.invoke("migrate", expected_version=1, to="n2")
-    told.answer(refused, "fail", {"reason": "NODE_NOT_LIVE", "session": session(3, "RECOVERING")})
-    told.do("get", session(3, "RECOVERING"), "n3")
-    assert told.valid is True
-    told.do("get", session(4, "FROZEN", "n2", 2), "n3")
-    assert told.valid is False
+    writer = begun()
+    refused = writer.invoke("migrate", expected_version=1, to="n2")
+    writer.answer(refused, "fail", {"reason": "NODE_NOT_LIVE", "session": session(3, "RECOVERING")})
+    writer.do("get", session(3, "RECOVERING"), "n3")
+    assert writer.valid is True
+    writer.do("get", session(4, "FROZEN", "n2", 2), "n3")
+    assert writer.valid is False
 
 
 def test_windows_close_automatically_but_bind_nothing() -> None:
@@ -304,9 +304,9 @@ def test_windows_close_automatically_but_bind_nothing() -> None:
         ("RECOVERING", None, "n2", 2, False),
         ("FROZEN", None, "n1", 1, False),
     ):
-        told = begun()
-        told.do("get", session(2, state, owner, epoch, binding), "n2")
-        assert told.valid is valid, state
+        writer = begun()
+        writer.do("get", session(2, state, owner, epoch, binding), "n2")
+        assert writer.valid is valid, state
 
 
 @pytest.mark.parametrize("successor", ["n2", "n9"])
@@ -315,13 +315,13 @@ def test_a_drained_node_hands_sessions_over_automatically(successor: str) -> Non
 
     The successor may have joined the cluster during the run, as n9 has.
     """
-    told = begun()
-    told.do("get", session(3, "FROZEN", successor, 2), successor)
-    told.do("resume", session(4, "ATTACHED", successor, 2, "t2"), successor, expected_version=3, binding="t2")
-    assert told.valid is False
-    drain = {"index": len(told.history), "time": 10**9, "type": "info", "process": "nemesis", "f": "fault"}
-    told.history.append(drain | {"value": {"kind": "drain", "nodes": ["n1"]}})
-    assert told.valid is True
+    writer = begun()
+    writer.do("get", session(3, "FROZEN", successor, 2), successor)
+    writer.do("resume", session(4, "ATTACHED", successor, 2, "t2"), successor, expected_version=3, binding="t2")
+    assert writer.valid is False
+    drain = {"index": len(writer.history), "time": 10**9, "type": "info", "process": "nemesis", "f": "fault"}
+    writer.history.append(drain | {"value": {"kind": "drain", "nodes": ["n1"]}})
+    assert writer.valid is True
 
 
 def test_one_broken_session_among_many_is_named() -> None:
@@ -338,10 +338,10 @@ def test_one_broken_session_among_many_is_named() -> None:
 
 def test_an_op_that_the_model_does_not_know_is_not_skipped() -> None:
     """An unknown operation makes the checker fail, so that the run does not pass."""
-    told = begun()
-    told.do("merge", session(2), expected_version=1)
+    writer = begun()
+    writer.do("merge", session(2), expected_version=1)
     with pytest.raises(ValueError, match="no model of merge"):
-        linearizable.check(told.history, TEST)
+        linearizable.check(writer.history, TEST)
 
 
 # -- budget and speed --------------------------------------------------------------------------------------------------
@@ -377,31 +377,31 @@ def test_identical_requests_with_unknown_outcomes_cost_little() -> None:
 
     The search must not try all 10^7 combinations.
     """
-    told = begun()
+    writer = begun()
     for version in range(1, 8):
         for _ in range(10):
-            told.answer(told.invoke("renew", expected_version=version), "info")
-    told.do("get", session(8, owner="n3", binding="t1"))
-    assert linearizable.check(told.history, TEST | {"linearizable_steps_max": 10_000}).valid is False
+            writer.answer(writer.invoke("renew", expected_version=version), "info")
+    writer.do("get", session(8, owner="n3", binding="t1"))
+    assert linearizable.check(writer.history, TEST | {"linearizable_steps_max": 10_000}).valid is False
 
 
 def test_many_concurrent_reads_cost_nothing() -> None:
     """One of forty concurrent reads is wrong. The search must not try all 2^40 orders."""
-    told = begun()
-    reads = [told.invoke("get", "n2") for _ in range(40)]
+    writer = begun()
+    reads = [writer.invoke("get", "n2") for _ in range(40)]
     for read in reads[:-1]:
-        told.answer(read, "ok", session(1, binding="t1"))
-    told.answer(reads[-1], "ok", session(9, binding="t1"))
-    assert linearizable.check(told.history, TEST | {"linearizable_steps_max": 1_000}).valid is False
+        writer.answer(read, "ok", session(1, binding="t1"))
+    writer.answer(reads[-1], "ok", session(9, binding="t1"))
+    assert linearizable.check(writer.history, TEST | {"linearizable_steps_max": 1_000}).valid is False
 
 
 def test_a_wrong_guess_before_a_missing_session_costs_little() -> None:
     """A read finds no session after a login that was lost. The last floor, which limits that read, is far away."""
-    told = begun()
-    told.do("terminate", session(2, "TERMINATED"), expected_version=1)
-    told.answer(told.invoke("login", expected_version=2, binding="t2"), "info")
-    told.answer(told.invoke("get", "n2"), "fail", {"reason": "SESSION_NOT_FOUND", "session": None})
-    told.do("create", session(3, epoch=3, binding="t3"), binding="t3")
-    keys = by_key(pair(told.history))
+    writer = begun()
+    writer.do("terminate", session(2, "TERMINATED"), expected_version=1)
+    writer.answer(writer.invoke("login", expected_version=2, binding="t2"), "info")
+    writer.answer(writer.invoke("get", "n2"), "fail", {"reason": "SESSION_NOT_FOUND", "session": None})
+    writer.do("create", session(3, epoch=3, binding="t3"), binding="t3")
+    keys = by_key(pair(writer.history))
     model = Session(("n1", "n2", "n3"), transfers=True, floor=700, births={"s": [1, 3]})
     assert linearizable.check_ops(keys, model, {"linearizable_steps_max": 1_000}).valid is True

@@ -21,10 +21,10 @@ def read(version: int, **entries: str) -> tuple[str, str, Any, Any]:
 
 def one_by_one(*ops: tuple[str, str, Any, Any]) -> list[Event]:
     history: list[Event] = []
-    for process, (f, kind, asked, told) in enumerate(ops):
+    for process, (f, kind, asked, reply) in enumerate(ops):
         base = {"process": process, "f": f, "key": None, "node": "n1"}
         history.append({**base, "type": "invoke", "value": asked})
-        history.append({**base, "type": kind, "value": told if kind == "ok" else {"reason": "?"}})
+        history.append({**base, "type": kind, "value": reply if kind == "ok" else {"reason": "?"}})
     return [event | {"index": index, "time": index} for index, event in enumerate(history)]
 
 

@@ -253,14 +253,14 @@ def test_a_refusal_without_a_reason_is_found(run: Run) -> None:
 
 def test_a_node_that_ends_with_less_than_was_acknowledged_is_found(run: Run) -> None:
     """In its final state, a session is missing or has an older version than a caller was told."""
-    told = max((e for e in answers(run, "ok", "get")), key=lambda e: e["value"]["state_version"])
+    reply = max((e for e in answers(run, "ok", "get")), key=lambda e: e["value"]["state_version"])
     for keep in (True, False):
         broken = copied(run)
         sessions = broken.finals["n3"]["sessions"]
-        (session,) = [s for s in sessions if s["session_id"] == told["key"]]
+        (session,) = [s for s in sessions if s["session_id"] == reply["key"]]
         sessions.remove(session)
         if keep:
-            old = next(e["value"] for e in answers(run, "ok", "create") if e["key"] == told["key"])
+            old = next(e["value"] for e in answers(run, "ok", "create") if e["key"] == reply["key"])
             sessions.append(dict(old))
         assert any("n3 ended with" in error for error in of_versions(broken).errors)
 
@@ -283,7 +283,7 @@ LIVES = [  # event, state before and after, owner, epoch, version
 ]
 
 
-def told_of(lives: list[tuple[Any, ...]]) -> Any:
+def history_of(lives: list[tuple[Any, ...]]) -> Any:
     """The verdict on a trail with these events, whose callers got no answers."""
     lines = []
     for number, (event, before, after, owner, epoch, version) in enumerate(lives, 1):
@@ -295,7 +295,7 @@ def told_of(lives: list[tuple[Any, ...]]) -> Any:
 
 
 def test_an_id_may_live_again_above_all_earlier_versions() -> None:
-    assert told_of(LIVES).valid is True
+    assert history_of(LIVES).valid is True
 
 
 @pytest.mark.parametrize(
@@ -312,4 +312,4 @@ def test_an_id_may_live_again_above_all_earlier_versions() -> None:
 def test_a_life_that_goes_back_or_overlaps_is_found(place: int, row: tuple[Any, ...]) -> None:
     lives = list(LIVES)
     lives[place] = row
-    assert told_of(lives).valid is False
+    assert history_of(lives).valid is False

@@ -65,16 +65,16 @@ def test_nodes_that_are_not_running_count_toward_no_majority(tmp_path: Path) -> 
 async def test_gains_are_recorded_before_a_change_and_losses_after_it(tmp_path: Path) -> None:
     """While a cut changes, no node that may have a majority is reported to lack one."""
     cluster = Paper(tmp_path)
-    told: list[list[str]] = []
+    notifications: list[list[str]] = []
     at_work: list[list[str]] = []
 
     async def cut(pairs: Collection[Pair]) -> None:
         at_work.append(lacking(cluster))
 
     cluster.hosts.cut = cut  # type: ignore[method-assign]
-    cluster.on_change = lambda: told.append(lacking(cluster))
+    cluster.on_change = lambda: notifications.append(lacking(cluster))
     await cluster.cut(pairs_of("isolate", NODES))
     await cluster.cut(pairs_of("isolate", NODES[::-1]))
     await cluster.cut([])
     assert at_work == [[], [], []]
-    assert told == [[], ["n1"], [], ["n5"], [], []]
+    assert notifications == [[], ["n1"], [], ["n5"], [], []]

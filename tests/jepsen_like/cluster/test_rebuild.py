@@ -42,11 +42,11 @@ class Shells(FaultyCluster):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(Shell(), NODES, LoopbackHosts(NODES, 1), directory)
-        self.told: list[tuple[str, Any, Any]] = []
+        self.notifications: list[tuple[str, Any, Any]] = []
         self.nemeses = Nemeses(self, [], lambda: 0.0, self._tell)
 
     def _tell(self, f: str, value: dict[str, Any]) -> None:
-        self.told.append((f, value["kind"], value["nodes"]))
+        self.notifications.append((f, value["kind"], value["nodes"]))
 
     def damage(self, node: str, file: str = "damaged") -> None:
         (self.data_dir(node) / file).touch()
@@ -93,7 +93,7 @@ async def test_a_node_that_refuses_its_files_is_rebuilt(tmp_path: Path) -> None:
         await rebuild_refusing(cluster)
         await back(cluster)
         assert cluster.is_running("n2") and not (cluster.data_dir("n2") / "damaged").exists()
-        assert cluster.told == [("fault", "rebuild", ["n2"]), ("heal", "rebuild", ["n2"])]
+        assert cluster.notifications == [("fault", "rebuild", ["n2"]), ("heal", "rebuild", ["n2"])]
         assert cluster.surprises == [] and cluster.lost_disks == set() and cluster.damaged == set()
 
 
@@ -106,12 +106,12 @@ async def test_a_node_that_refuses_only_at_a_later_start_is_rebuilt_then(tmp_pat
         for node in ("n1", "n3"):
             cluster.damage(node)
         await rebuild_refusing(cluster)
-        assert cluster.told == [] and cluster.damaged == {"n1", "n3"}  # both run: there is nothing to do yet
+        assert cluster.notifications == [] and cluster.damaged == {"n1", "n3"}  # both run: there is nothing to do yet
         for node in ("n1", "n3"):
             cluster.kill(node)
         await cluster.nemeses.heal()  # starts both
         await cluster.wait_ready(NODES)
-        rebuilt = [event for event in cluster.told if event[1] == "rebuild"]
+        rebuilt = [event for event in cluster.notifications if event[1] == "rebuild"]
         assert rebuilt == [(f, "rebuild", [node]) for node in ("n1", "n3") for f in ("fault", "heal")]
         assert cluster.nemeses.rebuilt == ["n1", "n3"] and cluster.surprises == []
 
@@ -124,7 +124,7 @@ async def test_a_node_that_exits_for_another_reason_is_not_rebuilt(tmp_path: Pat
         cluster.start("n2")
         await judged_its_files(cluster, "n2")
         await rebuild_refusing(cluster)
-        assert cluster.told == [] and (cluster.data_dir("n2") / "broken").exists()
+        assert cluster.notifications == [] and (cluster.data_dir("n2") / "broken").exists()
         assert len(cluster.surprises) == 1 and "no such luck" in cluster.surprises[0]
 
 

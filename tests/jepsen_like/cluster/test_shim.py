@@ -23,7 +23,7 @@ COARSE = 6  # CLOCK_MONOTONIC_COARSE: a clock that the shim leaves alone
 def now():
     while True:
         true = time.clock_gettime_ns(COARSE)
-        told = {"boot": time.clock_gettime_ns(time.CLOCK_BOOTTIME), "mono": time.monotonic_ns(),
+        report = {"boot": time.clock_gettime_ns(time.CLOCK_BOOTTIME), "mono": time.monotonic_ns(),
                 "raw": time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW), "true": true}
         if time.clock_gettime_ns(COARSE) == true:  # else another process ran between two of these
             return told
@@ -49,18 +49,18 @@ over = True
 """
 DISK = """
 import errno, json, os, sys, time
-told = {}
+report = {}
 for name, place in (("inside", sys.argv[1]), ("outside", sys.argv[2])):
     fd = os.open(place + "/file", os.O_RDWR | os.O_CREAT)
     for call, do in (("write", lambda: os.pwrite(fd, b"x", 0)), ("sync", lambda: os.fdatasync(fd))):
         began = time.perf_counter()
         try:
             do()
-            told[f"{name} {call}"] = "ok"
+            report[f"{name} {call}"] = "ok"
         except OSError as problem:
-            told[f"{name} {call}"] = errno.errorcode[problem.errno]
-        told[f"{name} {call} ms"] = (time.perf_counter() - began) * 1e3
-print(json.dumps(told))
+            report[f"{name} {call}"] = errno.errorcode[problem.errno]
+        report[f"{name} {call} ms"] = (time.perf_counter() - began) * 1e3
+print(json.dumps(report))
 """
 
 
@@ -81,22 +81,22 @@ def shim(library: Path, tmp_path: Path) -> Iterator[Shim]:
 def disk(shim: Shim, directory: Path) -> dict[str, Any]:
     command = [sys.executable, "-c", DISK, str(directory / "inside"), str(directory / "outside")]
     done = subprocess.run(command, env={**os.environ, **shim.environment()}, capture_output=True, text=True, check=True)
-    told: dict[str, Any] = json.loads(done.stdout)
-    return told
+    report: dict[str, Any] = json.loads(done.stdout)
+    return report
 
 
 def clocks(shim: Shim) -> dict[str, float]:
     """Return how many seconds pass on each clock of a process while it sleeps for half a second."""
     environment = {**os.environ, **shim.environment()}
     done = subprocess.run([sys.executable, "-c", CLOCKS], env=environment, capture_output=True, text=True, check=True)
-    told: dict[str, float] = json.loads(done.stdout)
-    return told
+    report: dict[str, float] = json.loads(done.stdout)
+    return report
 
 
 def test_an_idle_shim_changes_nothing(shim: Shim, tmp_path: Path) -> None:
     """With no faults set, the disk works and the clocks are correct. The shim counts how often it was called."""
-    told = disk(shim, tmp_path)
-    assert [told[f"{name} {call}"] for name in ("inside", "outside") for call in ("write", "sync")] == ["ok"] * 4
+    report = disk(shim, tmp_path)
+    assert [report[f"{name} {call}"] for name in ("inside", "outside") for call in ("write", "sync")] == ["ok"] * 4
     assert shim.get("clock_reads") > 0
 
 
@@ -104,8 +104,8 @@ def test_an_idle_shim_changes_nothing(shim: Shim, tmp_path: Path) -> None:
 def test_writes_below_the_directory_fail(shim: Shim, tmp_path: Path, error: str) -> None:
     """Only writes to the node's own files fail."""
     shim.fail_writes(error)
-    told = disk(shim, tmp_path)
-    assert (told["inside write"], told["inside sync"], told["outside write"]) == (error, "ok", "ok")
+    report = disk(shim, tmp_path)
+    assert (report["inside write"], report["inside sync"], report["outside write"]) == (error, "ok", "ok")
     shim.heal_disk()
     assert disk(shim, tmp_path)["inside write"] == "ok"
 
@@ -116,27 +116,27 @@ def test_syncs_fail_and_are_slow(shim: Shim, tmp_path: Path) -> None:
     assert disk(shim, tmp_path)["inside sync"] == "EIO"
     shim.heal_disk()
     shim.slow_syncs(1_000)
-    told = disk(shim, tmp_path)
-    assert told["inside sync"] == "ok" and told["inside sync ms"] >= 1_000 > told["outside sync ms"]
+    report = disk(shim, tmp_path)
+    assert report["inside sync"] == "ok" and report["inside sync ms"] >= 1_000 > report["outside sync ms"]
 
 
 @pytest.mark.parametrize("ppm", [400_000, -400_000])
 def test_monotonic_clocks_run_at_a_different_rate(shim: Shim, ppm: int) -> None:
     """All monotonic clocks are equally fast or slow, and a sleep takes as long as these clocks say."""
     shim.run_at(ppm)
-    told = clocks(shim)
+    report = clocks(shim)
     for name in ("boot", "mono", "raw"):
-        assert told[name] / told["true"] == pytest.approx(1 + ppm / 1e6, rel=0.1)
-    assert 0.5 <= told["mono"] < 5
+        assert report[name] / report["true"] == pytest.approx(1 + ppm / 1e6, rel=0.1)
+    assert 0.5 <= report["mono"] < 5
 
 
 def test_only_the_wall_clock_jumps(shim: Shim) -> None:
     """If the wall clock jumps back by an hour, the monotonic clocks do not."""
     shim.jump_wall(-3_600_000)
-    told = clocks(shim)
+    report = clocks(shim)
     now = float(subprocess.run(["date", "+%s"], capture_output=True, text=True, check=True).stdout)
-    assert -3_660 < told["wall"] - now < -3_540
-    assert told["boot"] / told["true"] == pytest.approx(1, rel=0.1)
+    assert -3_660 < report["wall"] - now < -3_540
+    assert report["boot"] / report["true"] == pytest.approx(1, rel=0.1)
 
 
 def test_an_unreasonable_rate_is_refused(shim: Shim) -> None:

@@ -58,22 +58,22 @@ class Nothing:
 
 def carried_out(monkeypatch: pytest.MonkeyPatch, fakes: Sequence[Fake], *, heals: bool = False) -> list[Any]:
     monkeypatch.setattr(schedule, "NEMESES", {fake.name: fake for fake in fakes})
-    told: list[Any] = []
+    records: list[Any] = []
     lanes = [[Planned(0.0, 0.01, fake.name, {})] for fake in fakes]
 
     async def main() -> None:
-        found = Nemeses(Nothing(), lanes, lambda: 1.0, lambda f, value: told.append((f, value)))  # type: ignore[arg-type]
+        found = Nemeses(Nothing(), lanes, lambda: 1.0, lambda f, value: records.append((f, value)))  # type: ignore[arg-type]
         await (found.heal() if heals else found.run())
         assert found.current == {}
 
     asyncio.run(main())
-    return told
+    return records
 
 
 def test_a_fault_is_recorded_when_ordered_and_when_in_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     """The start and the stop are each recorded twice, with the nodes that the fault actually hit."""
-    told = carried_out(monkeypatch, [Fake("kill")])
-    assert [(f, value["effective"], value["nodes"]) for f, value in told] == [
+    records = carried_out(monkeypatch, [Fake("kill")])
+    assert [(f, value["effective"], value["nodes"]) for f, value in records] == [
         ("fault", False, []),
         ("fault", True, ["n1"]),
         ("heal", False, ["n1"]),
@@ -83,16 +83,16 @@ def test_a_fault_is_recorded_when_ordered_and_when_in_effect(monkeypatch: pytest
 
 def test_a_nemesis_may_name_another_kind(monkeypatch: pytest.MonkeyPatch) -> None:
     """Checkers look for faults of the kind "drain", whichever nemesis inflicts them."""
-    told = carried_out(monkeypatch, [Fake("leader")])
-    assert [value["kind"] for _, value in told] == ["leader", "drain", "drain", "drain"]
+    records = carried_out(monkeypatch, [Fake("leader")])
+    assert [value["kind"] for _, value in records] == ["leader", "drain", "drain", "drain"]
 
 
 def test_an_impossible_fault_is_skipped_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is neither stopped nor counted as done, and the history says why."""
     fake = Fake("wipe", NotNow("too much is lost already"))
-    told = carried_out(monkeypatch, [fake])
-    assert [f for f, _ in told] == ["fault", "skipped"]
-    assert told[1][1]["detail"] == {"why": "too much is lost already"}
+    records = carried_out(monkeypatch, [fake])
+    assert [f for f, _ in records] == ["fault", "skipped"]
+    assert records[1][1]["detail"] == {"why": "too much is lost already"}
     assert fake.calls == ["start"]
 
 
@@ -107,11 +107,11 @@ def test_an_impossible_fault_is_skipped_and_reported(monkeypatch: pytest.MonkeyP
 async def test_a_run_names_each_fault_that_never_happened(name: str, detail: Detail, why: str) -> None:
     """One hit nothing, one was not planned, and one is impossible on this machine."""
     cluster = MagicMock(**{"is_running.return_value": False, "hosts.kind": "loopback"})
-    told: list[str] = []
+    records: list[str] = []
     run = Run(Plan(nemeses=[name, "partition", "power"]), print, impossible={"power": "it needs root rights"})
-    run.nemeses = Nemeses(cluster, [[Planned(0.0, 0.01, name, detail)]], lambda: 1.0, lambda f, _: told.append(f))
+    run.nemeses = Nemeses(cluster, [[Planned(0.0, 0.01, name, detail)]], lambda: 1.0, lambda f, _: records.append(f))
     await run.nemeses.run()
-    assert (told, run.nemeses.done) == (["fault", "skipped"], {})
+    assert (records, run.nemeses.done) == (["fault", "skipped"], {})
     remark = run._own_verdict().remark
     assert f"`{name}` never happened: {why}" in remark
     assert "`partition` never happened: the run was too short" in remark
@@ -128,9 +128,9 @@ def test_a_fault_that_cannot_be_undone_yet_is_undone_later(monkeypatch: pytest.M
                 raise NotNow("nobody leads")
 
     monkeypatch.setattr(schedule, "UNDO_AGAIN_S", 0.0)
-    told = carried_out(monkeypatch, [fake := Stubborn("member")])
+    records = carried_out(monkeypatch, [fake := Stubborn("member")])
     assert fake.calls == ["start", "stop", "stop", "stop"]
-    assert [f for f, _ in told] == ["fault", "fault", "heal", "heal"]
+    assert [f for f, _ in records] == ["fault", "fault", "heal", "heal"]
 
 
 def test_every_family_is_healed_even_if_one_fails(monkeypatch: pytest.MonkeyPatch) -> None:

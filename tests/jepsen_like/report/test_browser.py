@@ -125,8 +125,8 @@ def test_hovering_over_a_lane_shows_what_was_there(page: Browser, big: Path) -> 
     )
     page.mouse("mouseMoved", x, y)
     page.frames()
-    told = str(page.ask("document.getElementById('tip').textContent"))
-    assert told.startswith("s2 at ") and "owner n" in told and "epoch" in told
+    tip = str(page.ask("document.getElementById('tip').textContent"))
+    assert tip.startswith("s2 at ") and "owner n" in tip and "epoch" in tip
     assert page.ask("getComputedStyle(document.getElementById('tip')).display") == "block"
 
 

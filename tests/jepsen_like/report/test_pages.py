@@ -249,8 +249,8 @@ def test_ops_are_paired_where_a_checker_would_refuse() -> None:
 
 def test_an_error_is_located_at_its_events() -> None:
     """The link leads to the session of the first event that has one, and to the time of all events."""
-    told = ((1, None), (4, "s2"), (6, "s3"), (9, "s2"))
-    places = Places({"index": n, "f": "get", "key": key, "time": n * 10} for n, key in told)
+    samples = ((1, None), (4, "s2"), (6, "s3"), (9, "s2"))
+    places = Places({"index": n, "f": "get", "key": key, "time": n * 10} for n, key in samples)
     place = places.find("s2: x (events 1 to 4, ok) before event 6 and (epoch 3, event 9, 1.0 s)")
     assert place is not None and place == ("s2", 40, 90)
     assert places.find("nobody left a trail") is None and places.find("event 77") is None

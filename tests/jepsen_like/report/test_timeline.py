@@ -28,8 +28,8 @@ def answer(number: int, asked_ms: int, told_ms: int, session: dict[str, Any], f:
 
 
 def seen(owner: str, epoch: int, version: int, state: str = "ATTACHED") -> dict[str, Any]:
-    told = {"session_id": "s1", "state": state, "owner": owner, "epoch": epoch, "state_version": version}
-    return {**told, "binding": None}
+    reply = {"session_id": "s1", "state": state, "owner": owner, "epoch": epoch, "state_version": version}
+    return {**reply, "binding": None}
 
 
 def test_an_owner_is_known_from_the_first_response_to_the_last_request(tmp_path: Path) -> None:

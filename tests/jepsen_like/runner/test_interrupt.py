@@ -33,10 +33,10 @@ def holders(directory: str) -> list[int]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             try:
-                told = (entry / "cmdline").read_bytes()
+                command_line = (entry / "cmdline").read_bytes()
             except OSError:
                 continue
-            if directory.encode() in told:
+            if directory.encode() in command_line:
                 found.append(int(entry.name))
     return found
 

@@ -98,22 +98,22 @@ def test_a_thread_takes_the_time_of_its_disk() -> None:
     disk = SimDisk(Random(1))
     disk.sync_min_ns = disk.sync_max_ns = 700 * MS
     loop.on_thread_begin, loop.thread_now = disk.begin, lambda: disk.cursor
-    told: list[int] = []
+    notifications: list[int] = []
 
     def work() -> None:
-        loop.call_soon_threadsafe(lambda: told.append(scheduler.now))
+        loop.call_soon_threadsafe(lambda: notifications.append(scheduler.now))
         disk.open("/f", create=True).datasync()
-        loop.call_soon_threadsafe(lambda: told.append(scheduler.now))
+        loop.call_soon_threadsafe(lambda: notifications.append(scheduler.now))
 
     async def works() -> None:
         await loop.run_in_executor(None, work)
-        told.append(scheduler.now)
+        notifications.append(scheduler.now)
 
     loop.run(loop.create_task, works())
     scheduler.run_until(2_000 * MS)
-    assert told[0] < MS
-    assert min(told[1:]) >= 700 * MS
-    assert len(told) == 3
+    assert notifications[0] < MS
+    assert min(notifications[1:]) >= 700 * MS
+    assert len(notifications) == 3
 
 
 def test_a_dead_process_has_no_effects() -> None:
@@ -274,7 +274,7 @@ def test_a_second_owner_is_seen_within_an_event() -> None:
     trackers[0].poll()
     lists[1].keep_until(100)
     lists[1].grant("s", 2, 10**12)
-    lists[1].strike("s")
+    lists[1].revoke("s")
     trackers[1].poll()
     assert found == ["dual_owner"]
 
@@ -287,7 +287,7 @@ def test_an_answer_that_was_never_true_is_seen(defect: str | None) -> None:
     with mutants.MUTANTS[defect]() if defect else nullcontext():
         _, lists, _ = watched_lists(found)
         lists[0].grant("s", 1, 10**12)
-        lists[0].strike("s")
+        lists[0].revoke("s")
         lists[0].keep_until(100)
     assert found == (["torn_answer"] if defect else [])
 

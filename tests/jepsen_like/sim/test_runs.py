@@ -59,8 +59,8 @@ def test_a_seed_decides_everything() -> None:
         "print(run_seed(3, Options(12)).digest, run_seed(1, Options(12, workload='gateway')).digest)"
     )
     environment = os.environ | {"PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"}
-    told = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, env=environment, text=True)
-    assert told.split() == [short_run(3).digest, short_run(1, "gateway").digest]
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, env=environment, text=True)
+    assert output.split() == [short_run(3).digest, short_run(1, "gateway").digest]
 
 
 def test_two_seeds_differ() -> None:

@@ -59,8 +59,8 @@ async def test_every_session_is_shown_with_the_node_that_should_have_it(tmp_path
     ]
     async with serving(tmp_path, node) as served:
         for op, body in steps:
-            status, told = await served.call("POST", f"/v1/sessions/{name}/{op}", body)
-            assert (status, told["session"]["preferred_owner"]) == (200, "vpn-2"), op
+            status, reply = await served.call("POST", f"/v1/sessions/{name}/{op}", body)
+            assert (status, reply["session"]["preferred_owner"]) == (200, "vpn-2"), op
         shown = node.sessions[name].as_dict() | {"preferred_owner": "vpn-2"}
         assert (await served.call("GET", f"/v1/sessions/{name}"))[1] == {"session": shown}
         explained = (await served.call("GET", f"/v1/sessions/{name}/explain"))[1]
@@ -91,12 +91,12 @@ async def test_a_rejection_says_where_to_go(tmp_path: Path) -> None:
         for name, preferred in ((here, "vpn-1"), (there, "vpn-3")):
             for method, path in (("GET", ""), ("POST", "/detach"), ("GET", "/explain")):
                 body = {"expected_version": 1} if method == "POST" else None
-                told = (await served.call(method, f"/v1/sessions/{name}{path}", body))[1]
-                assert (told["session"], told["preferred_owner"]) == (None, preferred)
+                reply = (await served.call(method, f"/v1/sessions/{name}{path}", body))[1]
+                assert (reply["session"], reply["preferred_owner"]) == (None, preferred)
             await served.call("POST", f"/v1/sessions/{name}/create")
-            status, told = await served.call("POST", f"/v1/sessions/{name}/create")
-            assert (status, told["session"]["preferred_owner"]) == (409, preferred)
-            assert told.keys() == {"outcome", "reason", "session", "owner"}
+            status, reply = await served.call("POST", f"/v1/sessions/{name}/create")
+            assert (status, reply["session"]["preferred_owner"]) == (409, preferred)
+            assert reply.keys() == {"outcome", "reason", "session", "owner"}
 
 
 async def test_the_owner_and_detail_of_a_rejection_are_returned_beside_the_session(tmp_path: Path) -> None:
@@ -105,12 +105,12 @@ async def test_the_owner_and_detail_of_a_rejection_are_returned_beside_the_sessi
         await served.call("POST", "/v1/sessions/s/create")
         session = served.node.sessions["s"]
         served.node.failure = Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="ask vpn-1")
-        told = (await served.call("POST", "/v1/sessions/s/create"))[1]
-        assert (told["owner"], told["detail"], told["session"]["owner"]) == ("vpn-1", "ask vpn-1", "vpn-1")
+        reply = (await served.call("POST", "/v1/sessions/s/create"))[1]
+        assert (reply["owner"], reply["detail"], reply["session"]["owner"]) == ("vpn-1", "ask vpn-1", "vpn-1")
         served.node.failure = Rejected(Reason.NODE_DRAINING)
         # This request is not about a session, so it gets no hint.
-        told = (await served.call("POST", "/v1/node/drain"))[1]
-        assert told == {"outcome": "rejected", "reason": "NODE_DRAINING", "session": None}
+        reply = (await served.call("POST", "/v1/node/drain"))[1]
+        assert reply == {"outcome": "rejected", "reason": "NODE_DRAINING", "session": None}
 
 
 # ---- the node itself
@@ -173,8 +173,8 @@ def test_a_rejection_reads_as_a_sentence() -> None:
     """The text is the reason, followed by the detail if there is one."""
     plain = Rejected(Reason.SESSION_EXISTS)
     assert (str(plain), plain.session, plain.owner, plain.detail) == ("SESSION_EXISTS", None, None, "")
-    told = Rejected(Reason.OWNERSHIP_CONFLICT, owner="n2", detail="session maps to n2")
-    assert (str(told), told.owner) == ("OWNERSHIP_CONFLICT: session maps to n2", "n2")
+    reply = Rejected(Reason.OWNERSHIP_CONFLICT, owner="n2", detail="session maps to n2")
+    assert (str(reply), reply.owner) == ("OWNERSHIP_CONFLICT: session maps to n2", "n2")
 
 
 def test_a_serialized_session_has_no_preferred_owner() -> None:

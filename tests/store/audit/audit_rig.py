@@ -92,7 +92,7 @@ class Rig:
                 files_max=self.files_max,
                 backlog_events_max=self.backlog_events_max,
             ),
-            on_trouble=self.note,
+            on_problem=self.note,
             disk=self.disk,
             **{"pace": NO_PAUSE, **options},
         )

@@ -90,7 +90,7 @@ def test_one_chain_leads_from_format_1_into_a_new_file():
     head = write_format_1(rig, log[:5])
     before = everything(rig)
     names = {"cluster": "office", "node_id": "vpn-1"}
-    trail = AuditTrail(rig.directory, bounds=AuditTable(), on_trouble=rig.note, disk=rig.disk, **names)
+    trail = AuditTrail(rig.directory, bounds=AuditTable(), on_problem=rig.note, disk=rig.disk, **names)
     trail.open(start_writer=False, is_converted=True)
     index, first, events, _ = log[5]
     head = chain_next(head, index, pack_events(events))

@@ -44,8 +44,8 @@ def test_harmless_edits_have_no_effect(here):
     assert [head["number"] for head in clean] == [1, 2, 2**53]
     unicode = [encoding for encoding in ENCODINGS if encoding != "windows"]
     for encoding, seed in itertools.product(unicode, range(5)):
-        chance = random.Random(f"{encoding} {seed}")
-        edited = as_edited(with_comments("\n".join(lines), chance), encoding, chance)
+        rng = random.Random(f"{encoding} {seed}")
+        edited = as_edited(with_comments("\n".join(lines), rng), encoding, rng)
         assert read(here, edited) == clean, (encoding, seed)
     assert read(here, "".join(lines)) == clean
     assert read(here, "// of today\n```json\n" + ",\n".join(lines) + "\n```\n") == clean

@@ -32,7 +32,7 @@ def write_trail(
         cluster=cluster,
         node_id=node,
         bounds=AuditTable(file_bytes_max=file_bytes_max, files_max=files_max, backlog_events_max=10_000),
-        on_trouble=lambda kind, detail: None,
+        on_problem=lambda kind, detail: None,
         pace=Pace(0.0, 0.0, 0.0),
     )
     trail.open(start_writer=False)

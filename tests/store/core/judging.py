@@ -10,7 +10,7 @@ from raftstore.store.ownership.events import EVENT_NAMES, FIELDS
 from tests.support.virtual_cluster import Caller, World
 
 
-class Told(NamedTuple):
+class Submission(NamedTuple):
     """An operation, and the caller that waits for its answer."""
 
     node_id: str
@@ -20,7 +20,7 @@ class Told(NamedTuple):
     deadline_ms: int
 
 
-def judge(world: World, told: list[Told]) -> None:
+def judge(world: World, submissions: list[Submission]) -> None:
     """Compare the answers that callers got with the single history on which all nodes agree."""
     at = {name: FIELDS.index(name) for name in FIELDS}
     history = [world.history[number] for number in sorted(world.history)]
@@ -39,12 +39,12 @@ def judge(world: World, told: list[Told]) -> None:
             assert event[at["state_version"]] == versions[session_id], f"{session_id} skipped a version: {event}"
             assert op_id not in by_op or name in ("Expired", "Terminated", "Thawed", "Detached"), f"twice: {event}"
         by_op[op_id] = event
-    for item in told:
+    for item in submissions:
         event = by_op.get((item.node_id, item.incarnation, item.caller.seq))
         judge_one(item, None if event is None else (EVENT_NAMES[event[at["event"]]], event, at))
 
 
-def judge_one(item: Told, found: tuple[str, tuple[object, ...], dict[str, int]] | None) -> None:
+def judge_one(item: Submission, found: tuple[str, tuple[object, ...], dict[str, int]] | None) -> None:
     answer = item.caller.answer
     if item.caller.refused is not None:
         assert item.caller.seq == 0  # The operation never got a number, so it cannot be in the history.

@@ -26,13 +26,13 @@ class Rig:
 
     def __init__(self) -> None:
         self.machine = StateMachine()
-        self.told: list[StateSum] = []
+        self.reported: list[StateSum] = []
         self.reports: list[str] = []
         core: Any = SimpleNamespace(
             node_id="a",
             store_id=1,
             raft=SimpleNamespace(seats=SEATS),
-            exchange=SimpleNamespace(broadcast_sum=self.told.append),
+            exchange=SimpleNamespace(broadcast_sum=self.reported.append),
             observer=SimpleNamespace(report=lambda kind, detail: self.reports.append(f"{kind}: {detail}")),
         )
         self.agreement = Agreement(core)
@@ -64,7 +64,7 @@ def test_a_node_may_act_when_a_majority_agrees() -> None:
             rig.hear("b", rig.sum)
         else:
             rig.agreement.compare()
-        assert rig.agreement.is_reached and rig.told == [(5, rig.sum, 1)]
+        assert rig.agreement.is_reached and rig.reported == [(5, rig.sum, 1)]
         assert rig.agreement.agreeing == {("a", 1), ("b", 2)}
 
 

@@ -36,9 +36,9 @@ def test_the_jump_after_a_stop(last_wall_ms: int, passed_ms: int, jump_ms: int, 
     """Cluster time jumps by the elapsed wall time, unless that is too long or negative."""
     clock = FakeClock()
     clock.wall = 1_700_000_000_000 + passed_ms
-    jump, told = ClusterClock(clock).resume_jump_ms(last_wall_ms, DAY_MS)
+    jump, message = ClusterClock(clock).resume_jump_ms(last_wall_ms, DAY_MS)
     assert jump == jump_ms
-    assert told is None if notice is None else told is not None and notice in told
+    assert message is None if notice is None else message is not None and notice in message
 
 
 def test_a_follower_takes_its_anchor_from_every_entry_and_a_leader_keeps_its_own() -> None:

@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from raftstore.store.core.proposals import Request
-from tests.store.core.judging import Told, judge
+from tests.store.core.judging import Submission, judge
 from tests.support.effort import some_of
 from tests.support.virtual_cluster import BINDING, VirtualNode, World, requests_of
 
@@ -29,7 +29,7 @@ class Load:
         self.world = world
         self.rng = rng
         self.requests = requests_of(world)
-        self.told: list[Told] = []
+        self.submissions: list[Submission] = []
         self.reads = 0
 
     def act(self) -> None:
@@ -41,12 +41,14 @@ class Load:
             return
         request = self._choose(node)
         deadline_ms = node.core.cluster_clock.now_ms() + (request.timeout_ms or 2_000)
-        self.told.append(Told(node.node_id, node.core.incarnation, request, node.submit(request), deadline_ms))
+        self.submissions.append(
+            Submission(node.node_id, node.core.incarnation, request, node.submit(request), deadline_ms)
+        )
 
     def _read(self, node: VirtualNode) -> None:
         """Read, and check that the result is no older than any answer returned before the read began."""
         session_id, core = self.rng.choice(SESSIONS), node.cor
-        answers = [told.caller.answer for told in self.told if told.request.session_id == session_id]
+        answers = [one.caller.answer for one in self.submissions if one.request.session_id == session_id]
         known = max((a.record.state_version for a in answers if a and a.decided and a.reason is None), default=0)
 
         def ready(good: bool) -> None:
@@ -157,7 +159,7 @@ def run_schedule(seed: int) -> World:
     world.wait_ready()
     world.run(3_000)  # By then cluster time has passed every deadline.
     world.wait_equal()
-    judge(world, load.told)
+    judge(world, load.submissions)
     assert load.reads > 0
     assert all(len(node.cor.replica.late) == 0 for node in world.nodes.values()), "a late binding was left bound"
     return world

@@ -125,16 +125,16 @@ def test_a_cut_off_leader_confirms_no_read() -> None:
     requests = requests_of(world)
     old, (other, third) = leader_and_others(world)
     assert other.do(requests.create("s", BINDING, None, None, None)).reason is None
-    told: list[bool] = []
+    results: list[bool] = []
     world.cut([old.node_id], notice_ms=60_000)
     for voter in (other, third):
         voter.lose_peer(old.node_id, False)
     assert world.run_until(lambda: other.cor.raft.has_quorum and other.cor.raft.leader_id != old.node_id, 2_000)
     assert old.cor.raft.last_applied <= other.cor.raft.last_applied
     if old.cor.raft.has_quorum:
-        old.cor.read(told.append)
+        old.cor.read(results.append)
     world.run(2_000)
-    assert True not in told
+    assert True not in results
 
 
 def test_commits_go_out_before_they_are_applied_and_nothing_is_read_here_until_then() -> None:
@@ -168,35 +168,35 @@ def test_a_read_that_starts_while_cut_off_is_never_answered_from_memory() -> Non
     world = ready_world(32)
     old, (other, _) = leader_and_others(world)
     assert other.do(requests_of(world).create("s", BINDING, None, None, None)).reason is None
-    told: list[bool] = []
+    results: list[bool] = []
     world.cut([old.node_id], notice_ms=60_000)
     without_read_lease(old)
-    old.cor.read(told.append)
+    old.cor.read(results.append)
     world.run(2_000)
-    assert told == [False]
+    assert results == [False]
 
 
 def test_a_reader_is_answered_though_another_link_of_the_leader_broke() -> None:
     """Only the link to the reader matters for the answer."""
     world = ready_world(33)
     leader, (reader, third) = leader_and_others(world)
-    told: list[bool] = []
+    results: list[bool] = []
     without_read_lease(leader)
-    reader.cor.read(told.append)
+    reader.cor.read(results.append)
     assert world.run_until(lambda: bool(leader.cor.raft._reads), 100)
     leader.lose_peer(third.node_id, False)
     third.lose_peer(leader.node_id, False)
-    assert world.run_until(lambda: told != [], 1_000)
-    assert told == [True]
+    assert world.run_until(lambda: results != [], 1_000)
+    assert results == [True]
 
 
 def test_an_answer_for_an_earlier_connection_is_not_sent_to_the_next() -> None:
     """A restarted reader restarts its request numbers, so an old answer could confirm the wrong request."""
     world = ready_world(34)
     leader, (reader, _) = leader_and_others(world)
-    told: list[bool] = []
+    results: list[bool] = []
     without_read_lease(leader)
-    reader.cor.read(told.append)
+    reader.cor.read(results.append)
     assert world.run_until(lambda: bool(leader.cor.raft._reads), 100)
     sent: list[str] = []
     for node, peer in ((leader, reader.node_id), (reader, leader.node_id)):
@@ -205,7 +205,7 @@ def test_an_answer_for_an_earlier_connection_is_not_sent_to_the_next() -> None:
     send = leader.cor._links.send
     leader.cor._links.send = lambda peer, data: (sent.append(peer) if data[1] == 35 else None) or send(peer, data)  # type: ignore[method-assign]
     world.run(500)
-    assert reader.node_id not in sent and told == [False]
+    assert reader.node_id not in sent and results == [False]
 
 
 @pytest.mark.plain
@@ -379,7 +379,7 @@ def test_a_node_stops_owning_a_late_binding_when_it_proposes_the_detach() -> Non
     record = node.record("s")
     node.cor.replica.detach(record)
     assert node.owns("s") and not node.cor.owned.is_giving_up("s")  # A binding that is being served stays.
-    node.cor.owned.strike("s")
+    node.cor.owned.revoke("s")
     node.cor.replica.detach(record)
     assert not node.cor.replica.confirm(record) and not node.owns("s")
     assert world.run_until(lambda: node.record("s").reason == "LATE_COMMIT", 1_000)

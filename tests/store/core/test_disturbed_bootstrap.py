@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from tests.store.core.judging import Told, judge
+from tests.store.core.judging import Submission, judge
 from tests.support.effort import some_of
 from tests.support.virtual_cluster import BINDING, MS, VirtualNode, World, requests_of
 
@@ -34,7 +34,7 @@ class Founding:
         ids = list(self.world.nodes)
         self.pairs = [(a, b) for i, b in enumerate(ids) for a in ids[:i]]
         self.forgetful: set[str] = set()
-        self.told: list[Told] = []
+        self.submissions: list[Submission] = []
 
     def begin(self) -> None:
         self.world.cut_pairs |= {frozenset(pair) for pair in self.pairs if self.rng.random() < 0.2}
@@ -45,18 +45,18 @@ class Founding:
     def disturb(self) -> None:
         self.world.run(self.rng.expovariate(1 / 40))
         self._bootstrap()
-        node, chance = self.rng.choice(self.nodes), self.rng.random()
-        if chance < 0.22:
+        node, draw = self.rng.choice(self.nodes), self.rng.random()
+        if draw < 0.22:
             self._flip_link()
-        elif chance < 0.28 and node.core is not None:
+        elif draw < 0.28 and node.core is not None:
             node.crash()
-        elif chance < 0.42 and node.core is None:
+        elif draw < 0.42 and node.core is None:
             node.restart()
-        elif chance < 0.50:
+        elif draw < 0.50:
             self._lose_directory(node)
-        elif chance < 0.54:
+        elif draw < 0.54:
             node.pause(self.rng.choice((20, 400, 2_000)))
-        elif chance < 0.58:
+        elif draw < 0.58:
             node.sync_ms = self.rng.choice((1.0, 30.0, 300.0))
         elif node.core is not None and node.paused_until <= self.world.now:
             self._create(node)
@@ -95,9 +95,11 @@ class Founding:
             node.restart()
 
     def _create(self, node: VirtualNode) -> None:
-        request = requests_of(self.world).create(f"s{len(self.told)}", BINDING, None, None, None)
+        request = requests_of(self.world).create(f"s{len(self.submissions)}", BINDING, None, None, None)
         deadline_ms = node.cor.cluster_clock.now_ms() + 2_000
-        self.told.append(Told(node.node_id, node.cor.incarnation, request, node.submit(request), deadline_ms))
+        self.submissions.append(
+            Submission(node.node_id, node.cor.incarnation, request, node.submit(request), deadline_ms)
+        )
 
     def end(self) -> bool:
         """End all disturbances. Returns whether the cluster has a leader."""
@@ -124,7 +126,7 @@ def found(seed: int) -> bool:
     cluster.world.wait_ready()
     cluster.world.run(3_000)
     cluster.world.wait_equal()
-    judge(cluster.world, cluster.told)
+    judge(cluster.world, cluster.submissions)
     return True
 
 

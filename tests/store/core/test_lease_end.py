@@ -33,7 +33,7 @@ class EdgeWorld(World):
         super().__init__(seed, size=size, drift_ppm=DRIFT_PPM)
         self.ghosts: list[Core] = []
         # The (incarnation, session, epoch) of every binding that was reported to a caller.
-        self.told: set[tuple[int, str, int]] = set()
+        self.notified: set[tuple[int, str, int]] = set()
         self.deadlines: dict[tuple[int, int], int] = {}  # The deadline of each operation, by (incarnation, seq).
         for node in self.nodes.values():
             node.drift_ppm = self.rng.choice((-DRIFT_PPM, DRIFT_PPM))
@@ -51,7 +51,7 @@ class EdgeWorld(World):
                     assert owners.setdefault(session_id, core.incarnation) == core.incarnation, (
                         f"{session_id} has a second owner, {core.node_id}, at {self.now}"
                     )
-                    assert (core.incarnation, session_id, epoch) in self.told, "owned, and nobody was told"
+                    assert (core.incarnation, session_id, epoch) in self.notified, "owned, and nobody was told"
 
     def check_deadlines(self) -> None:
         """Check that no operation took effect in an entry with a time after its deadline."""
@@ -67,18 +67,18 @@ class EdgeWorld(World):
             node.crash()
 
 
-class Told(Caller):
+class RecordingCaller(Caller):
     """A caller that records, with the answer, what its process may act for from now on."""
 
     def __init__(self, world: EdgeWorld, incarnation: int) -> None:
         super().__init__()
         self.incarnation = incarnation
-        self._told = world.told
+        self._notified = world.notified
 
     def answered(self, answer: Answer) -> None:
         super().answered(answer)
         if answer.decided and answer.reason is None and answer.record is not None:
-            self._told.add((self.incarnation, answer.record.session_id, answer.record.epoch))
+            self._notified.add((self.incarnation, answer.record.session_id, answer.record.epoch))
 
 
 class Round:
@@ -89,7 +89,7 @@ class Round:
         self.rng = rng
         self.session_id = session_id
         self.requests = requests_of(world)
-        self.waiting: dict[str, Told] = {}
+        self.waiting: dict[str, RecordingCaller] = {}
 
     def play(self) -> None:
         rng, world = self.rng, self.world
@@ -134,10 +134,10 @@ class Round:
             request = self.requests.reattach(self.session_id, record.state_version, BINDING, None, timeout_ms)
         self.waiting[node.node_id] = self._ask(node, request)
 
-    def _ask(self, node: VirtualNode, request: Request) -> Told:
+    def _ask(self, node: VirtualNode, request: Request) -> RecordingCaller:
         """Submit an operation. If it is refused before the proposal, the caller waits for nothing."""
         core = node.cor
-        caller = Told(self.world, core.incarnation)
+        caller = RecordingCaller(self.world, core.incarnation)
         if core.why_not_taken() is None:
             caller.seq = core.submit(Ticket(request, caller.answered))
             timeout_ms = request.timeout_ms or self.world.config.timing.op_timeout_ms

@@ -84,7 +84,7 @@ def test_ownership_ends_with_the_ttl_of_the_session() -> None:
 def test_a_renewal_alone_grants_no_ownership() -> None:
     """A session that the node has lost comes back only with a new binding."""
     owned = granted(FakeClock())
-    assert owned.strike("s") and not owned.strike("s")
+    assert owned.revoke("s") and not owned.revoke("s")
     owned.renew("s", 1, FAR_NS)
     assert not owned.owns("s") and "s" not in owned
 
@@ -182,7 +182,7 @@ def test_a_lease_that_is_renewed_meanwhile_does_not_count_for_a_session_that_was
     owned.grant("s", 1, FAR_NS)
 
     def taken_away_then_renewed() -> None:
-        owned.strike("s")
+        owned.revoke("s")
         owned.extend_lease(clock.ns + 3_000 * MS)
         owned.keep_until(clock.ns + 1_000 * MS)
 
@@ -195,7 +195,7 @@ def test_a_lease_that_is_renewed_meanwhile_does_not_count_for_a_session_that_was
 def test_a_session_that_is_bound_after_the_node_gave_its_lease_up_does_not_count_under_that_lease() -> None:
     """The node leaves, and then an older binding commits. Others may own the session from that moment on."""
     owned = granted(FakeClock())
-    owned.strike("s")
+    owned.revoke("s")
 
     def left_then_bound() -> None:
         owned.fence()
@@ -209,14 +209,14 @@ def test_a_session_that_came_and_went_while_there_was_no_lease_does_not_count() 
     """The session is bound while there is no lease, and lost before the next lease begins."""
     clock = ClockMeanwhile()
     owned = granted(clock)
-    owned.strike("s")
+    owned.revoke("s")
 
     def fenced_then_bound() -> None:
         owned.fence()
         owned.grant("s", 1, FAR_NS)
 
     def taken_away_then_renewed() -> None:
-        owned.strike("s")
+        owned.revoke("s")
         owned.extend_lease(clock.ns + 4_000 * MS)
         owned.keep_until(clock.ns + 2_000 * MS)
 
@@ -257,7 +257,7 @@ def test_owns_is_false_before_the_watchdog_goes_through_the_list() -> None:
 def test_a_session_that_is_taken_away_during_its_release_is_lost_once_and_permanently() -> None:
     owned = granted(FakeClock())
     owned.begin_release("s")
-    assert owned.strike("s")
+    assert owned.revoke("s")
     assert owned.fence() == []
     assert owned.end_giving_up("s") == 0
 

@@ -11,10 +11,10 @@ class Readers:
 
     def __init__(self) -> None:
         self.it = ReadRequests(7)
-        self.told: list[tuple[str, bool]] = []
+        self.results: list[tuple[str, bool]] = []
 
     def add(self, name: str) -> None:
-        self.it.add(lambda good: self.told.append((name, good)))
+        self.it.add(lambda good: self.results.append((name, good)))
 
 
 def test_reads_that_arrive_together_share_one_request() -> None:
@@ -26,9 +26,9 @@ def test_reads_that_arrive_together_share_one_request() -> None:
     assert readers.it.waits_to_ask
     second = readers.it.ask()
     readers.it.answered(first, 5, applied=5)
-    assert readers.told == [("a", True), ("b", True)]
+    assert readers.results == [("a", True), ("b", True)]
     readers.it.answered(second, None, applied=5)
-    assert readers.told[2:] == [("c", False)]
+    assert readers.results[2:] == [("c", False)]
 
 
 def test_a_read_waits_until_its_index_is_applied() -> None:
@@ -38,11 +38,11 @@ def test_a_read_waits_until_its_index_is_applied() -> None:
         readers.add(name)
         readers.it.answered(readers.it.ask(), index, applied=5)
     readers.it.applied(6)
-    assert readers.told == []
+    assert readers.results == []
     readers.it.applied(7)
-    assert readers.told == [("soon", True)]
+    assert readers.results == [("soon", True)]
     readers.it.applied(100)
-    assert readers.told == [("soon", True), ("late", True)]
+    assert readers.results == [("soon", True), ("late", True)]
 
 
 def test_an_answer_to_a_previous_process_is_ignored() -> None:
@@ -53,9 +53,9 @@ def test_an_answer_to_a_previous_process_is_ignored() -> None:
     asked = readers.it.ask()
     for _ in range(3):
         readers.it.answered(former.ask(), 5, applied=5)
-    assert readers.told == []
+    assert readers.results == []
     readers.it.answered(asked, 5, applied=5)
-    assert readers.told == [("a", True)]
+    assert readers.results == [("a", True)]
     assert asked < 1 << 64
 
 
@@ -65,11 +65,11 @@ def test_an_answer_counts_once_and_only_for_what_was_asked() -> None:
     readers.add("a")
     number = readers.it.ask()
     readers.it.answered(number + 1, 1, applied=5)
-    assert readers.told == []
+    assert readers.results == []
     readers.it.leader_changed()
-    assert readers.told == [("a", False)]
+    assert readers.results == [("a", False)]
     readers.it.answered(number, 1, applied=5)
-    assert len(readers.told) == 1
+    assert len(readers.results) == 1
 
 
 def test_a_confirmed_index_outlives_its_leader() -> None:
@@ -79,7 +79,7 @@ def test_a_confirmed_index_outlives_its_leader() -> None:
     readers.it.answered(readers.it.ask(), 9, applied=5)
     readers.it.leader_changed()
     readers.it.applied(9)
-    assert readers.told == [("a", True)]
+    assert readers.results == [("a", True)]
 
 
 def test_readers_are_bounded_and_all_fail_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,5 +94,5 @@ def test_readers_are_bounded_and_all_fail_at_the_end(monkeypatch: pytest.MonkeyP
     readers.add("fresh")
     assert readers.it.is_full
     readers.it.fail_all()
-    assert sorted(readers.told) == [("applied", False), ("asked", False), ("fresh", False)]
+    assert sorted(readers.results) == [("applied", False), ("asked", False), ("fresh", False)]
     assert not readers.it.is_full

@@ -133,9 +133,9 @@ def test_a_node_expects_a_refusal_only_after_the_deadline_as_the_machine_counts_
     freeze = REQUESTS.freeze("s", 1, "MIGRATION", "vpn-2", None)
     freeze.deadline_ms = rig.replica.machine.clock_ms + left_ms
     expects_refusal = rig.replica.will_refuse(freeze)
-    told = rig.submit(freeze, timeout_ms=left_ms)
-    rig.commit(told)
-    assert expects_refusal == (told.answers[0].reason is Reason.REQUEST_EXPIRED) == (left_ms < 0)
+    call = rig.submit(freeze, timeout_ms=left_ms)
+    rig.commit(call)
+    assert expects_refusal == (call.answers[0].reason is Reason.REQUEST_EXPIRED) == (left_ms < 0)
 
 
 def test_a_transferred_session_is_handed_to_the_embedder_of_its_new_owner() -> None:
@@ -159,7 +159,7 @@ def test_nodes_leave_and_return_according_to_log_time() -> None:
     assert not rig.news.seen_log
     rig.by("vpn-2", ops.leave)
     assert rig.news.seen_log == [("vpn-2", True)]
-    assert ("vpn-3", rig.index) in rig.told_soon  # It may have to take over, and must not wait for a heartbeat.
+    assert ("vpn-3", rig.index) in rig.notified_soon  # It may have to take over, and must not wait for a heartbeat.
     rig.stamp_ms += 2_000
     rig.by("vpn-3", ops.renew_lease)
     rig.stamp_ms += 2_000
@@ -189,7 +189,7 @@ def test_bound_given_up_and_bound_again_in_one_entry_is_owned_without_a_fence() 
     away = rig.submit(REQUESTS.detach("s", 2, "ROAMING", None))
     second = rig.submit(REQUESTS.reattach("s", 3, BINDING, None, None))
     rig.commit(first, away, second)
-    assert [told.answers[0].reason for told in (first, away, second)] == [None, None, None]
+    assert [call.answers[0].reason for call in (first, away, second)] == [None, None, None]
     assert rig.owned.owns("s", 1) and rig.news.fenced_log == []
 
 
@@ -251,22 +251,22 @@ def test_no_grant_while_a_later_op_gives_the_session_up() -> None:
 def test_a_binding_whose_caller_got_outcome_unknown_is_not_owned() -> None:
     """The replica reports it as late, and `outcome` shows the result."""
     rig = ReplicaRig()
-    told = rig.submit(REQUESTS.create("s", BINDING, None, None, None))
-    rig.tell_unknown(told)
-    rig.commit(told)
-    assert len(told.answers) == 1 and not rig.owned.owns("s")
+    call = rig.submit(REQUESTS.create("s", BINDING, None, None, None))
+    rig.tell_unknown(call)
+    rig.commit(call)
+    assert len(call.answers) == 1 and not rig.owned.owns("s")
     assert [r.session_id for r in rig.news.late_log] == ["s"]
-    outcome = rig.proposals.outcome(told.ticket.seq)
+    outcome = rig.proposals.outcome(call.ticket.seq)
     assert outcome is not None and outcome.decided and outcome.reason is None
 
 
 def test_a_late_binding_ends_the_one_it_replaced() -> None:
     """The session had an earlier binding here. A late one replaces it, so `on_fenced` ends the old one."""
     rig = owner_rig()
-    told = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None))
-    rig.tell_unknown(told)
+    call = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None))
+    rig.tell_unknown(call)
     assert rig.owned.owns("s", 1)
-    rig.commit(told)
+    rig.commit(call)
     assert not rig.owned.owns("s")
     assert rig.news.fenced_log == [("s", 1, "LATE_COMMIT")] and len(rig.news.late_log) == 1
 
@@ -278,18 +278,18 @@ def test_an_earlier_loss_is_reported_before_a_late_binding() -> None:
     bind = rig.submit(REQUESTS.reattach("s", 1, BINDING, None, None))
     late = rig.submit(REQUESTS.reattach("s", 2, BINDING, None, None))
     rig.proposals.give_up(late.ticket.seq)
-    told: list[list[tuple[str, int, str]]] = []
-    rig.news.committed_late = lambda *_: told.append(rig.news.fenced_log.copy())  # type: ignore[method-assign]
+    call: list[list[tuple[str, int, str]]] = []
+    rig.news.committed_late = lambda *_: call.append(rig.news.fenced_log.copy())  # type: ignore[method-assign]
     rig.commit(bind, late)
-    assert told == [rig.news.fenced_log] == [[("s", 1, "GIVEN_UP")]]
+    assert call == [rig.news.fenced_log] == [[("s", 1, "GIVEN_UP")]]
 
 
 def test_a_late_binding_can_be_confirmed_while_nothing_has_changed() -> None:
     """The embedding program may keep the binding, but after another transition it is too late."""
     rig = ReplicaRig()
-    told = rig.submit(REQUESTS.create("s", BINDING, None, None, None))
-    rig.tell_unknown(told)
-    rig.commit(told)
+    call = rig.submit(REQUESTS.create("s", BINDING, None, None, None))
+    rig.tell_unknown(call)
+    rig.commit(call)
     (record,) = rig.news.late_log
     assert rig.replica.confirm(record) and rig.owned.owns("s", 1)
     rig.by("vpn-2", ops.terminate, "s", 1, "POLICY", True)

@@ -97,7 +97,7 @@ def test_a_session_whose_binding_is_reported_as_superseded_is_not_owned_by_the_o
     there = rig.elsewhere()
     there.entry(rig.group(bound, changed))
     there.install()
-    assert [told.answers[0].reason for told in (bound, changed)] == [None, None]
+    assert [call.answers[0].reason for call in (bound, changed)] == [None, None]
     assert rig.news.fenced_log == [("s", 1, "SNAPSHOT_INSTALLED")] and not rig.owned.owns("s")
 
 
@@ -106,13 +106,13 @@ def test_a_binding_of_unknown_outcome_found_in_the_snapshot_is_late() -> None:
     rig = owner_rig()
     # While this one is open, the machine remembers results.
     held = rig.submit(REQUESTS.create("other", None, None, None, None))
-    told = rig.submit(REQUESTS.create("t", BINDING, None, None, None), timeout_ms=100)
+    call = rig.submit(REQUESTS.create("t", BINDING, None, None, None), timeout_ms=100)
     rig.clock.pass_ms(100)
     for pending, answer in rig.proposals.timed_out(rig.clock.ns, rig.replica.machine.clock_ms):
         rig.replica.finish(pending, answer, rig.clock.ns)
-    assert [a.decided for a in told.answers] == [False] and held.answers == []
+    assert [a.decided for a in call.answers] == [False] and held.answers == []
     there = rig.elsewhere()
-    there.entry(rig.group(told))
+    there.entry(rig.group(call))
     there.install()
     assert not rig.owned.owns("t") and [r.session_id for r in rig.news.late_log] == ["t"]
 

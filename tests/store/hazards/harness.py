@@ -8,17 +8,17 @@ appends to the history.
 
 from __future__ import annotations
 
-from tests.store.hazards.hazard_links import Told
+from tests.store.hazards.hazard_links import Answers
 from tests.store.hazards.our_driver import Ours
 from tests.store.hazards.stock_driver import Stock, StockSessions, StockTransport, virtual_stock_time
 
 __all__ = [
+    "Answers",
     "Driver",
     "Ours",
     "Stock",
     "StockSessions",
     "StockTransport",
-    "Told",
     "two_owners",
     "virtual_stock_time",
 ]
@@ -26,6 +26,6 @@ __all__ = [
 Driver = Stock | Ours
 
 
-def two_owners(one: Told, two: Told) -> bool:
+def two_owners(one: Answers, two: Answers) -> bool:
     """Whether two clients were both told that the session is theirs."""
     return one.succeeded and two.succeeded

@@ -15,7 +15,7 @@ REASONS = {value: name for name, value in vars(FAIL_REASON).items() if not name.
 OK = "SUCCESS"
 
 
-class Told:
+class Answers:
     """The answers that one caller got, in order."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class Links(ABC):
     def leads(self, who: str) -> bool: ...
 
     @abstractmethod
-    def acquire(self, at: str, session: str, who: str) -> Told: ...
+    def acquire(self, at: str, session: str, who: str) -> Answers: ...
 
     def send(self, a: str, b: str, raw: bytes) -> bool:
         if (a, b) in self.up:
@@ -127,7 +127,7 @@ class Links(ABC):
             self.tick(*(only or self.ids))
             self.flush(only)
 
-    def acquire_without_a(self) -> Told:
+    def acquire_without_a(self) -> Answers:
         """Cut A off, let B and C elect a leader, and let a second caller ask it for the session "s"."""
         self.isolate("A")
         self.connect("B", "C")

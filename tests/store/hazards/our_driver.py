@@ -11,7 +11,7 @@ import msgpack
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.messages import decode, encode
 from raftstore.store.raft.seams import CANDIDATE, LEADER, RaftTiming
-from tests.store.hazards.hazard_links import OK, Links, Told
+from tests.store.hazards.hazard_links import OK, Answers, Links
 from tests.support.raft_cluster import MS, Member, MemoryStorage, first_map
 
 
@@ -24,7 +24,7 @@ class Ours(Links):
         self.timing = RaftTiming(append_bytes_max=batch_bytes, snapshot_chunk_bytes=64)
         self.rng = random.Random(1)
         self.now = 1_000_000_000
-        self.waiting: dict[str, dict[int, tuple[int, Told]]] = {i: {} for i in self.ids}
+        self.waiting: dict[str, dict[int, tuple[int, Answers]]] = {i: {} for i in self.ids}
         self._start_links()
         cluster_map = first_map(self.ids)
         disks = {i: MemoryStorage(store_id, cluster_map) for i, store_id in cluster_map.seats.items()}
@@ -105,22 +105,22 @@ class Ours(Links):
             queue = self.queues[who, other]
             self.queues[who, other] = collections.deque(r for r in queue if decode(r)["type"] != "pre_vote")
 
-    def _propose(self, at: str, command: list[Any]) -> Told:
-        told = Told()
+    def _propose(self, at: str, command: list[Any]) -> Answers:
+        caller = Answers()
         member = self.members[at]
         member.clock.ns = self.now
         index = member.raft.propose(msgpack.packb(command))
         if index is None:
-            told(None, "UNAVAILABLE")
+            caller(None, "UNAVAILABLE")
         else:
-            self.waiting[at][index] = (member.raft.term, told)
+            self.waiting[at][index] = (member.raft.term, caller)
         self._run(at)
-        return told
+        return caller
 
-    def acquire(self, at: str, session: str, who: str) -> Told:
+    def acquire(self, at: str, session: str, who: str) -> Answers:
         return self._propose(at, ["acquire", session, who])
 
-    def put(self, at: str, value: Any, padding: int = 0) -> Told:
+    def put(self, at: str, value: Any, padding: int = 0) -> Answers:
         return self._propose(at, ["put", value, "x" * padding])
 
     def compact(self, at: str) -> None:

@@ -14,7 +14,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from tests.store.hazards.hazard_links import Links, Told
+from tests.store.hazards.hazard_links import Answers, Links
 
 
 class StockClock:
@@ -122,17 +122,17 @@ class Stock(Links):
         self.nodes[who]._SyncObj__raftElectionDeadline = 0
         self.tick(who)
 
-    def acquire(self, at: str, session: str, who: str) -> Told:
-        told = Told()
-        self.nodes[at].acquire(session, who, callback=told)
+    def acquire(self, at: str, session: str, who: str) -> Answers:
+        caller = Answers()
+        self.nodes[at].acquire(session, who, callback=caller)
         self.tick(at)
-        return told
+        return caller
 
-    def put(self, at: str, value: Any, padding: int = 0) -> Told:
-        told = Told()
-        self.nodes[at].put(value, "x" * padding, callback=told)
+    def put(self, at: str, value: Any, padding: int = 0) -> Answers:
+        caller = Answers()
+        self.nodes[at].put(value, "x" * padding, callback=caller)
         self.tick(at)
-        return told
+        return caller
 
     def compact(self, at: str) -> None:
         """Take a snapshot and compact the log."""

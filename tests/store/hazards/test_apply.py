@@ -37,7 +37,7 @@ def test_h8_a_command_that_raises_wedges_the_stock_class(stock):
     assert c.elect("A", "BC")
     c.settle("A")
     c.nodes["A"].poison()
-    told = c.put("A", "behind")
+    caller = c.put("A", "behind")
     raised = 0
     for _ in range(6):
         for i in "ABC":
@@ -48,7 +48,7 @@ def test_h8_a_command_that_raises_wedges_the_stock_class(stock):
         c.flush()
     assert raised > 3
     assert c.history("A").count("poison") > 1
-    assert told.calls == []
+    assert caller.calls == []
 
 
 def test_h8_a_callback_that_raises_applies_twice_on_the_stock_class(stock):
@@ -188,9 +188,9 @@ def test_h13_entries_beyond_the_bound_are_never_appended(ours):
     raft = d.members["A"].raft
     with pytest.raises(ValueError, match="at most"):
         raft.propose(b"x" * (raft.timing.entry_bytes_max + 1))
-    told = d.put("A", "large", padding=raft.timing.entry_bytes_max - 40)
+    caller = d.put("A", "large", padding=raft.timing.entry_bytes_max - 40)
     d.settle("A")
-    assert told.succeeded
+    assert caller.succeeded
     assert d.history("C") == ["large"]
     assert len(encode(append(1, entries=[entry(1, 1, b"x" * raft.timing.entry_bytes_max)]))) < 4 << 20
 

@@ -16,7 +16,7 @@ from raftstore.store.raft.journal import HardenedJournal
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import HardState, Limits
 from raftstore.system.disk import OsDisk
-from tests.store.hazards.harness import Ours, Stock, Told, two_owners
+from tests.store.hazards.harness import Answers, Ours, Stock, two_owners
 from tests.support.raft_cluster import MemoryStorage
 from tests.support.raft_messages import entry
 
@@ -51,22 +51,22 @@ def test_h5_nothing_is_acknowledged_before_it_is_on_disk(stock, monkeypatch):
     monkeypatch.setattr(stock_journal.FileJournal, "flush", lambda self: syncs.append("flush"))
     c = stock(files=True)
     assert c.elect("A", "BC")
-    told = c.acquire("A", "s", "x")
+    caller = c.acquire("A", "s", "x")
     c.settle("A")
-    assert told.succeeded
+    assert caller.succeeded
     assert syncs == []
 
     d = Ours()
     assert d.elect("A", "BC")
     d.settle("A")
     d.auto_sync = False
-    told = d.acquire("A", "s", "x")
+    caller = d.acquire("A", "s", "x")
     for _ in range(3):
         d.settle("A")
-    assert told.calls == []
+    assert caller.calls == []
     d.auto_sync = True
     d.settle("A")
-    assert told.succeeded
+    assert caller.succeeded
 
 
 def test_h6_compacting_the_log_rewrites_nothing(tmp_path, monkeypatch):
@@ -99,7 +99,7 @@ def test_h6_compacting_the_log_rewrites_nothing(tmp_path, monkeypatch):
     assert not disk.jobs, "storage drops whole segments later, by itself"
 
 
-def lose_the_tail(c: Stock | Ours, crash: object) -> tuple[Told, Told]:
+def lose_the_tail(c: Stock | Ours, crash: object) -> tuple[Answers, Answers]:
     """B takes a snapshot, acknowledges one more entry, and dies before it has compacted its log."""
     assert c.elect("A", "BC")
     c.settle("A")
@@ -114,7 +114,7 @@ def lose_the_tail(c: Stock | Ours, crash: object) -> tuple[Told, Told]:
 def test_h6b_a_crash_between_snapshot_and_compaction_loses_nothing(stock, tmp_path):
     """At a restart the stock class discards a journal that does not begin where its snapshot ends."""
 
-    def stock_crash(c: Stock) -> Told:
+    def stock_crash(c: Stock) -> Answers:
         c.nodes["B"].forceLogCompaction()
         c.tick("B")  # The snapshot exists now. The next tick would compact the journal.
         first = c.acquire("A", "s", "one")
@@ -136,7 +136,7 @@ def test_h6b_a_crash_between_snapshot_and_compaction_loses_nothing(stock, tmp_pa
 
     assert two_owners(*lose_the_tail(stock(files=True), stock_crash))
 
-    def our_crash(c: Ours) -> Told:
+    def our_crash(c: Ours) -> Answers:
         c.auto_sync = False
         c.members["B"].snapshot()
         # The snapshot is durable, but the node does not know it yet and has not compacted its log.
@@ -302,17 +302,17 @@ def test_h15_a_failed_install_is_not_acknowledged(ours):
     d.isolate("B")
     d.members["C"].storage.fail_installs = 1
     d.connect("A", "C")
-    told = d.put("A", "with C alone")
+    caller = d.put("A", "with C alone")
     for _ in range(3):
         d.beat("A")
         d.flush("AC")
     assert d.members["C"].storage.fail_installs == 0
-    assert not told.succeeded
+    assert not caller.succeeded
     assert d.applied("C") < 20
     for _ in range(30):
         d.beat("A")
         d.flush("AC")
-    assert told.succeeded
+    assert caller.succeeded
     assert d.history("C")[-1] == "with C alone"
 
 

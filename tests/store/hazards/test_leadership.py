@@ -14,7 +14,7 @@ from pysyncobj.node import Node
 from raftstore.store.codec import MalformedMessage
 from raftstore.store.raft.messages import decode, encode
 from raftstore.store.raft.seams import InvariantViolation
-from tests.store.hazards.harness import Driver, StockTransport, Told
+from tests.store.hazards.harness import Answers, Driver, StockTransport
 
 
 def test_h10_an_isolated_leader_stops_claiming_to_lead(stock, ours):
@@ -37,17 +37,17 @@ def test_h10_an_isolated_leader_stops_claiming_to_lead(stock, ours):
 def test_h10_a_write_without_a_leader_is_refused_not_kept(stock, ours):
     """The stock class never answers the caller, but commits the write minutes later. Ours refuses immediately."""
 
-    def schedule(c: Driver) -> tuple[Told, str | None]:
+    def schedule(c: Driver) -> tuple[Answers, str | None]:
         assert c.elect("A", "BC")
         c.settle("A")
         for i in "ABC":
             c.isolate(i)
         for _ in range(1200):
             c.tick("A", ms=100)
-        told = c.acquire("A", "s", "gave up")
+        caller = c.acquire("A", "s", "gave up")
         for _ in range(1200):
             c.tick("A", ms=100)
-        before = list(told.calls)
+        before = list(caller.calls)
         c.connect_all()
         assert c.elect("A", "BC")
         c.settle("A", rounds=8)
@@ -60,15 +60,15 @@ def test_h10_a_write_without_a_leader_is_refused_not_kept(stock, ours):
 def test_h11_a_lost_forward_is_not_waited_for_in_vain(stock, ours):
     """A stock follower forwards a write once and waits forever. Ours refuses, so the node above it can retry."""
 
-    def schedule(c: Driver) -> Told:
+    def schedule(c: Driver) -> Answers:
         assert c.elect("A", "BC")
         c.settle("A")
-        told = c.acquire("B", "s", "b")
+        caller = c.acquire("B", "s", "b")
         c.cut("A", "B")
         c.connect("A", "B")
         for _ in range(50):
             c.settle("A", rounds=1)
-        return told
+        return caller
 
     assert schedule(stock()).calls == []
     assert schedule(ours()).calls == [(None, "UNAVAILABLE")]
@@ -79,7 +79,7 @@ def test_h11_a_committed_command_is_never_reported_as_failed(stock, ours):
     c = stock()
     assert c.elect("A", "BC")
     c.settle("A")
-    told = c.acquire("B", "s", "b")
+    caller = c.acquire("B", "s", "b")
     c.deliver("B", "A")
     c.tick("A")
     c.queues["A", "B"].clear()
@@ -87,7 +87,7 @@ def test_h11_a_committed_command_is_never_reported_as_failed(stock, ours):
     c.isolate("A")
     c.elect("C", "B")
     c.settle("C", "BC")
-    assert told.calls == [(None, "LEADER_CHANGED")]
+    assert caller.calls == [(None, "LEADER_CHANGED")]
     assert c.owner("B", "s") == "b"
 
     raft = ours().members["B"].raft
@@ -173,10 +173,10 @@ def test_h16_an_answer_never_reaches_the_next_process(stock):
     append = {"type": "append_entries", "term": c.term("A"), "commit_index": 1, "entries": []}
     c.inject("A", "B", pickle.dumps({**append, "prevLogIdx": 2, "prevLogTerm": 1}))
     c.queues["B", "A"].clear()
-    told = c.acquire("B", "s", "Y")
+    caller = c.acquire("B", "s", "Y")
     c.deliver("B", "A")
     c.settle("A", rounds=8)
-    assert told.calls[0] == (True, "SUCCESS")
+    assert caller.calls[0] == (True, "SUCCESS")
     assert c.owner("A", "s") == "X"
 
 
@@ -192,11 +192,11 @@ def test_h16_there_is_no_such_answer_on_our_wire():
 def test_h19_callers_are_notified_when_a_snapshot_passes_their_entry(stock, ours):
     """If a snapshot replaces its entry, a stock caller waits forever. Ours learns that the outcome is unknown."""
 
-    def schedule(c: Driver) -> Told:
+    def schedule(c: Driver) -> Answers:
         assert c.elect("A", "BC")
         c.settle("A")
         c.isolate("A")
-        told = c.acquire("A", "s", "A")
+        caller = c.acquire("A", "s", "A")
         assert c.elect("B", "C")
         c.settle("B", "BC")
         for n in range(10):
@@ -211,7 +211,7 @@ def test_h19_callers_are_notified_when_a_snapshot_passes_their_entry(stock, ours
         c.deliver("B", "A")
         c.settle("B", rounds=20)
         assert c.applied("A") > 10
-        return told
+        return caller
 
     assert schedule(stock()).calls == []
     assert schedule(ours()).calls == [(None, "UNKNOWN")]
@@ -329,8 +329,8 @@ def test_the_drivers_agree_where_nothing_goes_wrong(stock, ours):
     def schedule(c: Driver) -> list[object]:
         assert c.elect("A", "BC")
         c.settle("A")
-        tolds = [c.acquire("A", "s", "x"), c.acquire("A", "s", "y"), c.put("A", 7)]
+        callers = [c.acquire("A", "s", "x"), c.acquire("A", "s", "y"), c.put("A", 7)]
         c.settle("A")
-        return [t.calls for t in tolds] + [c.owner(i, "s") for i in "ABC"] + [c.history(i) for i in "ABC"]
+        return [t.calls for t in callers] + [c.owner(i, "s") for i in "ABC"] + [c.history(i) for i in "ABC"]
 
     assert schedule(stock()) == schedule(ours())

@@ -4,13 +4,13 @@ import pytest
 from pysyncobj.node import Node
 
 from raftstore.store.raft.seams import CANDIDATE, InvariantViolation
-from tests.store.hazards.harness import Driver, Told, two_owners
+from tests.store.hazards.harness import Answers, Driver, two_owners
 
 
 def test_h1_snapshot_messages_commit_nothing(stock, ours):
     """An old leader gets a snapshot from the new one. That must not commit its uncommitted entries."""
 
-    def schedule(c: Driver) -> tuple[Told, Told]:
+    def schedule(c: Driver) -> tuple[Answers, Answers]:
         assert c.elect("A", "BC")
         c.settle("A")
         c.isolate("A")
@@ -45,7 +45,7 @@ def test_h1_snapshot_messages_commit_nothing(stock, ours):
 def test_h2a_a_late_append_truncates_nothing(stock, ours):
     """A late copy of a heartbeat or an append must not remove acknowledged entries."""
 
-    def schedule(c: Driver) -> tuple[Told, Told]:
+    def schedule(c: Driver) -> tuple[Answers, Answers]:
         assert c.elect("A", "BC")
         c.settle("A")
         early = c.put("A", "early")
@@ -80,7 +80,7 @@ def test_h2b_stale_resets_lose_nothing(stock, ours):
         c.beat("A")
         c.beat("A")
         c.deliver("A", "B")
-        tolds = [c.put("A", n, 150) for n in range(1, 5)]
+        callers = [c.put("A", n, 150) for n in range(1, 5)]
         c.deliver("B", "A", 1)
         c.beat("A")
         c.deliver("B", "A", 1)
@@ -96,7 +96,7 @@ def test_h2b_stale_resets_lose_nothing(stock, ours):
         c.connect("B", "C")
         assert c.elect("B", "C")
         c.settle("B", "BC", 8)
-        return [n for n, told in enumerate(tolds, 1) if told.succeeded and n not in c.history("C")]
+        return [n for n, caller in enumerate(callers, 1) if caller.succeeded and n not in c.history("C")]
 
     assert schedule(stock(batch_bytes=200))
     assert schedule(ours(batch_bytes=200)) == []
@@ -105,7 +105,7 @@ def test_h2b_stale_resets_lose_nothing(stock, ours):
 def test_h3_acknowledgements_of_an_older_term_do_not_count(stock, ours):
     """A node leads twice. Late answers from its first term must not count for the entries of its second one."""
 
-    def schedule(c: Driver) -> tuple[Told, Told]:
+    def schedule(c: Driver) -> tuple[Answers, Answers]:
         assert c.elect("A", "BCDE")
         c.settle("A")
         for other in "CDE":
@@ -193,7 +193,7 @@ def test_h4_only_members_vote(stock, ours):
 def test_h20_an_older_snapshot_rolls_nothing_back(stock, ours):
     """A late request makes the leader send an older snapshot. The follower must keep what it has acknowledged."""
 
-    def schedule(c: Driver) -> tuple[Told, Told]:
+    def schedule(c: Driver) -> tuple[Answers, Answers]:
         assert c.elect("A", "BC")
         c.settle("A")
         for n in range(10):
@@ -221,7 +221,7 @@ def test_h20_an_older_snapshot_rolls_nothing_back(stock, ours):
 def test_h21_a_restart_forgets_nothing(stock, ours):
     """By default the stock class keeps log, term and vote in memory, so a restart loses what it acknowledged."""
 
-    def schedule(c: Driver) -> tuple[Told, Told]:
+    def schedule(c: Driver) -> tuple[Answers, Answers]:
         assert c.elect("A", "BC")
         c.settle("A")
         c.isolate("C")
@@ -297,7 +297,7 @@ def test_h23_ours_learns_the_commit_index_again(ours):
     d.connect_all()
     assert d.elect("A", "B")
     d.isolate("A")
-    told = d.acquire("A", "s", "one")
+    caller = d.acquire("A", "s", "one")
     d.tick("A")
-    assert not told.succeeded
+    assert not caller.succeeded
     assert d.members["A"].raft.commit_index == 0

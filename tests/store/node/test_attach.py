@@ -235,9 +235,9 @@ async def test_a_client_that_reaches_two_nodes_ends_up_at_one(monkeypatch: pytes
 
 def test_a_client_of_the_api_learns_when_to_retry() -> None:
     """The refusal is the same as at the node."""
-    told = Rejected(Reason.OWNERSHIP_CONFLICT, owner="vpn-1", retry_after_ms=1_500)
+    sent = Rejected(Reason.OWNERSHIP_CONFLICT, owner="vpn-1", retry_after_ms=1_500)
     with pytest.raises(Rejected) as heard:
-        raise_outcome("unix:api.sock", 409, told.as_dict())
+        raise_outcome("unix:api.sock", 409, sent.as_dict())
     assert (heard.value.owner, heard.value.retry_after_ms) == ("vpn-1", 1_500)
 
 

@@ -230,7 +230,7 @@ async def test_each_refusal_is_counted_once_and_names_the_session():
         with pytest.raises(Rejected) as conflict:
             await nodes["vpn-2"].renew("s", expected_version=2)
         assert str(conflict.value) == f"OWNERSHIP_CONFLICT {where}"
-        for told in (replay.value, unknown.value):
+        for refusal in (replay.value, unknown.value):
             with pytest.raises(Rejected) as heard:
-                raise_outcome("unix:api.sock", 409, told.as_dict())
-            assert str(heard.value) == str(told)
+                raise_outcome("unix:api.sock", 409, refusal.as_dict())
+            assert str(heard.value) == str(refusal)

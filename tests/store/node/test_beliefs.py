@@ -98,10 +98,10 @@ async def test_a_program_knows_what_its_node_owns(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize("name", ["detach", "terminate"])
 async def test_a_program_is_notified_of_a_session_that_its_cancelled_call_has_given_up(name: str) -> None:
     """It gets no answer, and `attach` or `on_assigned` may have reported meanwhile that it has the session."""
-    told: list[tuple[str, int, str]] = []
+    notifications: list[tuple[str, int, str]] = []
     async with local_cluster(1) as nodes:
         (node,) = nodes.values()
-        node.on_fenced(lambda *news: told.append(news))
+        node.on_fenced(lambda *news: notifications.append(news))
         session = await node.attach("a", binding=BINDING)
         is_cancelled = threading.Event()
         node._bridge.inbox.post(is_cancelled.wait)  # The node's thread gets no CPU until then.
@@ -112,5 +112,5 @@ async def test_a_program_is_notified_of_a_session_that_its_cancelled_call_has_gi
         is_owned_still = node.owns("a")
         is_cancelled.set()
         assert is_owned_still
-        await until(lambda: told)
-        assert (told[0], node.owns("a")) == (("a", session.epoch, "GIVEN_UP"), False)
+        await until(lambda: notifications)
+        assert (notifications[0], node.owns("a")) == (("a", session.epoch, "GIVEN_UP"), False)

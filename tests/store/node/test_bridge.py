@@ -190,7 +190,7 @@ async def test_the_coroutine_of_a_cancelled_caller_cleans_up_and_its_error_is_dr
             await asyncio.wait([caller])
         await until(lambda: len(steps) == 2)
     assert caller.cancelled() and steps == ["begun", "cancelled"]
-    assert not bridge._errands and not bridge._waiting and not caplog.records
+    assert not bridge._calls and not bridge._waiting and not caplog.records
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ async def test_a_coroutine_that_the_loop_never_starts_is_closed(when: str, is_ca
     if not is_cancelled:
         problem = caller.exception()
         assert isinstance(problem, Unavailable) and problem.reason is Reason.NODE_STOPPING
-    assert inspect.getcoroutinestate(work) == inspect.CORO_CLOSED and not bridge._errands
+    assert inspect.getcoroutinestate(work) == inspect.CORO_CLOSED and not bridge._calls
 
 
 async def test_neither_a_result_nor_an_error_leaves_cyclic_garbage() -> None:

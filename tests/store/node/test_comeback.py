@@ -125,7 +125,7 @@ async def test_a_late_binding_does_not_come_back_while_the_program_decides_about
         await node.create("stays", binding=HOME)
 
         def bind_late(runtime):
-            runtime.owned.strike("late")
+            runtime.owned.revoke("late")
             runtime.committed_late(1, runtime.machine.sessions["late"])
 
         node._call(bind_late)

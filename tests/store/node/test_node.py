@@ -106,9 +106,9 @@ async def test_a_caller_that_attaches_again_after_a_cancelled_call_learns_that_t
     tmp_path: Path,
 ) -> None:
     """The second call finds the session bound here, just before the node learns that the first caller has left."""
-    told = []
+    notifications = []
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
-        node.on_fenced(lambda *news: told.append(news))
+        node.on_fenced(lambda *news: notifications.append(news))
         runtime = node._runtime
         ticket = Ticket(runtime.requests.make(ops.create, ("s", BINDING, None, None)))
         runtime.submit(ticket)
@@ -116,7 +116,7 @@ async def test_a_caller_that_attaches_again_after_a_cancelled_call_learns_that_t
         assert (await node.attach("s", binding=BINDING)).state_version == 1
         runtime.caller_left(ticket)
         assert not node.owns("s")
-        await until(lambda: told == [("s", 1, "LATE_COMMIT")])
+        await until(lambda: notifications == [("s", 1, "LATE_COMMIT")])
 
 
 async def test_a_late_commit_is_kept_when_the_embedder_confirms_it(tmp_path: Path) -> None:
@@ -135,9 +135,9 @@ async def test_a_late_commit_is_kept_when_the_embedder_confirms_it(tmp_path: Pat
 
 async def test_an_embedder_that_confirms_a_late_commit_too_late_is_notified(tmp_path: Path) -> None:
     """It believes that it may act, but the session has changed meanwhile. So `on_fenced` tells it to stop."""
-    told = []
+    notifications = []
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
-        node.on_fenced(lambda *news: told.append(news))
+        node.on_fenced(lambda *news: notifications.append(news))
         runtime = node._runtime
         await node.create("s", binding=BINDING)
         late = runtime.machine.sessions["s"]
@@ -146,8 +146,8 @@ async def test_an_embedder_that_confirms_a_late_commit_too_late_is_notified(tmp_
         assert node.owns("s", 1)  # The newer binding counts, and its caller knows of it.
         await node.detach("s", expected_version=2)
         runtime._decide_late(late, True)
-        await until(lambda: ("s", 1, "LATE_COMMIT") in told)
-        assert told.count(("s", 1, "LATE_COMMIT")) == 1
+        await until(lambda: ("s", 1, "LATE_COMMIT") in notifications)
+        assert notifications.count(("s", 1, "LATE_COMMIT")) == 1
 
 
 async def test_callbacks_come_in_the_order_of_their_events() -> None:
@@ -198,14 +198,14 @@ async def test_a_caller_gets_its_binding_before_the_embedder_learns_that_it_is_o
 
 async def test_callbacks_come_on_the_loop_that_started_the_node(tmp_path: Path) -> None:
     """This holds whichever thread raises the event. If one callback raises, the others still run."""
-    loop, told = asyncio.get_running_loop(), []
+    loop, notifications = asyncio.get_running_loop(), []
     node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
     await node.start()
     node.on_fenced(lambda *_: 1 // 0)
-    node.on_fenced(lambda *news: told.append((asyncio.get_running_loop() is loop, *news)))
+    node.on_fenced(lambda *news: notifications.append((asyncio.get_running_loop() is loop, *news)))
     await node.create("s", binding=BINDING)
     await node.stop()
-    await until(lambda: told == [(True, "s", 1, "NODE_STOPPING")])
+    await until(lambda: notifications == [(True, "s", 1, "NODE_STOPPING")])
 
 
 async def test_audit_events_are_followed_from_any_number(tmp_path: Path) -> None:
@@ -310,8 +310,8 @@ async def test_a_caller_that_gets_outcome_unknown_learns_the_generated_id(tmp_pa
         op_id, session_id = unknown.value.op_id, unknown.value.session_id
         assert session_id is not None and node.preferred_owner(session_id) == "vpn-1"
         await until(lambda: (node.outcome(op_id) or {})["outcome"] == "committed")
-        told = node.outcome(op_id)
-        assert told is not None and told["session"]["session_id"] == session_id
+        notifications = node.outcome(op_id)
+        assert notifications is not None and notifications["session"]["session_id"] == session_id
         assert (await node.get(session_id)).owner == "vpn-1"
 
 

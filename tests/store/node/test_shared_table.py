@@ -46,32 +46,32 @@ def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.Monkey
 
 async def test_a_gateway_gets_the_table_at_startup_and_after_each_change(tmp_path: Path) -> None:
     """At the next start it gets no old tables, although the node replays all old entries."""
-    told: list[Table] = []
+    notifications: list[Table] = []
     for version in (0, 2):
-        told.clear()
+        notifications.clear()
         node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
-        node.on_table_changed(told.append)
+        node.on_table_changed(notifications.append)
         async with node:
-            await until(lambda: len(told) == 1)
+            await until(lambda: len(notifications) == 1)
             for number in (1, 2):
-                assert await node.change_table(told[-1].version, {"n": bytes([number])}) == version + number
-                await until(lambda number=number: len(told) == 1 + number)  # type: ignore[misc]
-        assert [table.version for table in told] == [version, version + 1, version + 2]
-        assert told[-1].entries == {"n": b"\x02"}
+                assert await node.change_table(notifications[-1].version, {"n": bytes([number])}) == version + number
+                await until(lambda number=number: len(notifications) == 1 + number)  # type: ignore[misc]
+        assert [table.version for table in notifications] == [version, version + 1, version + 2]
+        assert notifications[-1].entries == {"n": b"\x02"}
 
 
 async def test_a_slow_program_gets_the_newest_table() -> None:
     """So no older tables have to wait for it in memory."""
-    told: list[Table] = []
+    notifications: list[Table] = []
     dispatcher = Dispatcher()
     dispatcher.loop = asyncio.get_running_loop()
-    dispatcher.on_table_changed += [lambda _: 1 / 0, told.append]
+    dispatcher.on_table_changed += [lambda _: 1 / 0, notifications.append]
     for version in (1, 2, 3, 3):
         dispatcher.table_changed(Table(version))
-    await until(lambda: len(told) == 3)
+    await until(lambda: len(notifications) == 3)
     dispatcher.table_changed(Table(4))
-    await until(lambda: len(told) == 4)
-    assert [table.version for table in told] == [3, 3, 3, 4]
+    await until(lambda: len(notifications) == 4)
+    assert [table.version for table in notifications] == [3, 3, 3, 4]
 
 
 def test_sticky_nodes_share_no_table(tmp_path: Path) -> None:

@@ -33,15 +33,15 @@ async def test_a_stop_fences_before_it_leaves_the_cluster(tmp_path: Path) -> Non
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
         await node.create("s", binding=BINDING)
         runtime, owned_then = node._runtime, []
-        told: list[str] = []
-        node.on_fenced(lambda _session_id, _epoch, reason: told.append(reason))
+        notifications: list[str] = []
+        node.on_fenced(lambda _session_id, _epoch, reason: notifications.append(reason))
         on_its_way = asyncio.ensure_future(node.create("t", binding=BINDING))
         await asyncio.sleep(0)
         submit = runtime.core.submit
 
         def watch(ticket: Ticket) -> int:
             if ticket.request.op is ops.leave:
-                owned_then.append((runtime.owned.owns("s"), runtime.core.lease.is_held, list(told)))
+                owned_then.append((runtime.owned.owns("s"), runtime.core.lease.is_held, list(notifications)))
             return submit(ticket)
 
         runtime.core.submit = watch  # type: ignore[method-assign]

@@ -42,12 +42,12 @@ async def test_a_value_follows_its_session_to_the_end(caplog):
         assert NEXT_KEY in await backup(first)
         ended = await first.terminate("s", expected_version=frozen.state_version, operator=True)
         assert ended.value is None and b"secret" not in await backup(first)
-        told = [repr(stale.value), repr(changed), changed.as_dict(), first.explain("s"), first.status()]
+        shown = [repr(stale.value), repr(changed), changed.as_dict(), first.explain("s"), first.status()]
         async for event in first.events():
-            told.append(event)
+            shown.append(event)
             if event["event"] == "Terminated":
                 break
-        assert "ValueChanged" in str(told) and "secret" not in f"{told} {caplog.text}"
+        assert "ValueChanged" in str(shown) and "secret" not in f"{shown} {caplog.text}"
 
 
 async def test_a_revived_session_has_only_the_value_of_that_call():

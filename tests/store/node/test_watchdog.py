@@ -32,12 +32,12 @@ def test_the_watchdog_reports_each_stall_once() -> None:
 
 def test_the_watchdog_checks_from_its_own_thread() -> None:
     """It works while the loop's thread is stalled, and stops on request."""
-    told = threading.Event()
+    notified = threading.Event()
     watchdog = Watchdog(
-        clock=FakeClock(), stall_max_ms=4, last_tick_ns=lambda: 0, on_stall=lambda stalled_ms: told.set()
+        clock=FakeClock(), stall_max_ms=4, last_tick_ns=lambda: 0, on_stall=lambda stalled_ms: notified.set()
     )
     watchdog.start()
-    assert told.wait(10)
+    assert notified.wait(10)
     watchdog.stop()
     watchdog._thread.join(10)
     assert not watchdog._thread.is_alive()

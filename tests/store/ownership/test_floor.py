@@ -144,8 +144,8 @@ def test_an_id_waits_until_the_lease_of_its_last_owner_has_ended(driver, end):
     assert record.state == TERMINATED and driver.now_ms < record.fence_until_ms <= driver.now_ms + LEASE_MS
     jump_to(driver, record.fence_until_ms - 1)
     for node in driver.machine.nodes.values():
-        told = revive(driver, node.node_id, record.state_version, inc=node.incarnation)[0]
-        assert told == ("NODE_NOT_LIVE" if node.left else "OWNER_STILL_LIVE")
+        reply = revive(driver, node.node_id, record.state_version, inc=node.incarnation)[0]
+        assert reply == ("NODE_NOT_LIVE" if node.left else "OWNER_STILL_LIVE")
         assert not sweep(driver, node="c")
     driver.now_ms += 1
     assert revive(driver, "c", record.state_version)[0] == "OK"

@@ -109,13 +109,13 @@ def test_the_bounds_themselves_are_allowed(field: ops.Field, values: list[Any]) 
 async def test_the_methods_of_a_session_take_the_fields_of_their_operations() -> None:
     """`SessionOps` passes the arguments on by position, so each method must take them in the order of the fields."""
 
-    class Told(SessionOps):
+    class EchoOps(SessionOps):
         async def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Any:
             return op, dict(zip([field.name for field in op.fields], fields, strict=True)) | {"timeout_ms": timeout_ms}
 
     assert "reattach" in SESSION_OPS
     for name, op in SESSION_OPS.items():
-        method = getattr(Told(), name)
+        method = getattr(EchoOps(), name)
         given = {name: f"the {name}" for name in inspect.signature(method).parameters}
         if name == "attach":
             given["create"] = False  # The method checks this one itself.

@@ -27,10 +27,10 @@ def test_explain_predicts_the_answer_to_a_reattach(driver):
     driver.do("b", ops.join, inc=222)
     cases = (("s", "a", 101), ("s", "c", 303), ("s", "b", 202), ("f", "a", 101), ("t", "a", 101), ("none", "a", 101))
     for session_id, actor, inc in cases:
-        told = driver.machine.explain(session_id, actor, inc, driver.now_ms)
+        explanation = driver.machine.explain(session_id, actor, inc, driver.now_ms)
         record = driver.machine.sessions.get(session_id)
         answer, _ = driver.do(actor, ops.reattach, session_id, record.state_version if record else 1, B1, inc=inc)
-        assert answer == str(told or "OK")
+        assert answer == str(explanation or "OK")
     assert driver.machine.explain("s", "a", 101, driver.now_ms + 10_000) is Reason.NODE_NOT_LIVE
     assert driver.machine.explain("s", "nobody", 1, driver.now_ms) is Reason.NODE_NOT_LIVE
 

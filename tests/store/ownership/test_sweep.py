@@ -245,9 +245,9 @@ def test_the_index_is_notified_only_of_sessions_that_may_be_due_earlier_or_have_
         (ops.thaw, (7,), True),
         (ops.terminate, (8, "X"), True),
     )
-    for op, arguments, told in steps:
+    for op, arguments, expected in steps:
         assert driver.do("a", op, "s", *arguments)[0] == "OK"
-        assert driver.applied.due_earlier == (driver.applied.changed if told else []), op
+        assert driver.applied.due_earlier == (driver.applied.changed if expected else []), op
 
 
 def test_sessions_that_predate_the_index_are_added_a_few_at_a_time(driver, monkeypatch):

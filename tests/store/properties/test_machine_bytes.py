@@ -150,14 +150,14 @@ def entries(seed: int, count: int, machine: StateMachine) -> list[bytes]:
 
 def transcript(seed: int) -> str:
     """Digests of the state, the results and the audit events of one random history, and how much was granted."""
-    maker, machine, told = StateMachine(), StateMachine(), hashlib.sha256()
+    maker, machine, reported = StateMachine(), StateMachine(), hashlib.sha256()
     for index, data in enumerate(entries(seed, OPS, maker), 1):
         applied = machine.apply(index, 1, data)
-        told.update(repr(outcome(applied)).encode())
-        told.update(applied.events_packed)
+        reported.update(repr(outcome(applied)).encode())
+        reported.update(applied.events_packed)
     assert state_digest(machine) == state_digest(maker)
     granted = sum(record.state_version for record in machine.sessions.values())
-    return f"{state_digest(machine).hex()} {machine.head.hex()} {told.hexdigest()} {granted}"
+    return f"{state_digest(machine).hex()} {machine.head.hex()} {reported.hexdigest()} {granted}"
 
 
 def test_equal_input_gives_equal_bytes_in_every_process():
@@ -165,16 +165,16 @@ def test_equal_input_gives_equal_bytes_in_every_process():
     code = f"import sys; sys.path.insert(0, {str(Path(raftstore.__file__).parent.parent)!r})\n"
     code += Path(__file__).read_text().replace("from __future__ import annotations", "")
     code += "\nprint(transcript(7))\n"
-    told = set()
+    reported = set()
     for seed in ("0", "1"):
         env = {**os.environ, "PYTHONHASHSEED": seed}
         done = subprocess.run(
             [sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=60, check=False
         )
         assert done.returncode == 0, done.stderr
-        told.add(done.stdout)
-    assert len(told) == 1
-    assert int(told.pop().split()[3]) > 500
+        reported.add(done.stdout)
+    assert len(reported) == 1
+    assert int(reported.pop().split()[3]) > 500
 
 
 def test_a_random_history_reaches_every_outcome():

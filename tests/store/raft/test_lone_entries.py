@@ -50,8 +50,8 @@ def test_a_lone_entry_goes_to_a_majority_first_and_to_the_others_with_the_next_h
     assert node.raft.commit_index == index
     assert node.take() == []
     node.later(TIMING.heartbeat_interval_ns)
-    told = [(peer, m["commit_index"]) for _, peer, m in node.take() if m["type"] == "append_entries"]
-    assert told == [(other, index)]
+    notified = [(peer, m["commit_index"]) for _, peer, m in node.take() if m["type"] == "append_entries"]
+    assert notified == [(other, index)]
 
 
 def test_a_follower_that_is_served_later_does_not_count():

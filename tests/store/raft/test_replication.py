@@ -293,13 +293,13 @@ def test_a_follower_that_waits_for_an_entry_learns_of_its_commit_immediately():
     node.hear_only("b", ack(1, index))
     node.member.step()
     node.member.sync()
-    told = {peer for _, peer, m in node.take() if m["type"] == "heartbeat" and m["commit_index"] == index}
-    assert told == {"b"}
+    notified = {peer for _, peer, m in node.take() if m["type"] == "heartbeat" and m["commit_index"] == index}
+    assert notified == {"b"}
     node.cluster.now += node.raft.timing.heartbeat_interval_ns
     node.member.step()
     node.member.sync()
-    told = {peer for _, peer, m in node.take() if m["type"] == "heartbeat" and m["commit_index"] == index}
-    assert told == {"b", "c"}
+    notified = {peer for _, peer, m in node.take() if m["type"] == "heartbeat" and m["commit_index"] == index}
+    assert notified == {"b", "c"}
 
 
 @pytest.mark.parametrize("lost", [1, 4, 100])

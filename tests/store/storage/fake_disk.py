@@ -71,9 +71,9 @@ class FakeDisk(MemoryDisk):
         """The disk after a power loss. `mode` says whether "some", "all" or "none" of the unsynced changes survive."""
         names = dict(self._durable_names)
         for changes in self._unsynced_names.values():
-            chance = {"all": 1.0, "none": 0.0}.get(mode, rng.choice((0.2, 0.5, 0.8)))
+            probability = {"all": 1.0, "none": 0.0}.get(mode, rng.choice((0.2, 0.5, 0.8)))
             for change in changes:
-                if rng.random() < chance:
+                if rng.random() < probability:
                     apply_name(names, change)
         return self._holding({path: surviving(inode, rng, mode) for path, inode in names.items()})
 

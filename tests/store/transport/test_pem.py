@@ -43,9 +43,9 @@ def test_harmless_edits_have_no_effect(files):
     clean = meaning(files)
     texts = {path: path.read_text() for path in (files.ca, files.cert, files.key)}
     for encoding, seed in itertools.product(ENCODINGS, range(5)):
-        chance = random.Random(f"{encoding} {seed}")
+        rng = random.Random(f"{encoding} {seed}")
         for path, text in texts.items():
-            path.write_bytes(as_edited(with_comments(text, chance), encoding, chance))
+            path.write_bytes(as_edited(with_comments(text, rng), encoding, rng))
         assert meaning(files) == clean, (encoding, seed)
         assert pem_of(certificates_in(files.ca)).decode() == texts[files.ca]
 

@@ -16,9 +16,9 @@ FORMS = ("{}\n", "\n# the gateways' key\n{}  # don't lose it\n\n", "PrivateKey =
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_it_does_not_matter_how_a_key_was_saved(encoding):
-    chance = random.Random(encoding)
+    rng = random.Random(encoding)
     for number in range(40):
-        saved = as_edited(chance.choice(FORMS).format(key(number)), encoding, chance)
+        saved = as_edited(rng.choice(FORMS).format(key(number)), encoding, rng)
         assert read_key(io.BytesIO(saved)) == key(number), saved
 
 

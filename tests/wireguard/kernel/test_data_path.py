@@ -269,8 +269,8 @@ def test_devices_are_read_without_the_details_that_can_crash_ip(
         put_first(tmp_path, patch, "ip", f'case "$*" in *-details*address*) exit 139;; esac; exec {which("ip")} "$@"')
         found = site.first.host.inside(links)
     site.first.sh("ip link del br7; ip link del port7")
-    told = [(found[name].kind, found[name].is_port) for name in ("lo", "br7", "port7", "peer7")]
-    assert told == [("", False), ("bridge", False), ("veth", True), ("veth", False)]
+    reported = [(found[name].kind, found[name].is_port) for name in ("lo", "br7", "port7", "peer7")]
+    assert reported == [("", False), ("bridge", False), ("veth", True), ("veth", False)]
 
 
 def test_a_cut_cable_is_noticed(site: GatewayRig) -> None:

@@ -77,8 +77,8 @@ def test_the_window_follows_the_round_trip_and_keeps_the_queue_short(round_trip_
 
 def test_distant_clients_do_not_delay_each_other():
     """With a fixed window they would take 8 s and 26 s."""
-    chance = random.Random(1)
-    for round_trips_s in ([chance.uniform(0.01, 0.15) for _ in range(10_000)], [RESPONSE_TIMEOUT_S + 0.05] * 10_000):
+    rng = random.Random(1)
+    for round_trips_s in ([rng.uniform(0.01, 0.15) for _ in range(10_000)], [RESPONSE_TIMEOUT_S + 0.05] * 10_000):
         outcome = call_all(round_trips_s, sent_per_tick=5)
         assert max(outcome.finished_s.values()) < 5.5 and outcome.longest_queue < COOKIES_FROM
 

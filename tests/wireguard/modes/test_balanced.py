@@ -352,8 +352,8 @@ def test_the_owner_reports_whom_it_dials_because_the_response_may_arrive_elsewhe
     other.know(remote.entry)
     other.attract()
     remote.come_to(owner.gateway)
-    told = owner.endpoints()
-    assert told == {remote.key: at} and isinstance(told[remote.key], DialledEndpoint)
+    reported = owner.endpoints()
+    assert reported == {remote.key: at} and isinstance(reported[remote.key], DialledEndpoint)
     other.listen_until(lambda: at in other.senders)
     assert other.all_peers() == {remote.key: blank(remote)}
 

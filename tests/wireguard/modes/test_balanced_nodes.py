@@ -11,7 +11,7 @@ from raftstore.testing.network import SHARED, Site
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from tests.support.effort import BUSY_TIMING
-from tests.wireguard.polling import PATIENCE_S, until_told
+from tests.wireguard.polling import PATIENCE_S, until_reported
 from tests.wireguard.remote import Remote
 from tests.wireguard.rig import sh
 
@@ -50,14 +50,16 @@ async def test_a_client_is_fetched_by_the_gateway_to_which_the_network_sends_it(
         api = site.clients["vpn-1"]
         remote = Remote(site.net.near)
         await change_table(api, lambda _: {clients.CLIENTS + "alice": remote.entry.pack()})
-        owner = (await until_told(api, lambda session: session.owner, session="alice")).owner
+        owner = (await until_reported(api, lambda session: session.owner, session="alice")).owner
         first, second = (number for number in (1, 2, 3) if f"vpn-{number}" != owner)
 
         async def send_to(number):
             await asyncio.to_thread(wait_until, lambda: readyz(site, number) == 200)
             sh(remote.host, f"ip route replace {SHARED[0]} via 203.0.113.{number}")
             await asyncio.to_thread(remote.talk_to, site.net.inside)
-            await until_told(api, lambda s: s.owner == f"vpn-{number}" and s.binding.remote != "none", session="alice")
+            await until_reported(
+                api, lambda s: s.owner == f"vpn-{number}" and s.binding.remote != "none", session="alice"
+            )
             await asyncio.to_thread(wait_until, lambda: carriers(site, remote.key) == [f"vpn-{number}"])
 
         await asyncio.to_thread(wait_until, lambda: allowed_ips(site, remote.key).keys() == site.hosts.keys())

@@ -34,8 +34,8 @@ def without(name):
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_the_file_means_the_same_after_any_editor_saves_it(encoding):
-    chance = random.Random(encoding)
-    assert read_client_file(io.BytesIO(as_edited(with_comments(FILE, chance), encoding, chance))) == ClientFile(
+    rng = random.Random(encoding)
+    assert read_client_file(io.BytesIO(as_edited(with_comments(FILE, rng), encoding, rng))) == ClientFile(
         source="standard input",
         private_key=PRIVATE,
         addresses=(ip_interface("10.8.0.2/32"),),

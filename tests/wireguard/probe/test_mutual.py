@@ -78,19 +78,19 @@ def wait_for_dispute(net, prober, target, step):
     sentence = f"the probe from {prober} to {target} fails at the step {step}"
     net.wait_for_steps(target, **{step: "disputed"})
     for name in (prober, target):
-        net.wait(lambda name=name: sentence in str(net.told(name).get("warnings")))
+        net.wait(lambda name=name: sentence in str(net.status_of(name).get("warnings")))
 
 
 def connect_client(net, holder):
     """Its keepalives keep it active for the rest of the test."""
     assert net.command("wireguard", "add", "alice", "--public-key", net.key).exit_code == 0
-    net.wait(lambda: "alice" in net.told(holder)["clients"])
+    net.wait(lambda: "alice" in net.status_of(holder)["clients"])
     net.connect()
-    net.wait(lambda: net.told(holder)["client_counts"]["connected"])
+    net.wait(lambda: net.status_of(holder)["client_counts"]["connected"])
 
 
 def wait_for_holder(net, name):
-    net.wait(lambda: net.told(name).get("address", {}).get("state") == "announced")
+    net.wait(lambda: net.status_of(name).get("address", {}).get("state") == "announced")
 
 
 def test_a_source_check_in_the_network_is_the_fault_of_the_standby_alone(net):
@@ -113,7 +113,7 @@ def test_a_holder_that_forwards_nothing_loses_the_clients_that_it_hears_and_stay
     net.wait_for_steps(other, handshake="unknown")  # The lease has lapsed, so all results are gone.
     net.nodes.thaw(broken)
     net.wait_for_steps(other, handshake="passes")
-    assert net.told(broken)["probed"]["forwarding"] == "fails"
+    assert net.status_of(broken)["probed"]["forwarding"] == "fails"
     assert "is healthy again" not in net.nodes.log(broken).partition("fails at the step forwarding")[2]
 
     firewall(net, broken, "forward", "policy accept")
@@ -128,12 +128,12 @@ def test_a_broken_standby_lowers_no_rank_but_its_own_and_returns_the_virtual_ip(
     net.filter_in_switch(f'oifname "{standby}" ip protocol udp drop')
     sh(net.router, f"ip route add blackhole {own_address(standby)}")  # Its health_address pings then fail too.
     wait_for_dispute(net, standby, holder, "handshake")
-    net.wait(lambda: net.told(standby)["fitness"] == "doubtful")
+    net.wait(lambda: net.status_of(standby)["fitness"] == "doubtful")
 
     net.nodes.freeze(holder)
     wait_for_holder(net, standby)
     net.nodes.thaw(holder)
-    net.wait(lambda: net.told(standby).get("address", {}).get("state") != "announced")
+    net.wait(lambda: net.status_of(standby).get("address", {}).get("state") != "announced")
     wait_for_holder(net, holder)
     assert "is unhealthy: the probe" not in net.nodes.log(holder)
 
@@ -165,14 +165,14 @@ def test_a_standby_probes_the_virtual_ip_although_it_has_that_address(network, a
     )
     net.wait(lambda: "fails at the step virtual IP" in net.nodes.log(holder))
     net.wait_for_steps(standby, virtual_ip="passes")  # No client is heard, so the address has moved.
-    assert net.told(holder)["probed"]["virtual_ip"] == "fails"  # Otherwise it could come back.
+    assert net.status_of(holder)["probed"]["virtual_ip"] == "fails"  # Otherwise it could come back.
 
 
 def test_health_address_requests_a_check_of_the_return_path(network):
     net = network()
     net.start(**KEYS | {"masquerade": False, "health_address": SERVERS[4]})
     net.wait(lambda: "fails at the step return path" in net.command("status").output)
-    net.wait(lambda: any(net.told(name)["probed"].get("return_path") == "disputed" for name in net.machines))
+    net.wait(lambda: any(net.status_of(name)["probed"].get("return_path") == "disputed" for name in net.machines))
     sh(net.router, "ip route add 10.8.0.0/24 dev eth0")
     net.wait_until_proven()
 
@@ -191,7 +191,7 @@ def test_a_takeover_prefers_a_gateway_that_passes(network):
     assert net.command("wireguard", "move", "--address", "--to", holder).exit_code == 0
 
     net.filter_in_switch(f'oifname "{chosen}" udp dport {PORT} drop')
-    net.wait(lambda: net.told(chosen).get("fitness") == "doubtful")
+    net.wait(lambda: net.status_of(chosen).get("fitness") == "doubtful")
     net.wait_for_steps(holder, virtual_ip="passes")
     net.nodes.kill(holder)
     assert net.holder_and_standby()[0] == other
@@ -206,7 +206,7 @@ def test_a_step_that_fails_everywhere_is_no_fault_of_a_gateway_until_it_has_work
         net.wait_for_steps(name, handshake="passes", tunnel="passes", forwarding="closed")
     net.wait(lambda: "no client has connected yet" in net.command("status").output)
     assert net.command("status").exit_code == 6 and all("address filters" in alarm for alarm in net.alarms())
-    assert {net.told(name)["fitness"] for name in net.machines} == {"healthy"}
+    assert {net.status_of(name)["fitness"] for name in net.machines} == {"healthy"}
 
     firewall(net, "vpn-1", "forward")
     wait_for_alarm(net, "vpn-2", "forwarding")
@@ -218,9 +218,9 @@ def test_a_gateway_without_probes_is_unknown_and_has_no_peer_for_them(net):
     holder, standby = net.holder_and_standby()
     net.restart(standby, probe=False)
     net.wait_for_steps(holder, handshake="unknown")
-    net.wait(lambda: net.told(standby).get("fitness") == "healthy")
+    net.wait(lambda: net.status_of(standby).get("fitness") == "healthy")
     net.wait(lambda: net.command("status").exit_code == 0)
-    assert "probed" not in net.told(standby)
+    assert "probed" not in net.status_of(standby)
     machine = net.machines[standby]
     assert machine.sh("wg show wg0 peers; ip route show dev wg0") == ""
     assert "bytecode" not in machine.sh("tc filter show dev wg0 ingress")
@@ -231,7 +231,7 @@ def test_a_probe_is_not_a_client_and_makes_way_for_one(net):
     holder, standby = net.holder_and_standby()
     machine = net.machines[holder]
     [probe_key] = machine.sh("wg show wg0 peers").split()
-    assert net.told(holder)["clients"] == {} and not any(net.told(holder)["client_counts"].values())
+    assert net.status_of(holder)["clients"] == {} and not any(net.status_of(holder)["client_counts"].values())
     for words in (["list"], ["export"]):
         said = net.command("wireguard", *words)
         assert said.exit_code == 0 and probe_key not in said.output and f"{PROBE_ADDRESS}/32" not in said.output
@@ -250,10 +250,10 @@ def test_a_probe_is_not_a_client_and_makes_way_for_one(net):
 def test_a_client_that_dials_a_gateways_own_address_raises_an_alarm_and_a_probe_does_not(net):
     holder, _ = net.holder_and_standby()
     assert net.command("wireguard", "add", "alice", "--public-key", net.key).exit_code == 0
-    net.wait(lambda: "alice" in net.told(holder)["clients"])
+    net.wait(lambda: "alice" in net.status_of(holder)["clients"])
     assert net.alarms() == []
     net.connect(own_address(holder))
-    [warning] = net.wait(lambda: net.told(holder)["warnings"])
+    [warning] = net.wait(lambda: net.status_of(holder)["warnings"])
     assert f"own address ({own_address(holder)})" in warning and "a failover: alice;" in warning
     health = asyncio.run(manage.check_health(manage.Cluster(net.nodes.directory / CONFIG_NAME)))
     assert health.causes == [manage.Cause.GATEWAY_WARNS]  # for which there is an alert rule
@@ -281,7 +281,9 @@ def test_lost_packets_raise_no_alarm(network):
 
     def has_lasted():
         assert net.alarms() == []
-        assert all({"fails", "disputed"}.isdisjoint(net.told(name)["probed"].values()) for name in (holder, standby))
+        assert all(
+            {"fails", "disputed"}.isdisjoint(net.status_of(name)["probed"].values()) for name in (holder, standby)
+        )
         return time.monotonic() > end_s
 
     wait_until(has_lasted, within_s=2 * LOSSY_S, poll_s=1.0)

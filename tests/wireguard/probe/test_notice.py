@@ -28,10 +28,10 @@ def test_a_notice_only_appends_fields_to_that_of_an_earlier_release():
 
 
 def test_no_damaged_notice_raises():
-    chance = random.Random(1)
+    rng = random.Random(1)
     text = NOTICE.encode()
     found = []
     for _ in range(500):
-        place = chance.randrange(len(text))
-        found.append(read_notice(text[:place] + chance.choice(" ;:%.+-?!~x\0ü") + text[place + chance.randrange(3) :]))
+        place = rng.randrange(len(text))
+        found.append(read_notice(text[:place] + rng.choice(" ;:%.+-?!~x\0ü") + text[place + rng.randrange(3) :]))
     assert {type(notice) for notice in found} == {Notice, type(None)}

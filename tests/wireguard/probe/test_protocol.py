@@ -41,14 +41,14 @@ def establish(gateway):
     return response
 
 
-def damaged(message, chance):
+def damaged(message, rng):
     """Return the message with some bytes changed, removed or added."""
     changed = bytearray(message)
     while changed == message:
-        for _ in range(chance.randint(1, 3)):
-            place = chance.randint(0, len(changed))
-            size = chance.choice((1, 1, 1, 2, 4, 32, len(message)))
-            new = chance.choice((b"", bytes(size), b"\xff" * size, chance.randbytes(size), chance.randbytes(size)))
+        for _ in range(rng.randint(1, 3)):
+            place = rng.randint(0, len(changed))
+            size = rng.choice((1, 1, 1, 2, 4, 32, len(message)))
+            new = rng.choice((b"", bytes(size), b"\xff" * size, rng.randbytes(size), rng.randbytes(size)))
             changed[place : place + size] = new
     return bytes(changed)
 
@@ -117,12 +117,12 @@ def test_a_response_with_a_low_order_point_is_ignored(gateway, initiator):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_counter_is_admitted_once_and_only_within_the_window(gateway, initiator, seed):
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     establish(gateway)
     seen, highest = set(), 0
     steps = (0, 1, 1, 2, -1, -2, -5, 1 - REPLAY_WINDOW, -REPLAY_WINDOW, REPLAY_WINDOW - 1, REPLAY_WINDOW, 2**50)
     for _ in range(ROUNDS):
-        counter = max(0, highest + chance.choice(steps))
+        counter = max(0, highest + rng.choice(steps))
         is_new = counter not in seen and counter > highest - REPLAY_WINDOW
         event = initiator.receive(gateway.transport(counter, PACKET + bytes(15)), NOW_NS)
         assert event == (PacketReceived(PACKET) if is_new else None)
@@ -132,36 +132,36 @@ def test_each_counter_is_admitted_once_and_only_within_the_window(gateway, initi
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_damaged_messages_are_ignored_and_the_real_ones_still_count(gateway, initiator, seed):
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     initiation = initiator.initiation(NOW_NS)
     cookie_reply, response = gateway.cookie_reply(initiation), gateway.response(initiation)
     transport = gateway.transport(0, PACKET)
     for _ in range(ROUNDS):
         for message in (initiation, cookie_reply, transport):
-            assert initiator.receive(damaged(message, chance), NOW_NS) is None
+            assert initiator.receive(damaged(message, rng), NOW_NS) is None
         # Nothing covers mac2 of a response, and only mac1 covers the sender's index.
-        assert initiator.receive(damaged(response[:-16], chance) + response[-16:], NOW_NS) is None
-        assert initiator.receive(gateway.with_macs(response[:8] + damaged(response[8:60], chance)), NOW_NS) is None
+        assert initiator.receive(damaged(response[:-16], rng) + response[-16:], NOW_NS) is None
+        assert initiator.receive(gateway.with_macs(response[:8] + damaged(response[8:60], rng)), NOW_NS) is None
     assert initiator.receive(cookie_reply, NOW_NS) == CookieReceived()
     assert initiator.receive(response, NOW_NS) == Established()
     for _ in range(ROUNDS):
         for message in (cookie_reply, response, transport):
-            assert initiator.receive(damaged(message, chance), NOW_NS) is None
+            assert initiator.receive(damaged(message, rng), NOW_NS) is None
     assert initiator.receive(transport, NOW_NS) == PacketReceived(PACKET)
 
 
 @pytest.mark.parametrize("version", ENDS)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_content_of_an_authentic_message_makes_a_reader_raise(gateway, initiator, seed, version):
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     establish(gateway)
     reply, unreachable = (0, 3) if version == 4 else (129, 1)
     quotation = bytes(4) + packets.echo_request(*reversed(ENDS[version]), b"token")
     understood = set()
     for counter in range(ROUNDS):
-        kind = chance.choice((reply, unreachable, chance.randrange(256)))
-        whole = icmp(version, kind, chance.randrange(16), damaged(quotation, chance))
-        content = chance.choice((whole, damaged(whole, chance)))
+        kind = rng.choice((reply, unreachable, rng.randrange(256)))
+        whole = icmp(version, kind, rng.randrange(16), damaged(quotation, rng))
+        content = rng.choice((whole, damaged(whole, rng)))
         event = initiator.receive(gateway.transport(counter, content), NOW_NS)
         assert event is None or content.startswith(event.packet)
         understood |= {type(packets.read_echo_reply(content)), type(packets.read_icmp_error(content))}

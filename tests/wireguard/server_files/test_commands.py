@@ -335,20 +335,20 @@ PIECES = [
 ]
 
 
-def random_peer(chance, number):
+def random_peer(rng, number):
     def sometimes(value):
-        return value if chance.random() < 0.5 else None
+        return value if rng.random() < 0.5 else None
 
     networks = [f"10.8.0.{number}/32", f"2001:db8::{number}/128", f"172.16.{number}.0/24", f"172.17.0.{number}/32"]
     return ServerPeer(
-        public_key=key(chance.random()),
-        name=f"{chance.choice(['a', 'B.', '7_'])}{number}",
-        label=sometimes("".join(chance.choices(PIECES, k=chance.randint(1, 8)))),
+        public_key=key(rng.random()),
+        name=f"{rng.choice(['a', 'B.', '7_'])}{number}",
+        label=sometimes("".join(rng.choices(PIECES, k=rng.randint(1, 8)))),
         allowed_ips=[ip_network(text) for text in networks if sometimes(text)] or [ip_network(networks[0])],
-        preshared_key=sometimes(key(chance.random())),
-        endpoint=sometimes(chance.choice(["site.example.org:1", "198.51.100.7:51820", "[fd00::7]:65535"])),
-        keepalive=sometimes(chance.randint(1, 65_535)),
-        is_disabled=chance.random() < 0.3,
+        preshared_key=sometimes(key(rng.random())),
+        endpoint=sometimes(rng.choice(["site.example.org:1", "198.51.100.7:51820", "[fd00::7]:65535"])),
+        keepalive=sometimes(rng.randint(1, 65_535)),
+        is_disabled=rng.random() < 0.3,
     )
 
 
@@ -363,8 +363,8 @@ def stored(each):
 def test_export_and_import_agree(gateways):
     """A label can be any text, and none of it becomes a line of the file."""
     for seed in range(12):
-        chance = random.Random(seed)
-        peers = [random_peer(chance, number) for number in range(1, chance.randint(1, 40))]
+        rng = random.Random(seed)
+        peers = [random_peer(rng, number) for number in range(1, rng.randint(1, 40))]
         gateways.node.shared_table = Table(1, dict(map(stored, peers)))
         text = gateways.export()
         assert by_name(read(text).peers) == by_name(peers), seed

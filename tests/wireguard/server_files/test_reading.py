@@ -61,11 +61,11 @@ def test_a_sample_gives_its_result(sample):
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_it_does_not_matter_how_a_file_was_saved(encoding):
-    chance = random.Random(encoding)
+    rng = random.Random(encoding)
     for sample in SAMPLES:
         clean = values_of(read_server_file(sample))
         for _ in range(4):
-            saved = as_edited(sample.read_text(encoding="utf-8-sig"), encoding, chance)
+            saved = as_edited(sample.read_text(encoding="utf-8-sig"), encoding, rng)
             assert values_of(read(saved)) == clean, saved
 
 
@@ -247,11 +247,11 @@ def test_the_drop_ins_of_a_netdev_are_read_in_order(tmp_path):
 def test_no_damage_shows_a_secret_or_gives_a_traceback(sample):
     text = sample.read_text(encoding="utf-8")
     secrets = re.findall(r'(?i)(?:private|preshared)key"? ?[=:] ?"?(\S{43}=)', text)
-    chance = random.Random(sample.name)
+    rng = random.Random(sample.name)
     places = [place for place, character in enumerate(text) if character in "\n=#"]
     for _ in range(150):
-        place = chance.choice(places) if chance.random() < 0.5 else chance.randrange(len(text))
-        damaged = text[:place] + chance.choice(["", " ", "\n", "#", "=", '"', "[", "\\"]) + text[place + 1 :]
+        place = rng.choice(places) if rng.random() < 0.5 else rng.randrange(len(text))
+        damaged = text[:place] + rng.choice(["", " ", "\n", "#", "=", '"', "[", "\\"]) + text[place + 1 :]
         try:
             server = read(damaged)
             said = notes_of(server) + " ".join(f"{each.name} {each.label} {each.endpoint}" for each in server.peers)
@@ -375,5 +375,5 @@ def test_what_a_file_holds_is_bounded_too(start, repeated, times, problem):
 def test_a_label_is_escaped_where_the_locale_lacks_its_letters():
     command = [sys.executable, "-m", "raftstore", "wireguard", "import", "-", "--dry-run"]
     file = (INTERFACE + peer(2, "# Name = Zo\xeb")).encode()
-    told = subprocess.run(command, input=file, capture_output=True, check=True, env=os.environ | ASCII_LOCALE)
-    assert rb"Zo\xeb" in told.stdout
+    output = subprocess.run(command, input=file, capture_output=True, check=True, env=os.environ | ASCII_LOCALE)
+    assert rb"Zo\xeb" in output.stdout

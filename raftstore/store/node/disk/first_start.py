@@ -56,7 +56,7 @@ async def begin_if_marked(core: Core, disk: Disk) -> None:
                 unmarked = running
                 log.info("%s does not bootstrap the cluster automatically, because %s", core.node_id, problem)
             elif _empty_stores(core) == running:  # A node may have been replaced while the marks were read.
-                core.speak(lambda: core.membership.bootstrap(ASKED_BY))
+                core.run_and_send(lambda: core.membership.bootstrap(ASKED_BY))
         await asyncio.sleep(POLL_S)
 
 

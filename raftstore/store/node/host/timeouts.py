@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
-from raftstore.store.node.intake.bridge import Errand
+from raftstore.store.node.intake.bridge import BridgeCall
 from raftstore.store.node.moves.caller import Caller
 from raftstore.types import Reason
 
@@ -71,16 +71,16 @@ class CallTime:
         node, loop = self._node, asyncio.get_running_loop()
         if loop is node._bridge.loop:
             return await work
-        errand = Errand(node._bridge, work)
-        self._timer = loop.call_later((self.left_ms + ANSWER_GRACE_MS) / 1_000, self._check_silence, errand)
+        call = BridgeCall(node._bridge, work)
+        self._timer = loop.call_later((self.left_ms + ANSWER_GRACE_MS) / 1_000, self._check_silence, call)
         try:
-            return await errand.run()
+            return await call.run()
         finally:
             self._timer.cancel()
 
-    def _check_silence(self, errand: Errand[T]) -> None:
+    def _check_silence(self, call: BridgeCall[T]) -> None:
         node = self._node
         if self._clock.now_ns() - node._runtime.core.last_tick_ns >= ANSWER_GRACE_MS * _NS_PER_MS:
-            errand.give_up(NodeSilentError(f"{node.node_id} has not answered, because its event loop is blocked"))
+            call.give_up(NodeSilentError(f"{node.node_id} has not answered, because its event loop is blocked"))
         else:
-            self._timer = asyncio.get_running_loop().call_later(ANSWER_GRACE_MS / 1_000, self._check_silence, errand)
+            self._timer = asyncio.get_running_loop().call_later(ANSWER_GRACE_MS / 1_000, self._check_silence, call)

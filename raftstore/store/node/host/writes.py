@@ -291,7 +291,7 @@ class HandleWrites:
 
     def stop_acting(self, record: SessionRecord, reason: str) -> None:
         """Take a session that has no live handle off the node's list."""
-        if self._runtime.owned.strike(record.session_id, reason):
+        if self._runtime.owned.revoke(record.session_id, reason):
             self._runtime.fenced([(record.session_id, record.epoch)], reason)
 
     # --- which state of the session a write may change -------------------------------------------------------------

@@ -115,7 +115,7 @@ class Bridge:
         self._waiting: dict[
             asyncio.Future[Any], object
         ] = {}  # callers, with the answer that each gets if the loop ends
-        self._errands: dict[Errand[Any], None] = {}  # those that have not finished, even if their callers have left
+        self._calls: dict[BridgeCall[Any], None] = {}  # those that have not finished, even if their callers have left
         self._thread: LoopThread | None = None
         if thread_name is not None:
             self._thread = LoopThread(thread_name)
@@ -136,7 +136,7 @@ class Bridge:
         """Run a coroutine on the node's loop and return its result. Raises Unavailable if that loop ends first."""
         if self.loop is asyncio.get_running_loop():
             return await work
-        return await Errand(self, work).run()
+        return await BridgeCall(self, work).run()
 
     async def ask(
         self, begin: Callable[[Deliver], object], if_it_ends: T, future: asyncio.Future[T] | None = None
@@ -214,14 +214,14 @@ class Bridge:
     def _answer_all(self, _ended: ThreadFuture[None]) -> None:
         """Answer the callers after the node's thread has exited, whether by a stop or an error."""
         self.send_answers()
-        for errand in self._errands.copy():
-            errand.discard()
+        for call in self._calls.copy():
+            call.discard()
         for future, answer in list(self._waiting.items()):
             with contextlib.suppress(RuntimeError):  # The caller's loop has ended too.
                 future.get_loop().call_soon_threadsafe(settle, future, answer)
 
 
-class Errand(Generic[T]):
+class BridgeCall(Generic[T]):
     """One coroutine's trip from a caller's loop to the node's and back. It runs in a copy of the caller's context."""
 
     __slots__ = ("_bridge", "_context", "_has_finished", "_problem", "_result", "_task", "_work")
@@ -241,7 +241,7 @@ class Errand(Generic[T]):
         """Return the coroutine's result. Raises Unavailable if the node's loop ends first."""
         bridge = self._bridge
         bridge._waiting[self._has_finished] = False  # Do this before posting, because the loop may end at any time.
-        bridge._errands[self] = None
+        bridge._calls[self] = None
         try:
             if bridge.has_ended or not self._post(self._start):
                 self.discard()
@@ -288,7 +288,7 @@ class Errand(Generic[T]):
             raise
         except BaseException as problem:
             self._problem = problem
-        self._bridge._errands.pop(self, None)
+        self._bridge._calls.pop(self, None)
         self._bridge._answer(self._has_finished.get_loop(), self._has_finished, True)
 
     def _cancel(self) -> None:
@@ -299,7 +299,7 @@ class Errand(Generic[T]):
     # --- after that loop has ended ------------------------------------------------------------------------------------
     def discard(self) -> None:
         """Close the coroutines, which will never finish. Any thread may call this."""
-        self._bridge._errands.pop(self, None)
+        self._bridge._calls.pop(self, None)
         for coroutine in (self._work,) if self._task is None else (self._work, self._task.get_coro()):
             with contextlib.suppress(RuntimeError, ValueError):  # Its clean-up needs the loop, or it is being closed.
                 coroutine.close()

@@ -70,9 +70,9 @@ class Races:
 
     def must_read_again(self, session_id: str, call: object) -> bool:
         """Return whether this call may not have seen the session's last reconnect. If so, tell it to read again."""
-        until_ns, told = self._won.get(session_id, (0, []))
-        if self._clock.now_ns() >= until_ns or call in told:
+        until_ns, losers = self._won.get(session_id, (0, []))
+        if self._clock.now_ns() >= until_ns or call in losers:
             return False
-        if len(told) < RACE_CALLERS_MAX:
-            told.append(call)
+        if len(losers) < RACE_CALLERS_MAX:
+            losers.append(call)
         return True

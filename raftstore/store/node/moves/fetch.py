@@ -122,7 +122,7 @@ class Fetch:
         core = self._runtime.core
 
         def ask(deliver: Callable[[HandOverAnswer | None], object]) -> None:
-            core.speak_soon(lambda: core.exchange.ask_hand_over(owner, request, deliver))
+            core.run_and_send_soon(lambda: core.exchange.ask_hand_over(owner, request, deliver))
 
         if not lease_recheck_ms(self._runtime, owner):
             return None

@@ -32,7 +32,7 @@ class AttachedGateway:
 
     status: Callable[[], GatewayStatus] = GatewayStatus  # extra fields for the node's status; thread-safe
     why_not_serving: Callable[[], str | None] = lambda: None
-    may_say_goodbye: bool = True  # Others may serve its clients as soon as the node announces that it has left.
+    may_announce_leave: bool = True  # Others may serve its clients as soon as the node announces that it has left.
     lacks_gate: bool = False  # If so, `attach` admits clients only while the other nodes know it.
     on_refused: Callable[[str, Binding], object] = lambda session_id, binding: None  # a failed `attach`; thread-safe
     steering: Steering = field(default_factory=Steering)

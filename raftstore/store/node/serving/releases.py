@@ -225,13 +225,13 @@ class Releases:
         lost its lease, or have just started, while the data path kept running.
         """
         try:
-            is_told = await self._server.release(session_id)
+            is_notified = await self._server.release(session_id)
         except Exception as problem:
             raise self.failure(session_id, problem) from None
-        if is_told:  # Otherwise `on_fenced` reports the loss, unless the cluster rejects the operation.
+        if is_notified:  # Otherwise `on_fenced` reports the loss, unless the cluster rejects the operation.
             self._node.core.owned.end_release(session_id)
             self.forget_problem(session_id)
-        return is_told
+        return is_notified
 
     def failure(self, session_id: str, problem: Exception) -> Unavailable:
         """Record that the application could not release the session, and return the error for the requester."""
@@ -293,9 +293,9 @@ class Releases:
                 owned.begin_release(session_id, reason)
                 with self._writes_noted(session_id, follows_any_write=False):
                     self._server.end(session_id, reason)
-                    is_told = await self._release(session_id)
-                if is_told:
-                    owned.strike(session_id)  # The application needs no further notification about it.
+                    is_notified = await self._release(session_id)
+                if is_notified:
+                    owned.revoke(session_id)  # The application needs no further notification about it.
         except Unavailable:
             return False
         return True

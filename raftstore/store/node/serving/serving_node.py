@@ -156,7 +156,7 @@ class ServingNode(Admission):
                 ticket.answered(Answer(True, Reason.REQUEST_EXPIRED))
         elif ticket.request.binds and ticket.answer.decided and ticket.answer.reason is None:
             record = ticket.answer.record
-            if self.core.owned.strike(record.session_id, LATE_COMMIT):
+            if self.core.owned.revoke(record.session_id, LATE_COMMIT):
                 # Other callers may know that it was owned: they bound or renewed it since, or `attach` found it here.
                 self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
             if not ticket.request.is_callers:  # A host's call has the session's turn, so its binding is the newest.

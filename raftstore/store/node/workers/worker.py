@@ -43,7 +43,7 @@ class RemoteHandle(BaseHandle):
         self.worker = worker
         self.number = number
         self.is_unwanted = False  # whether it became ready only after the worker had left or disconnected
-        self.is_told = False  # whether the worker was sent a `release` event
+        self.is_notified = False  # whether the worker was sent a `release` event
         self.leaves: tuple[str, ...] = ()  # which of `close` and `logout` the worker has requested
         self.is_asked = False  # whether a `release` event is unanswered
         self.last_value_sent: bytes | None = None  # that of a `released` which has been read, and may still be queued
@@ -194,12 +194,12 @@ class RemoteWorker(HandleHolder):
             self._tell(self._ended.popleft())
 
     def _tell(self, handle: RemoteHandle) -> None:
-        if not handle.is_told:
+        if not handle.is_notified:
             self._ask_once(handle)
 
     def _ask_once(self, handle: RemoteHandle) -> None:
         if not handle.is_asked and handle.number in self._handles:
-            handle.is_asked = handle.is_told = True
+            handle.is_asked = handle.is_notified = True
             self._send({"event": "release", "handle": handle.number, "reason": handle.reason})
 
     # --- releases --------------------------------------------------------------------------------------------------

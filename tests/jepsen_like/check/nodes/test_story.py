@@ -15,15 +15,15 @@ ENDED = SessionState.TERMINATED
 
 def tell(*steps):
     """Each step takes a second. A string is a node that has answered a ping, and a tuple is (owner, epoch, state)."""
-    told = Story("alice", LEASE_MS)
+    made = Story("alice", LEASE_MS)
     for second, step in enumerate(steps):
         times = (second * 10**9, (second + 1) * 10**9 - 1)
         if isinstance(step, str):
-            told.add_pong(Pong(*times, step))
+            made.add_pong(Pong(*times, step))
         else:
             owner, epoch, state = (*step, SessionState.ATTACHED)[:3]
-            told.add_read(Read(*times, Session("id", state, owner, epoch, second, None, 0, 0)))
-    return told
+            made.add_read(Read(*times, Session("id", state, owner, epoch, second, None, 0, 0)))
+    return made
 
 
 @pytest.mark.parametrize(

@@ -101,7 +101,7 @@ def has_value(server, value, session_id="alice"):
 def lose_all(server):
     """Do what the node does after a stall of its event loop."""
     runtime = server.node._runtime
-    runtime.fenced(runtime.owned.strike_all("LOOP_STALLED"), "LOOP_STALLED")
+    runtime.fenced(runtime.owned.revoke_all("LOOP_STALLED"), "LOOP_STALLED")
 
 
 @contextmanager

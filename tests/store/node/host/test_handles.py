@@ -240,7 +240,7 @@ async def test_a_last_value_is_saved_although_a_late_binding_has_replaced_the_ha
         async def bind_late():
             request = runtime.requests.make(ops.reattach, ("alice", 1, address()), PATIENCE_MS)
             record = await runtime.bindings.writes.commit(request)
-            runtime.owned.strike("alice")
+            runtime.owned.revoke("alice")
             request.is_callers = is_low_level
             runtime.bindings.note_binding(request, record, False)
             runtime.committed_late(1, record)

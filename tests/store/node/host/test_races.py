@@ -55,7 +55,9 @@ def slow_requests(server):
     yield requests
     del exchange.ask_hand_over
     for arguments in requests:
-        server.node._call(lambda runtime, its=arguments: runtime.core.speak_soon(lambda: exchange.ask_hand_over(*its)))
+        server.node._call(
+            lambda runtime, its=arguments: runtime.core.run_and_send_soon(lambda: exchange.ask_hand_over(*its))
+        )
 
 
 async def race(waiting, rivals, proofs):

@@ -268,12 +268,12 @@ async def test_a_worker_that_stops_with_a_call_in_flight_is_not_counted_as_lost(
         assert server.node.status()["counters"]["workers_lost"] == 0
 
 
-@pytest.mark.parametrize("removal", ["strike", "begin_giving_up", "begin_release", "strike_all", "fence"])
+@pytest.mark.parametrize("removal", ["revoke", "begin_giving_up", "begin_release", "revoke_all", "fence"])
 async def test_no_session_leaves_the_list_without_an_event_before_the_next_deadline(removal):
     """The removal comes from code that reports nothing itself."""
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await worker.login()
-        arguments = () if removal in ("strike_all", "fence") else ("alice",)
+        arguments = () if removal in ("revoke_all", "fence") else ("alice",)
         server.node._call(lambda runtime: getattr(runtime.owned, removal)(*arguments))
         assert (await worker.ask("deadline")).get("event") == "release"
         worker.release_all()
@@ -292,7 +292,7 @@ async def test_no_deadline_is_granted_while_the_watchdog_is_emptying_the_list():
             end_handles(session_ids, reason)
 
         owned.on_removal = end_handles_late
-        watchdog = asyncio.create_task(asyncio.to_thread(owned.strike_all, "LOOP_STALLED"))
+        watchdog = asyncio.create_task(asyncio.to_thread(owned.revoke_all, "LOOP_STALLED"))
         await until(is_halfway.is_set)
         assert "alice" not in owned and (await worker.ask("deadline"))["valid_ms"] == 0
         may_finish.set()
