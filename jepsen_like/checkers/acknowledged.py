@@ -248,7 +248,7 @@ def _fits(op: Op, event: Event) -> bool:
     if op.f == "migrate":
         return bool(event["owner"] == op.args.get("to") or event["op"] == "freeze")
     if op.f == "detach" and event["reason"] == LAPSED:
-        # Allowed by `SessionHost`: "Omit it if only the client can open a connection; such sessions then wait for
-        # `reconnect`."
+        # Allowed by `SessionHost.__init__`: "Omit it if only the client can open a connection; such sessions then wait
+        # for `reconnect`."
         return op.args.get("reason") in (None, LAPSED)
     return event["reason"] not in ("LATE_COMMIT", BY_ITSELF)

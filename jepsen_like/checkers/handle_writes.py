@@ -184,8 +184,8 @@ def _was_settled(story: SessionHistory, handle: Handle, until: Event, traces: Tr
         value = change["value"].get("value")
         if value == _last_value(handle) and any(change["index"] < one["index"] < until["index"] for one in story.made):
             return True
-        # Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a
-        # takeover after a lost lease."
+        # Allowed by `SessionHost.__init__`: "The session's life, owner, binding or value changes first, for example by
+        # a takeover after a lost lease."
         if change["value"]["op"] == "set_value" and value in traces.set_directly and _is_after_end(handle, change):
             return True
     return False
@@ -199,12 +199,12 @@ def _transitions_until(story: SessionHistory, handle: Handle, until: Event) -> l
 
 
 def _may_leave_unsaved(story: SessionHistory, handle: Handle, leaving: Event, traces: Traces) -> bool:
-    # Allowed by `SessionHost`: "The process crashes, or a worker loses its connection to the node."
+    # Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the node."
     if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"]:
         return True
     # The node has stopped waiting for the worker, and has proposed the change before it had the value.
-    # Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a takeover
-    # after a lost lease."
+    # Allowed by `SessionHost.__init__`: "The session's life, owner, binding or value changes first, for example by a
+    # takeover after a lost lease."
     changes = (one for one in _transitions_until(story, handle, leaving) if one["value"]["op"] in HANDS_ON)
     answered = traces.first("host_answer", None, value=_last_value(handle))
     if handle.has_lapsed_by(leaving) and any(traces.proposal_of(change) < answered for change in changes):
@@ -217,8 +217,8 @@ def _overdue_last_values(
 ) -> Iterator[Finding]:
     """However a handle has ended, its node saves the last value as soon as it can, unless the session has changed.
 
-    Allowed by `SessionHost`: "The session's life, owner, binding or value changes first, for example by a takeover
-    after a lost lease."
+    Allowed by `SessionHost.__init__`: "The session's life, owner, binding or value changes first, for example by a
+    takeover after a lost lease."
     """
     for handle in story.handles:
         due, last_value = handle.due, _last_value(handle)
@@ -252,18 +252,18 @@ def _is_superseded(story: SessionHistory, handle: Handle, until: Event, traces: 
     """Whether the session has got a later handle by then, which did not have to wait for this one's last value."""
     value, opened = _last_value(handle), handle.opened
     later = [one for one in story.made if handle.made < one["index"] < until["index"]]
-    # Allowed by `SessionHost`: "A worker misses its deadline, and the session gets its next handle before that worker
-    # has answered."
+    # Allowed by `SessionHost.__init__`: "A worker misses its deadline, and the session gets its next handle before that
+    # worker has answered."
     answered = traces.first("host_answer", None, value=value)
     if any(handle.has_lapsed_by(one) and one["index"] < answered for one in later):
         return True
     here = [one for one in later if one["node"] == opened["node"]]
     # The callback's result does not count then.
-    # Allowed by `SessionHost`: "If the callback raises or takes longer than three seconds, the session stays here, and
-    # `raftstore status` names it."
+    # Allowed by `SessionHost.__init__`: "If the callback raises or takes longer than three seconds, the session stays
+    # here, and `raftstore status` names it."
     if here and handle.releases[-1]["value"]["is_late"]:
         return True
-    # Allowed by `SessionHost`: "The cluster cannot save it before the session arrives again on the same node."
+    # Allowed by `SessionHost.__init__`: "The cluster cannot save it before the session arrives again on the same node."
     return any(traces.first("host_unsaved", opened["key"], value=value) < one["index"] for one in here)
 
 

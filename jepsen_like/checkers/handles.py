@@ -180,8 +180,8 @@ def _early_successors(handles: Sequence[Handle], history: Sequence[Event]) -> It
 
 def _may_follow(before: Handle, handle: Handle, ends: Sequence[Event]) -> bool:
     """Whether a server may get this handle after `before`. `ends` are the transitions that have ended a life."""
-    # Allowed by `SessionHost`: "If this node loses its lease, however, other nodes take over without waiting for the
-    # callback."
+    # Allowed by `SessionHost.__init__`: "If this node loses its lease, however, other nodes take over without waiting
+    # for the callback."
     if before.has_lost_lease_by(handle.opened):
         return True
     # Allowed by docs/reference/never-two.md, "Workers": "That means the worker's confirmation, or the end of its last
@@ -209,7 +209,7 @@ def _is_involuntary(end: Event, handle: Handle) -> bool:
 def _has_vetoed(handle: Handle) -> bool:
     """Whether the handle's last `on_release` has failed, and its server has the veto.
 
-    Allowed by `SessionHost`: "A failure or a timeout of `on_release` is then logged, and counts as a release."
+    Allowed by `SessionHost.__init__`: "A failure or a timeout of `on_release` is then logged, and counts as a release."
     """
     has_failed = bool(handle.releases) and handle.releases[-1]["value"]["outcome"] == "fail"
     return has_failed and bool(handle.opened["value"]["release_veto"])
@@ -218,8 +218,8 @@ def _has_vetoed(handle: Handle) -> bool:
 def _has_succeeded_in_time(release: Event) -> bool:
     """A callback that outlasts its timeout has failed, even if it returns in the same instant, as after a pause.
 
-    Allowed by `SessionHost`: "If the callback raises or takes longer than three seconds, the session stays here, and
-    `raftstore status` names it. The next attempt calls the callback again, so it must be idempotent."
+    Allowed by `SessionHost.__init__`: "If the callback raises or takes longer than three seconds, the session stays
+    here, and `raftstore status` names it. The next attempt calls the callback again, so it must be idempotent."
     """
     return bool(release["value"]["outcome"] == "ok" and release["value"]["until"] < release["time"] + RELEASE_MAX_NS)
 

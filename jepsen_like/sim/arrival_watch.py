@@ -157,8 +157,8 @@ class ArrivalWatch:
             return False
         if not self._nodes.is_good_since(process, since):
             return False
-        # Allowed by `SessionHost`: "Omit it if only the client can open a connection; such sessions then wait for
-        # `reconnect`."
+        # Allowed by `SessionHost.__init__`: "Omit it if only the client can open a connection; such sessions then wait
+        # for `reconnect`."
         # Allowed by docs/embed/workers.md, "When a worker or its node fails": "If there are none, their clients may
         # reconnect anywhere."
         return any(server.takes_arrivals_since(since) for server in self._servers_at(process))
@@ -224,8 +224,8 @@ class ArrivalWatch:
     def _awaits_release(self, process: Process, record: SessionRecord) -> bool:
         if not process.runtime.bindings.unreleased.must_release(record.session_id):
             return False
-        # Allowed by `SessionHost`: "The node waits for the callback before the session moves, ends, or is bound again
-        # here."
+        # Allowed by `SessionHost.__init__`: "The node waits for the callback before the session moves, ends, or is
+        # bound again here."
         if record.state == SessionState.ATTACHED:
             return True
         # Allowed by docs/embed/embed.md, "Sessions that leave and arrive": "Otherwise a callback that fails or times

@@ -253,8 +253,8 @@ class Server(ABC):
             self.failed_releases.discard(handle.session_id)
         if last_value is None:
             return None
-        # Allowed by `SessionHost`: "If the callback raises or takes longer than three seconds, the session stays here,
-        # and `raftstore status` names it."
+        # Allowed by `SessionHost.__init__`: "If the callback raises or takes longer than three seconds, the session
+        # stays here, and `raftstore status` names it."
         if not is_late:
             self.last_values[handle] = self._world.scheduler.now
         return last_value.encode()
@@ -262,7 +262,7 @@ class Server(ABC):
     def note_due(self, since: int) -> None:
         """Record that the node must have saved the last values from before `since`, if it could receive them.
 
-        Allowed by `SessionHost`: "The process crashes, or a worker loses its connection to the node."
+        Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the node."
         """
         for handle in [handle for handle, returned_at in self.last_values.items() if returned_at < since]:
             del self.last_values[handle]

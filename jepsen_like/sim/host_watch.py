@@ -80,9 +80,9 @@ class HostWatch:
         since = self._world.scheduler.now - self.timeout_ns
         for server in self._servers():
             # A worker's fault may keep its last value from the node.
-            # Allowed by `SessionHost`: "The process crashes, or a worker loses its connection to the node."
-            # Allowed by `SessionHost`: "A worker misses its deadline, and the session gets its next handle before that
-            # worker has answered."
+            # Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the node."
+            # Allowed by `SessionHost.__init__`: "A worker misses its deadline, and the session gets its next handle
+            # before that worker has answered."
             if server.last_values and server.troubled_until < since and self.is_good_since(server.process, since):
                 server.note_due(since)
         self._world.later(POLL_NS, self._poll)

@@ -30,8 +30,8 @@ POLL_NS = 250 * MS
 PAUSE_NS = 1_500 * MS  # longer than a deadline
 SETTLE_MAX_NS = 40_000 * MS  # more than twice the time that the dearest callbacks of all clients take
 # For each session and wave. A failed release or a refused call causes another one.
-# Allowed by `SessionHost`: "It receives a new handle, with the client's last binding, for each session that is moved
-# here, is taken over, or is still here after an outage, a restart or a failed move."
+# Allowed by `SessionHost.__init__`: "It receives a new handle, with the client's last binding, for each session that is
+# moved here, is taken over, or is still here after an outage, a restart or a failed move."
 ARRIVALS_MAX = 3
 
 

@@ -95,8 +95,8 @@ class WorkerWatch:
         if record is None or not is_same_binding(record, entry.bound):
             return
         # A move or a call has ended the handle first, and has then failed. With `on_arrival`, see `arrival_watch.py`.
-        # Allowed by `SessionHost`: "Omit it if only the client can open a connection; such sessions then wait for
-        # `reconnect`."
+        # Allowed by `SessionHost.__init__`: "Omit it if only the client can open a connection; such sessions then wait
+        # for `reconnect`."
         if handle.reason not in (None, WORKER_LOST):
             return
         # The binding may stay as it is. A worker with a fault may not have read the arrival yet.

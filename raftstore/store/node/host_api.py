@@ -87,48 +87,9 @@ class SessionHost(HostMethods):
     A node has one host, which you can create before or after starting the node. The cluster must be at protocol level
     4.
 
-    `ttl_ms` is the time to live (TTL) of the host's sessions, and defaults to `sessions.ttl_default_ms`. With
-    `keep_alive`, the host renews the TTL for as long as a handle is live, so remember to close the handles of clients
-    that have gone silent. A renewal uses the `ttl_ms` of the call that made the handle, or else the host's, and never
-    moves the expiry earlier.
-
-    Pass `on_arrival(handle)` if your server can initiate contact with its clients. It receives a new handle, with the
-    client's last binding, for each session that is moved here, is taken over, or is still here after an outage, a
-    restart or a failed move. If it raises, the handle is closed. Omit it if only the client can open a connection; such
-    sessions then wait for `reconnect`.
-
-    `on_release(handle)` is called for each handle that has ended. Use it to stop any traffic that does not check the
-    handle. The node waits for the callback before the session moves, ends, or is bound again here. If the callback
-    raises or takes longer than three seconds, the session stays here, and `raftstore status` names it. The next attempt
-    calls the callback again, so it must be idempotent. If this node loses its lease, however, other nodes take over
-    without waiting for the callback. A session that stays attached gets a new handle if you have `on_arrival`.
-    Otherwise the node repeats the callback after five seconds, backs off to a minute, and detaches the session once it
-    has succeeded. An `async def` that times out is canceled. A plain function runs on, and its late success counts.
-
-    If all your traffic checks its handle, pass `release_veto=False`. A failure or a timeout of `on_release` is then
-    logged, and counts as a release. A callback that has timed out may still be running when the session moves on.
-
-    If `on_release` returns up to 512 bytes, the node saves them as the session's last value before it hands the session
-    over, and the session stays here until they are saved. A `str`, a `bytearray` or a longer value is logged as an
-    error, and the session continues with its previous value. Other results are ignored. Use `SessionHandle.save` for
-    anything that must survive, because a last value is dropped in these cases, and logged unless its process has died:
-
-    - The process crashes, or a worker loses its connection to the node.
-    - The session's life, owner, binding or value changes first, for example by a takeover after a lost lease.
-    - A worker misses its deadline, and the session gets its next handle before that worker has answered.
-    - The cluster cannot save it before the session arrives again on the same node.
-    - The node stops without a majority, as when you stop the whole cluster.
-
-    Both callbacks can be plain functions or `async def`. They run on the event loop that started the node, so a plain
-    function must return quickly. With a `BlockingNode` they run on a dedicated thread, and may block.
-
-    Calls wait out an election or a dead owner's lease for up to `timeout_ms`, which defaults to one lease plus twice
-    `timing.op_timeout_ms`. A node that is cut off from the majority refuses immediately. A call that fails raises
-    `Rejected` or `Unavailable` if it had no effect, and `OutcomeUnknown` otherwise.
-
-    Only the wait for `on_release` comes on top of the timeout. If the node does not answer at all, because it is paused
-    or blocked, the call ends half a second after its timeout. If the caller has timed out or was cancelled, the host
-    closes the handle that it would have returned.
+    With `keep_alive`, the host renews each session for as long as its handle is live. `on_release(handle)` is called
+    for each handle that has ended, and `on_arrival(handle)` for each session that comes here without its client. Both
+    are optional. `__init__` has the rules for all arguments, and `login` those for timeouts and errors.
 
     raftstore routes no messages between owners. `Session.owner` names the node, and reaching it is up to your program.
     """
@@ -143,6 +104,43 @@ class SessionHost(HostMethods):
         on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
         release_veto: bool = True,
     ) -> None:
+        """Create the host of this node.
+
+        `ttl_ms` is the time to live (TTL) of the host's sessions, and defaults to `sessions.ttl_default_ms`. With
+        `keep_alive`, the host renews the TTL for as long as a handle is live, so remember to close the handles of
+        clients that have gone silent. A renewal uses the `ttl_ms` of the call that made the handle, or else the host's,
+        and never moves the expiry earlier.
+
+        Pass `on_arrival(handle)` if your server can initiate contact with its clients. It receives a new handle, with
+        the client's last binding, for each session that is moved here, is taken over, or is still here after an outage,
+        a restart or a failed move. If it raises, the handle is closed. Omit it if only the client can open a
+        connection; such sessions then wait for `reconnect`.
+
+        `on_release(handle)` is called for each handle that has ended. Use it to stop any traffic that does not check
+        the handle. The node waits for the callback before the session moves, ends, or is bound again here. If the
+        callback raises or takes longer than three seconds, the session stays here, and `raftstore status` names it. The
+        next attempt calls the callback again, so it must be idempotent. If this node loses its lease, however, other
+        nodes take over without waiting for the callback. A session that stays attached gets a new handle if you have
+        `on_arrival`. Otherwise the node repeats the callback, and detaches the session once it has succeeded.
+
+        If all your traffic checks its handle, pass `release_veto=False`. A failure or a timeout of `on_release` is then
+        logged, and counts as a release. A callback that has timed out may still be running when the session moves on.
+
+        If `on_release` returns up to 512 bytes, the node saves them as the session's last value before it hands the
+        session over, and the session stays here until they are saved. A `str`, a `bytearray` or a longer value is
+        logged as an error, and the session continues with its previous value. Other results are ignored. Use
+        `SessionHandle.save` for anything that must survive, because a last value is dropped in these cases, and logged
+        unless its process has died:
+
+        - The process crashes, or a worker loses its connection to the node.
+        - The session's life, owner, binding or value changes first, for example by a takeover after a lost lease.
+        - A worker misses its deadline, and the session gets its next handle before that worker has answered.
+        - The cluster cannot save it before the session arrives again on the same node.
+        - The node stops without a majority, as when you stop the whole cluster.
+
+        Both callbacks can be plain functions or `async def`. They run on the event loop that started the node, so a
+        plain function must return quickly. With a `BlockingNode` they run on a dedicated thread, and may block.
+        """
         if not isinstance(node, Node):
             advice = "; a BlockingNode needs a BlockingSessionHost" if isinstance(node, BlockingNode) else ""
             raise InvalidArgument("node", f"must be a Node, not {type(node).__name__}{advice}")

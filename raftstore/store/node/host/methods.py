@@ -89,6 +89,15 @@ class HostMethods:
         SESSION_EXISTS, and disturbs nobody. Of racing calls at most one wins. A detached session and one of a dead
         owner count as taken. An id whose life has ended is waited for until its last owner has certainly stopped. In a
         worker, the error's `session` has no value, so use `get` to see who has the id.
+
+        This call, `get` and `reconnect` wait out an election or a dead owner's lease for up to `timeout_ms`, which
+        defaults to one lease plus twice `timing.op_timeout_ms`. A node that is cut off from the majority refuses
+        immediately. A call that fails raises `Rejected` or `Unavailable` if it had no effect, and `OutcomeUnknown`
+        otherwise.
+
+        Only the wait for `on_release` comes on top of the timeout. If the node does not answer at all, because it is
+        paused or blocked, the call ends half a second after its timeout. If the caller has timed out or was cancelled,
+        the host closes the handle that it would have returned.
         """
         handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
         return handle
