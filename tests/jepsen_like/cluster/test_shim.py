@@ -26,7 +26,7 @@ def now():
         report = {"boot": time.clock_gettime_ns(time.CLOCK_BOOTTIME), "mono": time.monotonic_ns(),
                 "raw": time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW), "true": true}
         if time.clock_gettime_ns(COARSE) == true:  # else another process ran between two of these
-            return told
+            return report
 began = now()
 time.sleep(0.5)
 ended = now()
