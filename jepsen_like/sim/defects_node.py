@@ -163,7 +163,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "loss-told-only-to-releasers": Defect(
         "A program without `on_release` is not notified when another node takes a session.",
         "fenced",
-        edit(Releases._release, "if is_told:", "if True:"),
+        edit(Releases._release, "if is_notified:", "if True:"),
     ),
     "attached-without-the-owner": Defect(
         "A gateway serves a newly arrived client without asking the session's owner.",
