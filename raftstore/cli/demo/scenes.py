@@ -31,7 +31,6 @@ WAIT_S = 15.0  # how long a scene waits for anything before the demo gives up
 SESSIONS = 60  # how many are created in the first scene
 RACES = 20
 GUESTS = 5  # sessions on the drained node, and on each sticky node
-NOTICE_SLACK_MS = 250  # how late the demo may notice that a lease has expired, because it polls
 TTL_MS = 700  # for the session that expires
 TRANSIENT_ERRORS = (Unreachable, NoAnswer, Unavailable)  # A waiting scene retries after these.
 
@@ -266,27 +265,40 @@ class SharedDemo(Demo):
         session = await self.attached("vpn-3", "islander")
         cut_off = self.clients["vpn-3"]
         await cut_off.isolate(["vpn-1", "vpn-2"])
-        cut_s = time.perf_counter()
         lease_ms = int((await cut_off.status())["lease_remaining_ms"])
+        cut_s = time.perf_counter()
         self.say("Its connections to the others are cut. Its client tries to reattach there.")
         await self.until(cut_off.status, "vpn-3 notices that it has no majority", lambda status: not status["quorum"])
         first_ms, reason = await self._refused(session)
         self.say(f"vpn-3 refuses with {reason} after {first_ms:.1f} ms.")
-        owns = partial(cut_off.owns, "islander")
-        self.say(f"owns() is still {await owns()} there, because the lease of vpn-3 has not expired yet.")
-        await self.until(owns, "owns() becomes false on vpn-3", lambda answer: not answer)
-        fenced_ms = (time.perf_counter() - cut_s) * 1000
-        self.say(f"owns() is false {fenced_ms:.0f} ms after the cut. At the cut, the lease had {lease_ms} ms left.")
+        self.say(f"Its lease had {lease_ms} ms left at the cut, and it may serve its clients until then.")
+        served_ms = int((await self._last_time_as_owner(cut_s) - cut_s) * 1000)
+        self.say(f"It was last seen as the owner after {served_ms} ms, and has now stopped on its own.")
         late_ms, late_reason = await self._refused(session)
         is_right = reason == late_reason == Reason.NO_QUORUM
         evidence = f"NO_QUORUM in {first_ms:.1f} and {late_ms:.1f} ms"
         self.note("A node without a majority refuses changes immediately.", is_right, evidence)
         self.note(
             "A node stops acting for its sessions when its lease expires, even if no other node can reach it.",
-            lease_ms > 0 and fenced_ms <= lease_ms + NOTICE_SLACK_MS,
-            f"{fenced_ms:.0f} ms after the cut, with {lease_ms} ms of lease left at the cut",
+            lease_ms > 0 and served_ms <= lease_ms,
+            f"last seen as the owner after {served_ms} of its {lease_ms} ms",
         )
         await self.heal(session)
+
+    async def _last_time_as_owner(self, cut_s: float) -> float:
+        """Poll vpn-3 until it no longer owns the session. Return when the last question was sent that it affirmed."""
+        affirmed_s = cut_s
+
+        async def has_stopped() -> bool:
+            nonlocal affirmed_s
+            asked_s = time.perf_counter()
+            if not await self.clients["vpn-3"].owns("islander"):
+                return True
+            affirmed_s = asked_s
+            return False
+
+        await self.until(has_stopped, "owns() becomes false on vpn-3")
+        return affirmed_s
 
     async def _refused(self, session: Session) -> tuple[float, str]:
         """Try a reattach on vpn-3. Return how many milliseconds the refusal took, and the reason."""
