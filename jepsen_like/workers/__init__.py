@@ -1,4 +1,4 @@
-"""Checks that real worker processes never lose a session's value, through reloads, kills and pauses.
+"""Checks that real worker processes never share a session or lose its value, through reloads, kills and pauses.
 
 | file | job |
 |---|---|
@@ -6,5 +6,6 @@
 | `program.py` | The server that each worker process runs, and its journal. |
 | `processes.py` | The processes of the nodes and the workers, and their faults. |
 | `schedule.py` | The order of the faults, from a seed. |
+| `overlaps.py` | Finds two live handles of one session. |
 | `outcome.py` | Applies the model of values to the history, and says whether the run could have found anything. |
 """

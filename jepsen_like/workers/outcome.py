@@ -11,15 +11,19 @@ from jepsen_like.checkers.availability import faults
 from jepsen_like.checkers.values import BEGIN, LOGIN, READ, WRITE, Operation, violations
 from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.history import Event
+from jepsen_like.workers.overlaps import overlaps
 from jepsen_like.workers.schedule import KINDS
 
 NAME = "values"
 NOT_A_REGISTER = "the value of a life is not a linearizable register"
+TWO_HANDLES = "two handles of a session were live at once"
 
 
 def judge(events: Sequence[Event], obstacle: str = "") -> Verdict:
-    """Apply the model of values. The run passes only if it met no `obstacle`, and had a chance to find a violation."""
-    errors = Errors(NOT_A_REGISTER)
+    """Check the handles and their values. The run passes only if it met no `obstacle`, and could have failed."""
+    errors = Errors(TWO_HANDLES, NOT_A_REGISTER)
+    for overlap in overlaps(events):
+        errors.add(TWO_HANDLES, overlap)
     for violation in violations(operations(events)):
         errors.add(NOT_A_REGISTER, violation)
     return errors.verdict(NAME, _covered(events), unknown=obstacle or why_too_weak(events))

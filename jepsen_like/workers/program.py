@@ -13,7 +13,8 @@ machine share. Each call is written before it is made, so a killed worker leaves
     stop                          The worker begins to stop gracefully.
 
 A `life` is the session's `created_at_ms`. What `get` or a new handle shows is in `reads`. A new handle also has its
-name in `handle`, its `version`, and whether it `is_live` at the time in `seen`.
+name in `handle`, its `version`, and whether it `is_live` at the time in `seen`. A save has the time at which its handle
+was `live_at`, or None.
 """
 
 from __future__ import annotations
@@ -169,7 +170,9 @@ class Server:
 
     async def _save(self, handle: SessionHandle) -> None:
         value = self._unique()
-        with self._journal.call("save", handle.session_id, **self._of(handle), writes=value):
+        asked_ns = time.monotonic_ns()
+        live_at = asked_ns if handle.is_live else None
+        with self._journal.call("save", handle.session_id, **self._of(handle), writes=value, live_at=live_at):
             await handle.save(value.encode())
 
     async def _on_release(self, handle: SessionHandle) -> bytes | None:

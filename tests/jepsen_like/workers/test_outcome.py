@@ -10,7 +10,7 @@ import pytest
 
 from jepsen_like import history
 from jepsen_like.history import Event
-from jepsen_like.workers.outcome import judge, operations
+from jepsen_like.workers.outcome import TWO_HANDLES, judge, operations
 from jepsen_like.workers.program import Journal
 from jepsen_like.workers.schedule import KINDS, next_round
 from raftstore import OutcomeUnknown, Reason, Rejected, Unavailable
@@ -85,6 +85,12 @@ def test_an_arrival_that_misses_a_save_is_convicted() -> None:
     verdict = judge(whole_run(arrives_with="first").events)
     assert verdict.valid is False
     assert "write 'second' of handle old-1" in verdict.errors[0]
+
+
+def test_a_handle_that_outlives_the_start_of_the_next_one_fails_the_run() -> None:
+    story = whole_run()
+    story.call("old", "save", life=LIFE, handle="old-1", writes="late", live_at=len(story.events))
+    assert [kind.what for kind in judge(story.events).kinds] == [TWO_HANDLES]
 
 
 def test_an_obstacle_prevents_a_pass_but_hides_no_violation() -> None:
