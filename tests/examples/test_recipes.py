@@ -1,12 +1,15 @@
 """Runs the recipes that the guides on embedding include."""
 
 import asyncio
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
 
 import pytest
 
 from examples.recipes import test_my_server as own_test
 from examples.recipes.devices import end_all_sessions, ids_of, log_in_device
+from examples.recipes.large_state import SCHEMA, FencedError, StoredState
+from examples.recipes.resume import resume_or_log_in
 from raftstore import Rejected
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import address, servers
@@ -43,3 +46,64 @@ async def test_all_sessions_of_one_user_end_although_one_keeps_saving():
         await asyncio.gather(keep_saving(phone), end_all_sessions(third.node, "alice"), laptop.wait_ended())
         await end_all_sessions(third.node, "alice")
         assert bob and not phone and not laptop
+
+
+async def test_a_client_is_logged_in_once_and_then_resumed_at_any_node():
+    async with servers() as (first, second, _):
+        handle, is_resumed = await resume_or_log_in(first.host, "alice", address())
+        assert not is_resumed
+        await handle.save(b"subscriptions")
+        for server in (first, second, second, first):
+            previous = handle
+            handle, is_resumed = await resume_or_log_in(server.host, "alice", address())
+            assert (is_resumed, handle.value, previous.is_live) == (True, b"subscriptions", False)
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+async def test_a_client_whose_session_has_ended_is_logged_in_again(has_expired):
+    async with servers() as (first, second, _):
+        old = await first.login(value=b"old", ttl_ms=500 if has_expired else None)
+        await (old.wait_ended() if has_expired else old.logout())
+        handle, is_resumed = await resume_or_log_in(second.host, "alice", address())
+        assert (is_resumed, handle.is_live) == (False, True)
+        assert not handle.value
+
+
+async def test_racing_first_connections_begin_one_session():
+    async with servers() as all_three:
+        calls = (resume_or_log_in(one.host, "alice", address()) for one in all_three)
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        served = [result for result in results if not isinstance(result, Rejected)]
+        assert [is_resumed for _, is_resumed in served].count(False) == 1
+        assert [handle.is_live for handle, _ in served].count(True) == 1
+
+
+@pytest.fixture
+def database():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.execute(SCHEMA)
+        yield connection
+
+
+@pytest.mark.parametrize("moves", [False, True])
+async def test_a_paused_handle_cannot_overwrite_the_state_of_its_successor(database, moves):
+    large = bytes(100_000)
+    async with servers() as (first, second, _):
+        paused = StoredState(database, await first.login())
+        paused.save(large)
+        successor = StoredState(database, await (second if moves else first).reconnect(counter=1))
+        assert successor.data == large
+        with pytest.raises(FencedError):
+            paused.save(b"late")
+        successor.save(b"new")
+        assert StoredState(database, await first.reconnect(counter=2)).data == b"new"
+
+
+@pytest.mark.parametrize("logs_in", [False, True])
+async def test_a_previous_owner_cannot_claim_the_state(database, logs_in):
+    async with servers() as (first, second, _):
+        paused = await first.login()
+        successor = StoredState(database, await (second.login() if logs_in else second.reconnect(counter=1)))
+        with pytest.raises(FencedError):
+            StoredState(database, paused)
+        successor.save(b"new")

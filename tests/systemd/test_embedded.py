@@ -1,4 +1,4 @@
-"""Follows "Run it on three machines" in docs/embed/embed.md: a server that embeds its node, under its own user."""
+"""Follows docs/embed/three-machines.md: a server that embeds its node, under its own user."""
 
 import contextlib
 import re
@@ -9,7 +9,7 @@ import pytest
 from tests.systemd.machines import PATIENCE_S, Network, until
 from tests.systemd.office import GUIDE
 
-PAGE = GUIDE.parents[1] / "embed/embed.md"
+PAGE = GUIDE.parents[1] / "embed/three-machines.md"
 EXAMPLE = GUIDE.parents[2] / "examples/tcp_server.py"
 
 
