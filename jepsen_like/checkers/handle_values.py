@@ -58,8 +58,8 @@ def _place(event: Event) -> Place:
 def _restorable(operations: Mapping[Place, Sequence[Operation]], place: Place) -> Iterator[Operation]:
     """A restore forgets what the lost cluster did last, so an inherited life begins with any one of its values.
 
-    Allowed by docs/reference/never-two.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`, it is
-    unknown what the old cluster last acknowledged."
+    Allowed by docs/reference/special-cases.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`,
+    it is unknown what the old cluster last acknowledged."
     """
     for other, theirs in operations.items():
         if other != place and other[1] == place[1]:

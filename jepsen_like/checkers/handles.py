@@ -193,7 +193,7 @@ def _may_follow(before: Handle, handle: Handle, ends: Sequence[Event]) -> bool:
         return True
     # Allowed by docs/internals/safety.md, "Workers": "The session expires, or another node ends it. Its id stays
     # reserved until the lease that the log had granted by then has expired."
-    # Allowed by docs/reference/never-two.md, "Ended sessions": "It may be cut off, and unaware that the session has
+    # Allowed by docs/reference/special-cases.md, "Ended sessions": "It may be cut off, and unaware that the session has
     # ended, so the tombstone can be neither revived nor forgotten until that owner's lease has expired, unless the
     # owner has ended the session itself."
     return any(_is_involuntary(end, before) and end["index"] < handle.opened["index"] for end in ends)

@@ -92,8 +92,8 @@ class SessionHistory:
 def stories_of(history: Sequence[Event]) -> list[SessionHistory]:
     """Split the history by cluster and session, so that a proof may count once more after a restore.
 
-    Allowed by docs/reference/never-two.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`, it is
-    unknown what the old cluster last acknowledged."
+    Allowed by docs/reference/special-cases.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`,
+    it is unknown what the old cluster last acknowledged."
     """
     stories: dict[tuple[str, str], SessionHistory] = defaultdict(SessionHistory)
     for event in history:

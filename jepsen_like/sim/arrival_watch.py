@@ -201,8 +201,8 @@ class ArrivalWatch:
         # background."
         if is_given_up and record in self._closed[process]:
             return True
-        # Allowed by docs/reference/never-two.md, "Restored clusters": "No binding and no move survives. Each client may
-        # reattach for one window."
+        # Allowed by docs/reference/special-cases.md, "Restored clusters": "No binding and no move survives. Each client
+        # may reattach for one window."
         if record.reason == "RESTORED":
             return True
         # The client's call has ended the previous handle, and waits for the cluster to decide that one's write, or

@@ -145,10 +145,10 @@ class Ending:
     def _recover_if_most_are_wrong(self) -> None:
         """Act as the operator if a corrupted leader has sent its state to so many nodes that the rest is no majority.
 
-        Allowed by docs/reference/never-two.md, "State divergence": "While nodes differ and no majority agrees, no lease
-        is renewed, because it is unknown which node is right."
-        Allowed by docs/reference/never-two.md, "State divergence": "A state and the copies that others received of it
-        as snapshots count as one vote."
+        Allowed by docs/reference/special-cases.md, "State divergence": "While nodes differ and no majority agrees, no
+        lease is renewed, because it is unknown which node is right."
+        Allowed by docs/reference/special-cases.md, "State divergence": "A state and the copies that others received of
+        it as snapshots count as one vote."
         """
         world = self.world
         corrupted = {machine.disk.store_id for machine in world.machine_list if machine.disk.is_wrong}
@@ -162,8 +162,8 @@ class Ending:
     def _decide_who_is_wrong(self) -> None:
         """Act as the operator if a node has received a copy of a state since another one was corrupted.
 
-        Allowed by docs/reference/never-two.md, "State divergence": "Where no majority can decide, an operator gives the
-        faulty node an empty data directory."
+        Allowed by docs/reference/special-cases.md, "State divergence": "Where no majority can decide, an operator gives
+        the faulty node an empty data directory."
         """
         world = self.world
 

@@ -1,7 +1,7 @@
 """Gateways decide which clients' packets pass on this machine, and ensure that they pass nowhere else.
 
 There are two kinds. `Gateway` serves the clients of the shared table with a data path that a subclass implements.
-`Hook` serves the clients that arrive at any VPN, by calling a program. docs/internals/architecture.md says which one to
+`Hook` serves the clients that arrive at any VPN, by calling a program. docs/internals/recipes.md says which one to
 build on.
 
 Both reach their node only through `raftstore/store/node/gateway_api.py`, and share these parts:

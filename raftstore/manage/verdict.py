@@ -238,7 +238,7 @@ def _about_fallback(views: Views) -> str:
         return ""
     machines = "both" if len(missing) == 2 else "all missing machines"
     return (
-        '. If you cannot, see "Two machines are down" under "Troubleshooting" in the manual. It applies only once '
+        '. If you cannot, see "Two machines are down" under "Disaster recovery" in the manual. It applies only once '
         f"{machines} are known to be powered off, because a machine cannot tell that from being cut off itself"
     )
 

@@ -203,7 +203,7 @@ def renew_the_certificates(site):
 
 
 def fall_back_to_a_plain_server(site):
-    fall_back, come_back = blocks("trouble.md", "Fall back to a plain server")
+    fall_back, come_back = blocks("recovery.md", "Fall back to a plain server")
     for name in ("vpn-2", "witness"):
         site.power_off(name)
     site.follow(fall_back)
@@ -217,7 +217,7 @@ def fall_back_to_a_plain_server(site):
 
 
 def recover_from_one_survivor(site):
-    on_survivor, *on_others = blocks("trouble.md", "Recover from one survivor")
+    on_survivor, *on_others = blocks("recovery.md", "Recover from one survivor")
     for name in ("vpn-2", "witness"):
         site.type(name, f"systemctl stop raftstore@{name}")
     in_gw(site, on_survivor)

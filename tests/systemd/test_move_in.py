@@ -26,7 +26,7 @@ from tests.systemd.old_vpn import (
 from tests.wireguard.example_network import Download
 
 USE_IT = "## 3. Use it"
-TROUBLESHOOTING = GUIDE.with_name("trouble.md")
+RECOVERY = GUIDE.with_name("recovery.md")
 WITH_DEBUG_LOG = "[Service]\nExecStart=\nExecStart=/opt/raftstore/bin/raftstore run --node %i --log-level debug\n"
 
 
@@ -205,7 +205,7 @@ def test_a_switch_is_rolled_back_and_later_two_machines_are_down(office):
         survivor, "the VPN is down and the cluster refuses all changes. One more node is enough: start vpn-2 or witness"
     )
 
-    guide = Guide(office, TROUBLESHOOTING)
+    guide = Guide(office, RECOVERY)
     assert "It may be old" in guide.follow("export --local")
     check_the_plain_server_serves(office)
 

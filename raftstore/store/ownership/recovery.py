@@ -11,7 +11,7 @@ neither matters:
   expired, `join` admits no node. No session can therefore be bound, taken over or created while a previous owner may
   still be acting.
 
-docs/reference/never-two.md has the whole argument.
+docs/reference/special-cases.md has the whole argument.
 """
 
 from __future__ import annotations
