@@ -1,6 +1,19 @@
 """Pins the packages that an embedder and a worker load. The table in docs/internals/architecture.md rests on this.
 
 Each program runs in a fresh interpreter and serves a session, so imports inside functions count too.
+
+| program | what it does not load |
+|---|---|
+| `import raftstore` | anything but the types and errors |
+| a worker | `Node`, the core, aiohttp |
+| a caller with `Client` | `Node`, the core |
+| an embedder | the HTTP API, gateways, WireGuard, commands |
+| a node with `api=True` | gateways, WireGuard, commands |
+| `raftstore run` as a WireGuard gateway | most other commands and procedures |
+
+The manual's rounded figures count raftstore's modules in `sys.modules`, and their lines without imports, docstrings,
+comments and blank lines. The worker, the embedder and the node have served a session first. The other rows count only
+imports.
 """
 
 import subprocess

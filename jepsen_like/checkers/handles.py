@@ -188,11 +188,12 @@ def _may_follow(before: Handle, handle: Handle, ends: Sequence[Event]) -> bool:
     # deadline."
     if before.has_lapsed_by(handle.opened):
         return True
-    # Allowed by docs/internals/safety.md, "Workers": "The same worker gets a new handle only after it has answered."
+    # Allowed by docs/reference/special-cases.md, "Slow workers": "The same worker gets a new handle only after it has
+    # answered."
     if _was_released_by(before, handle.opened["time"]) and (before.server == handle.server or not _has_vetoed(before)):
         return True
-    # Allowed by docs/internals/safety.md, "Workers": "The session expires, or another node ends it. Its id stays
-    # reserved until the lease that the log had granted by then has expired."
+    # Allowed by docs/reference/special-cases.md, "Slow workers": "The session expires, or another node ends it. Its id
+    # stays reserved until the lease that the log had granted by then has expired."
     # Allowed by docs/reference/special-cases.md, "Ended sessions": "It may be cut off, and unaware that the session has
     # ended, so the tombstone can be neither revived nor forgotten until that owner's lease has expired, unless the
     # owner has ended the session itself."

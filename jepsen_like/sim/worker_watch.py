@@ -42,8 +42,8 @@ class WorkerWatch:
         for session_id in owned.lacking(bindings.index.live.keys()):
             handle = bindings.index.live[session_id].handle
             # After a gap in the lease the handles end in slices. Until then their worker must get no new deadline.
-            # Allowed by docs/internals/safety.md, "Workers": "Until each of those handles has ended and its event is
-            # queued, the node answers requests for a deadline with 0."
+            # Allowed by docs/reference/special-cases.md, "Slow workers": "Until each of those handles has ended and its
+            # event is queued, the node answers requests for a deadline with 0."
             has_had_gap = bindings.is_fencing and not self._has_deadline(process, handle.worker.requests.asked_by)
             # Allowed by docs/reference/never-two.md, "Workers": "The deadline ends before the node's right does."
             has_lease = owned.own_until_ns > process.loop.clock() and not has_had_gap
@@ -61,8 +61,8 @@ class WorkerWatch:
         """Check that the worker had a reason to lose its deadline.
 
         Allowed by docs/embed/workers.md, "When a worker or its node fails": "A worker stops, dies or hangs."
-        Allowed by docs/internals/safety.md, "Workers": "The worker is paused, or reads slowly. A late answer only
-        shortens its deadline, by rule 1."
+        Allowed by docs/reference/special-cases.md, "Slow workers": "The worker is paused, or reads slowly. A late
+        answer only shortens its deadline, by rule 1."
         Allowed by docs/reference/worker-protocol.md, "The rules": "When the connection ends, drop all handles and the
         deadline."
         Allowed by docs/reference/worker-protocol.md, "Errors": "It is also closed when 32 MiB of output are waiting for

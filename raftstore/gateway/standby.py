@@ -23,12 +23,19 @@ opens before the announcement, while no client is waiting. Then the clients are 
 4. All others must be removed. Earlier checks no longer count, so the gate opens only after they are gone
    (`deadline.py`).
 
-A crashed process leaves the gate closed. The next process opens it only after every client in the data path has been
-verified as its own or removed. Warm clients never need to be released, because none of their packets pass.
+A paused or crashed process leaves the gate closed. The next process opens it only after every client in the data path
+has been verified as its own or removed. Warm clients never need to be released, because none of their packets pass.
 
-All this needs a gate that runs first. If it is bypassed (`deadline.py`), all warm clients leave as in step 4.
+All this needs a gate that runs first. If it is bypassed (`deadline.py`), all warm clients leave as in step 4, and the
+gateway reports that it has no gate.
 
 A client that was served here is released before it becomes a warm one. So no warm client has session keys.
+
+A switchover takes over many sessions with one operation. The cluster applies a failover to each, with all its checks
+and its audit event. The node acts only for those that its state then binds to this process.
+
+The closed gate passes probes until the end of the lease. raftstore/wireguard/kernel/probe_passage.py says why no client
+can use that passage.
 """
 
 from __future__ import annotations

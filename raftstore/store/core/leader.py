@@ -12,7 +12,11 @@ by this stamp instead of their own clocks.
 A leader may not know the cluster time, because its process has not yet applied an entry that was created during its own
 lifetime. That is the case after the whole cluster was down. It then starts with a **resume batch**. When the machine
 applies it, every unexpired lease restarts at its full length. A process that survived the outage thus cannot lose its
-sessions while it is still acting for them, even though no clock measured the outage. See docs/internals/safety.md.
+sessions while it is still acting for them, even though no clock measured the outage.
+
+If cluster time simply continued after such a stop, sessions would outlive their TTL. So a voter that kept running
+reports cluster time with its vote, and otherwise the resume batch jumps by the wall time since the last entry. Without
+the restart of the leases, that jump would end leases whose leaseholders may still be running.
 
 The leader also proposes an operation that no caller asks for: a sweep of overdue sessions. When a node's lease expires,
 it proposes a sweep even if no session is due. That entry carries its timestamp to all nodes, which is how they notice

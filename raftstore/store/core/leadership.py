@@ -5,7 +5,8 @@ leader keeps its lease and the other gateway loses its own. In `floating` mode, 
 is the gateway that should serve. The *holder* is the owner of the virtual IP.
 
 1. **Step aside.** A witness, or a node that withholds its lease, hands over immediately, because only a node that has
-   joined can end expired sessions and leases. This is the only rule in a cluster without a virtual IP.
+   joined can end expired sessions and leases. This is the only rule in a cluster without a virtual IP. Leadership then
+   leaves only a witness, and a node that is stopping, has given up or has a disk problem.
 2. **Follow.** The leader hands over to the holder once a move has finished. If leadership has moved away from a holder,
    an operator or a failure caused that, so it returns only after a delay.
 3. **Rescue.** If the leader has withdrawn from the holder's short lease and no majority follows, the holder is alive
@@ -13,6 +14,15 @@ is the gateway that should serve. The *holder* is the owner of the virtual IP.
    to the holder.
 4. **Yield.** A leader that is healthier than the holder neither follows nor rescues it. A holder that is the leader
    hands over if it cannot reach a healthier gateway, which could otherwise never get a lease.
+
+A move has finished when the holder has had the virtual IP and all clients for 3 s. The leader waits 30 s longer if
+other nodes still own sessions, and the delay of a return is 30 s too. A transfer to the holder also waits for an idle
+log, and for a lease that would outlast a failed attempt. Repeated attempts back off from 10 s to 320 s. Operations that
+arrive during the vote wait for the new leader.
+
+Because the holder leads, its death usually needs an election, which runs while its short lease expires. Without a short
+lease the leader cannot tell a dead holder from a broken link. If the link then fails before leadership has followed,
+the standby takes over.
 
 These rules only start ordinary leadership transfers, and Raft is safe under any leader. They neither grant nor end a
 lease, so they cannot create two owners. They add no messages, so they work alongside earlier releases.

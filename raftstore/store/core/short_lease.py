@@ -10,7 +10,15 @@ died, because the cluster ends it early. A logged lease is identified by the ind
    leaseholder's short lease is measured from before it sent the heartbeat.
 3. A voter whose promise has expired *withdraws*, and notifies all nodes. It never again promises for that logged lease
    or an older one. No node withdraws from its own lease, so a leaseholder can always count its own seat.
-4. When a majority has withdrawn, the leader proposes `end_lease` (`EarlyEnds`).
+4. When a majority has withdrawn, the leader proposes `end_lease` (`EarlyEnds`). The machine ends the lease, and writes
+   the audit event `LeaseEndedEarly`.
+
+With a short lease of 500 ms and a drift of 1 %:
+
+    node's clock     0                          495
+                     | sends a heartbeat        | owns() is false from here on
+    voter's clock       | P                         | P + 505
+                        | promises                  | withdraws; with a majority the leader ends the lease
 
 **Why the leaseholder has stopped when its lease is ended early.** The majority that withdrew and the majority behind
 the leaseholder's short lease share a voter. That voter promised before it withdrew, and then waited for the short lease
@@ -21,13 +29,27 @@ expiry.
 
 **Restarts.** A voter persists none of this. It therefore starts as if it had just promised to every node, and had
 withdrawn from all leases in its log. That covers every withdrawal, because it withdraws only from a lease that is on
-its disk. A voter that has lost its disk has lost its seat.
+its disk. Leaseholders renew immediately when it refuses them. A voter that has lost its disk has lost its seat, and
+promises and withdrawals count only from the data directory that has the seat.
 
 **Map changes.** Each node uses the map that it has applied. The majorities of two maps need not overlap, and their
 short leases may differ. After such a change, the machine therefore ends no lease early until all leases that were valid
-at the time have expired (`NodeRecord.firm_until_ms`). The new seats may promise for a lease that was already ended, so
-a leaseholder forgets its logged lease when it applies the early end, or a snapshot that may cover one
-(`Replica.early_ends`).
+at the time have expired (`NodeRecord.firm_until_ms`). The new seats may promise for a lease that was already ended. A
+leaseholder counts them only once it has applied their map, and so the early end before it. It forgets its logged lease
+when it applies that end, or a snapshot that may cover one (`Replica.early_ends`).
+
+**Other cases:**
+
+- A witness promises and withdraws like any voter. A learner holds a short lease, and does not count itself.
+- The leader holds no essential state. All nodes know the withdrawals, so the next leader can end its predecessor's
+  lease immediately. An election costs no node its short lease.
+- If a leaseholder loses only the leader, no majority withdraws, so it acts until its logged lease ends. In `floating`
+  the leader hands over before that (leadership.py).
+- Once a leaseholder's new process has joined, the previous process's lease is never ended early. So the new one first
+  waits for that early end, for up to three short leases.
+- If all disks stall, nodes serve until their logged leases expire. A node that has just installed a snapshot has no
+  logged lease, and stops.
+- raftstore/gateway/deadline.py says how the gate follows the short lease while a client is leaving the data path.
 
 Nothing here waits for a disk or a leader. The event loop sends the heartbeats, so a node whose loop hangs is replaced.
 docs/internals/model/Pulses.tla checks these rules.

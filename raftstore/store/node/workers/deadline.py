@@ -22,8 +22,25 @@ safe, even though the worker and its node may each be paused, killed or slow:
    only the call that waits for it. When a deadline passes, the node ends that worker's handles and no others. By rule
    2, a worker that wakes up learns this before it gets a new deadline.
 
-A deadline belongs to one connection, so a deadline from a restarted node cannot revive a handle of the previous
-process.
+Handles and deadlines belong to one connection, so a deadline after a reconnect, or from a restarted node, revives no
+old handle.
+
+"Slow workers" in docs/reference/special-cases.md applies these rules to the cases that users see. The others are:
+
+- **The node's lease lapses and comes back.** The lapse ends all handles. Their events precede each deadline from the
+  new lease. A session that is still here gets a new handle.
+- **`on_release` fails with `release_veto=False`.** The handle has already ended in the process that has run the
+  callback, and only that process turns the failure into a confirmation. Traffic that does not check its handle is then
+  not covered.
+- **The application is between a check and a send, or its event loop is stuck.** It confirms nothing until that step has
+  ended, and after three seconds the worker stops renewing (raftstore/client/worker/application.py).
+- **A lost worker sends a last value.** It grants nothing. The node saves it only if the session has had no other handle
+  since.
+- **Another caller binds the session at the same node.** The node refuses an `attach` or a `reattach` until the worker
+  has released the session.
+- **The worker forks.** In the child no handle is live. It closes its copy of the connection, so it cannot take the
+  parent's events. After a fork in C, which skips Python's hooks, calls fail and nothing reads the connection, but
+  inherited handles stay live until the deadline that the child has copied.
 """
 
 from __future__ import annotations
