@@ -15,6 +15,7 @@ from pathlib import Path
 import click
 import pytest
 
+from jepsen_like.sim.checks import CHECKS
 from jepsen_like.sim.mutants import MUTANTS
 from raftstore.cli.main import LazyCommand, main
 
@@ -93,10 +94,8 @@ def test_the_manual_names_every_logger() -> None:
 
 
 def test_every_planted_defect_names_a_check_that_exists() -> None:
-    """The page explains the checks that watch a running cluster. The others have a file each."""
-    page = (ROOT / "docs/internals/mutants.md").read_text()
-    checks = set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
-    checks |= {path.stem for path in (ROOT / "jepsen_like" / "checkers").glob("*.py")}
+    """The site lists the checks that watch a running cluster. The others have a file each."""
+    checks = set(CHECKS) | {path.stem for path in (ROOT / "jepsen_like" / "checkers").glob("*.py")}
     assert [name for name, defect in MUTANTS.items() if set(defect.noticed_by.split(" or ")) - checks] == []
 
 

@@ -15,6 +15,7 @@ from sphinx.application import Sphinx
 from sphinx.pycode import ModuleAnalyzer
 from sphinx.util.docutils import SphinxDirective
 
+from jepsen_like.sim.checks import CHECKS
 from jepsen_like.sim.mutants import SUBJECTS, mode_of
 from jepsen_like.sim.schedules import SCHEDULES
 from raftstore import status
@@ -122,6 +123,13 @@ class DefectReference(Generated):
                     checks += f", in the mode `{mode}`"
                 rows.append((f"`{name}`", plain(defect.what_is_wrong), checks))
             yield from table(("defect", "what is wrong", "the check that detects it"), rows)
+
+
+class CheckReference(Generated):
+    """A row for each check that watches a simulated cluster."""
+
+    def lines(self) -> Iterator[str]:
+        return markdown_table(("check", "what it detects"), ((f"`{name}`", what) for name, what in CHECKS.items()))
 
 
 class ConstantReference(Generated):
@@ -343,6 +351,7 @@ def write_openapi(app: Sphinx, failure: Exception | None) -> None:
 
 
 def setup(app: Sphinx) -> None:
+    app.add_directive("check-reference", CheckReference)
     app.add_directive("command-reference", CommandReference)
     app.connect("build-finished", write_openapi)
     app.add_directive("connection-reference", ConnectionReference)

@@ -2,6 +2,12 @@
 
 `handle_values.py` checks what the values were. It would accept a node that drops every last value, or starves a handle.
 
+This check fails in these cases:
+
+- A last value is not saved, although the node could and the session has not changed.
+- A logout reports the end of a life that goes on.
+- A save, a renewal or a logout waits for more than two commits of its handle's saves.
+
 Besides the events that `handles.py` and `host_rules.py` explain, the simulator records these. All values are unique.
 
     host_save      a call of `save` on a `handle`: its `value`, its `outcome` (ok, fail or info) and `until` when it ran

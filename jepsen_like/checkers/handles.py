@@ -1,5 +1,11 @@
 """Did the handles of `SessionHost` and `WorkerHost` keep their guarantees?
 
+The check fails in these cases:
+
+- Two handles of a session are live at once, even on one node.
+- A handle that has stopped being live becomes live again, or never ends.
+- `on_release` has not ended before the next handle at any node, although its server has kept its lease or deadline.
+
 A server in the simulator records these events. Each value names its `handle`, and the order of the history is exact.
 
     handle_opened    the server received it: whether it is `live`, its `state_version` and `binding`, and the `cluster`

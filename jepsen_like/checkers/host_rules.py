@@ -1,5 +1,12 @@
 """Did every `login` and `reconnect` of a `SessionHost` follow its rules?
 
+The check fails in these cases:
+
+- A proof is accepted twice in one life, or a replay evicts a live handle.
+- A reconnect enters another life, or one login starts two lives.
+- A claim ends, moves or binds another life, or ends its handle.
+- Two claims win one vacancy, or a claim gets `SESSION_EXISTS` although the id had no life during the call.
+
 Besides the events that `handles.py` explains, the simulator records these three. All name their `cluster`, because a
 restored cluster has forgotten what the lost one did last.
 

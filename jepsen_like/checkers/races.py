@@ -1,7 +1,11 @@
 """Did each race between reconnects at different nodes have one winner?
 
-A call has *lost a race* if another node's reconnect has bound the session after the call's first read. Besides the
-events that `handles.py` and `host_rules.py` explain, the nodes record these two, each with its `cluster`:
+A call has *lost a race* if another node's reconnect has bound the session after the call's first read.
+Such a call must neither bind the session nor end the winner's handle. Only a request that reaches the winner over a
+second late may do so, and only if one of the two has a token. No reconnect may get `OWNERSHIP_CONFLICT` without such a
+rival, a spent proof or a veto.
+
+Besides the events that `handles.py` and `host_rules.py` explain, the nodes record these two, each with its `cluster`:
 
     host_reconnect  a reconnect as its node saw it: its `binding`, its `counter` or `token`, the version that its first
                     `read` found, its `outcome` and `reason`, and `until` when it ran. `asked` has the deadline of each

@@ -2,6 +2,8 @@
 
 - A login, a `save`, a `reconnect` with a value, a low-level `set_value` and a last value are writes. The value with
   which a handle begins is a read, and so is `get`.
+- A `reconnect` with `if_unchanged` is a compare-and-set, or a read if it has no value.
+- An acknowledged `set_value` precedes each handle that the node makes afterwards.
 - A refused write has no effect. A last value, or a write with an unknown outcome, takes effect once or never.
 - A handle's writes take effect in the order of the calls, and none after the next handle has begun. A save that a later
   one has superseded takes effect immediately before that one.
@@ -12,6 +14,9 @@ The input is what a program sees through the public API, so simulated and real p
 **There is no search.** Values are unique, so each read names its write. An uncertain write that nobody has read can be
 left out, because that removes only constraints. A write and its reads are adjacent in any valid order, and form a
 block. The history is linearizable exactly if the blocks can be sorted topologically.
+
+The check cannot see a wrong value that nobody reads. After a restore, a life may continue from any value that it had in
+the lost cluster.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ modules build on each other in this order:
 
 - `virtual_time`, `disk`, `audit`, `network` and `links` simulate the machine.
 - `watch` checks at every instant that no session has two owners, and `news` that programs are notified of each change.
+  `checks` names all checks that watch a running cluster.
 - `process` runs nodes on machines. `plan` generates a run from its seed, and `plan_extras` extends some runs.
 - `world` holds the machines, the network and the history of one run.
 - `losses` records when a session with the policy "terminate" loses its owner.

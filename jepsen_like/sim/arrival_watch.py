@@ -1,7 +1,8 @@
 """Checks during the run that `on_arrival` gets each session that is at its node without a handle.
 
 A session may have begun to wait while no server with that callback was there. A binding that the program has closed
-must not come back. Each exemption quotes the manual.
+must not come back. A late commit excuses a missing handle only for a login or a reconnect. After the faults, no session
+may stay attached without a live handle for ten seconds. Each exemption quotes the manual.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Each round picks an id, may first close, move or end its session, and then sends claims for it to random nodes. The
 faults of the run supply the sessions whose owner is dead or cut off.
+
+Up to three claims race for one id. It may be free, live, detached, frozen, held by a dead owner, or just ended.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Someone boots a copy of a member's machine. Its peers must refuse it, and it must stop.
+"""Someone boots a copy of a member's machine. Its peers must refuse it, and it must stop with `NODE_DUPLICATE`.
 
 The copy has the member's disk as it is now or as it was earlier, or an empty one. The original must keep running, which
 the supervisor checks as for any node.

@@ -1,4 +1,8 @@
-"""Faults of a worker process. Meanwhile its clients reconnect to other workers, on the same node or elsewhere."""
+"""Faults of a worker process. Meanwhile its clients reconnect to other workers, on the same node or elsewhere.
+
+Workers are paused, killed and reloaded, read slowly, lose their connections, and hang or fail in `on_release`. Varied
+workers each have their own options, also pause together with their node, and crash soon after they start.
+"""
 
 from __future__ import annotations
 

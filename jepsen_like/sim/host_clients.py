@@ -3,6 +3,9 @@
 Clients log in and reconnect at any node. They roam while a request is in flight, the network delivers one request to
 two nodes, and an attacker replays old requests. A server may verify a client long before it reconnects it. Once all
 faults are healed, every client must be served again, unless it has left for good.
+
+Reconnects carry counters and tokens, and some name a life that has ended. Meanwhile servers save values, close handles
+and log clients out, and operators move and end sessions.
 """
 
 from __future__ import annotations

@@ -4,7 +4,15 @@ In each wave, most clients reconnect to one worker at once. That worker or its n
 the clients. Nothing else goes wrong, so the `overload` check accepts no other excuse. It fails in these cases:
 
 - A worker loses its deadline, although the wave has struck neither it nor its node.
-- The clients are not all served in time, or a session arrives again and again.
+- A client is not served within 40 s, or a session arrives more than three times after one fault.
+
+A node's event loop is busy for each handle that it opens or ends, and for each call of a worker that it starts. A
+worker's application is busy for each callback, while its connection keeps running. 48 clients stand in for thousands:
+each costs hundreds of times as much, and the limits on the work in one step and on the calls that a worker sends or
+holds are as many times smaller.
+
+These runs show that such work is sliced and paced, but not how fast it is. They have no embedded hosts, Raft and the
+parsing of lines cost nothing, and a worker's threads do not compete for the GIL. The benchmarks measure the real costs.
 """
 
 from __future__ import annotations

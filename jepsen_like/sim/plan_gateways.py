@@ -2,6 +2,24 @@
 
 In a calm run, no kernel, program or disk fails. There is only routine work, and minor faults that must not break any
 client's tunnel (`faults_gateway`). Other runs have so many faults that almost any loss of service has a cause.
+
+Each node is a production `Gateway` or `Hook` in front of a simulated kernel, which keeps forwarding when the process is
+killed. In every other run one of them has no gate. There are four kinds of run:
+
+- **Under all faults,** clients are constantly added, moved and removed, while kernels and programs fail and hang too.
+- **In a calm run,** up to 400 clients go through drains, mass removals, short outages and a nearly full disk. Almost
+  nothing excuses a loss of service.
+- **With a common fault,** the run is calm, but a check, the programs, the links, the disks or the cloud fail at all
+  gateways at once.
+- **With a hidden fault,** the run is calm, but a gateway receives nothing or forwards nothing, a probe fails or is
+  disputed, or the servers are down.
+
+In `floating` mode a simulated cloud moves the virtual IP, and its requests fail, hang and take effect late. In
+`balanced` a load balancer checks `/readyz` and re-hashes, while attackers forge and replay packets. Clients perform
+handshakes as WireGuard clients do.
+
+In four of five runs in `floating`, the gateways measure whether their clients get answers. Each trial and each return
+of the virtual IP then needs a cause, and the address must settle. The other runs cover data paths that measure nothing.
 """
 
 from __future__ import annotations

@@ -1,6 +1,14 @@
 """What a seed determines about its servers: their kind, their variety, their load and their limits.
 
 These choices have their own random generators. They apply only to plans with a host, so no other run depends on them.
+
+The seed decides whether the servers use `keep_alive`, `on_arrival` and `on_release`. Most servers are *varied*
+(`host_writes.py`), and may use `release_veto=False`. Some of those seeds have dozens of clients, shrink further limits,
+or start at protocol level 3 and are upgraded. Others are *write-heavy*: their disks are slow, their TTLs are short, and
+`value_traffic.py` adds load.
+
+Independently of that, reconnects may race (`race_traffic.py`), some clients may leave and never return, and
+`on_release` may take two or six seconds each time for some clients.
 """
 
 from __future__ import annotations

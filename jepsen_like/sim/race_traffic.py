@@ -3,6 +3,8 @@
 Each round picks a session, preferably one whose owner is down, and sends reconnects for it to two or three nodes. These
 may include the owner. Just before or meanwhile, the session may be saved, closed or moved. Some rounds have a single
 reconnect, which must not mistake that for a rival.
+
+A round starts about once a second. Its reconnects have counters, tokens or both.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Now and then one client's server saves faster than the cluster commits, like a packet counter. The stream follows the
 client from handle to handle, and a reader watches the value meanwhile. Other programs use the low-level `set_value`.
+
+A stream saves every 15 ms for up to four seconds. Some reconnects of such a run have `if_unchanged`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Checks the node's side of its workers during the run.
 
 After each step, the node's copy of each live handle is on its list, or its lease has ended. A worker learns of a
-removal only through that copy. The other rules apply only if the node is healthy:
+removal only through that copy. A node must also send the `release` event of a handle that has ended before it grants a
+deadline. The other rules apply only if the node is healthy:
 
 - A worker without a fault keeps its deadline, whatever happens to the others.
 - The sessions of a dead or stuck worker are detached or reassigned soon after its deadline.

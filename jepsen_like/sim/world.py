@@ -136,7 +136,7 @@ class World:
         return event
 
     def violation(self, kind: str, detail: str) -> None:
-        """Record something that must never happen."""
+        """Record something that must never happen. `checks.py` explains each kind."""
         if len(self.violations) < VIOLATIONS_MAX:
             self.violations.append((kind, detail))
             self.record("world", "info", "violation", value={"kind": kind, "detail": detail})

@@ -1,4 +1,8 @@
-"""Follows "With Docker" in docs/run/containers.md on three real engines."""
+"""Follows "With Docker" in docs/run/containers.md on three real engines.
+
+The tests cover a download through a kill, the cron jobs, the fallback, `uninstall`, and the firewall advice for Docker
+and ufw.
+"""
 
 import os
 import re

@@ -1,4 +1,21 @@
-"""Fixtures for the tests against released versions."""
+"""Fixtures for the tests against released versions.
+
+These tests check that the following holds:
+
+- **Surface.** No Python name, argument, command, flag, JSON key, exit status, route, key in `cluster.conf` or metric
+  has been removed.
+- **Data.** Current nodes read everything that the release stored, even after `kill -9`.
+- **Later data.** The release refuses data of a later format, and leaves it untouched.
+- **Next release.** `snapshot save` backs up a copy of this checkout that has a later level, format or field.
+- **Certificates.** Each certificate has the same permissions as before.
+- **Rolling upgrade.** Nodes and WireGuard gateways are replaced one by one under load, the level is raised or a node is
+  rolled back, and nothing is lost.
+- **Callers.** The released command line and `Client` get from new nodes what they get from old ones.
+- **Workers.** The released `WorkerHost` works with a new node and the reverse, and each release opens what the other
+  has stored.
+- **Roaming.** Clients move both ways between new nodes and those of 0.6.0 or later, under a leader of either version. A
+  replay evicts nobody.
+"""
 
 import functools
 

@@ -14,6 +14,22 @@ The leader sends its log to all members of the newest cluster map, but only seat
 What a member has acknowledged belongs to the data directory that it had then. If the member connects with another
 directory, the leader forgets all of it.
 
+**Shortcuts** keep a lone operation from waking nodes that do not contribute to its result. Each has a cost:
+
+- A lone small entry goes first to only as many followers as a majority needs (`_asked_first`). The other copies arrive
+  up to one heartbeat later. If a chosen follower is silent, the operation waits up to 4 ms.
+- A learner gets small entries only with the next heartbeat, and in place of it (`_learner_may_rest`). Its copy lags by
+  up to one heartbeat.
+- A follower learns of a commit immediately only if a caller is waiting there, or one of its sessions has changed
+  (`_feed`). Its local reads, audit streams and estimate of cluster time lag by up to one heartbeat. It may refuse an
+  operation with a shorter timeout as expired.
+- A leader checks for a lost majority only with each heartbeat (`_tick_leader`). It steps down up to one heartbeat
+  later, but its read lease expires on time.
+
+Two more cost nothing. A message causes a step only if it leaves work (`HardenedSyncObj.has_work`). An entry is sent to
+the followers before the leader wakes its own log thread (`Outbox.release`), because the leader counts itself only after
+its own fsync.
+
 Labels such as H3 refer to the PySyncObj defects that docs/internals/divergence.md lists.
 """
 

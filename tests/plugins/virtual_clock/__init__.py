@@ -5,8 +5,9 @@ no election and ends no lease, and a test that waits for a timeout is over at on
 
 - `clock.py` decides when time moves.
 - `patches.py` connects the standard library to it, and replaces uvloop with asyncio's loop.
-- `pacer.py` moves it while a test waits for a child process or in a blocking call.
-- `seeds.py` fixes the nodes' election timeouts.
+- `pacer.py` moves it while a test waits for a child process or in a blocking call. It takes small steps, and only
+  while those sleep.
+- `seeds.py` derives the nodes' election timeouts from the test's id.
 
 The clock restarts from the real time with each file, and wherever it changes within one. So tests that share running
 nodes through a fixture must all use the same clock.
