@@ -2,6 +2,22 @@
 
 A mutant changes only the code under test, in this process and for the duration of its context. Faults, callers and
 checks are unaware of it. The `defects_*` modules define the mutants by subject, and this module merges their tables.
+
+**Defects that cannot be planted.** Some rules are covered by a second rule. Removing just one of them breaks no
+guarantee, whatever happens, so the simulator cannot detect it. These rules have dedicated tests.
+
+- **A late rejection makes the leader forget what a follower has.** That costs one more message. The follower still
+  keeps what matches. `tests/store/raft/test_progress.py` covers it.
+- **After a full cluster restart, the leader lets cluster time jump too far.** The ownership machine limits every jump
+  again. `tests/store/core/test_cluster_clock.py` and `tests/store/core/test_leader.py` cover it.
+- **One of three checks for previous processes is missing.** The other two are enough. `old-incarnation-accepted`
+  removes all three.
+- **A node removes a lost session only after the answers of the same entry.** If one of them renews the lease after a
+  gap, that empties the list anyway. `struck-off-after-answers` removes both.
+- **A vote is stored without its name, but with its term.** A second candidate almost never asks in that term.
+  `vote-not-persisted` stores neither.
+- **A leader notifies others of a commit while it still answers reads from memory.** No simulated time passes before it
+  has applied the entry itself. `tests/store/core/test_core.py` covers it.
 """
 
 from __future__ import annotations
