@@ -27,8 +27,8 @@ class StoredState:
         self._claim = {"session": handle.session_id, "epoch": handle.epoch, "writer": uuid4().hex}
         with database:  # It claims and reads in one step, so that no earlier handle can write in between.
             rows = database.execute(CLAIM, self._claim).fetchall()
-        if not rows:
-            raise FencedError
+            if not rows or not handle.is_live:  # The row is locked, so any later handle claims it after this one.
+                raise FencedError
         self.data: bytes | None = rows[0][0]
 
     def save(self, data: bytes) -> None:

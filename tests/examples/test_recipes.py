@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -99,11 +100,21 @@ async def test_a_paused_handle_cannot_overwrite_the_state_of_its_successor(datab
         assert StoredState(database, await first.reconnect(counter=2)).data == b"new"
 
 
+@pytest.mark.parametrize("moves", [False, True])
 @pytest.mark.parametrize("logs_in", [False, True])
-async def test_a_previous_owner_cannot_claim_the_state(database, logs_in):
+async def test_a_previous_handle_cannot_claim_the_state(database, moves, logs_in):
     async with servers() as (first, second, _):
         paused = await first.login()
-        successor = StoredState(database, await (second.login() if logs_in else second.reconnect(counter=1)))
+        server = second if moves else first
+        successor = StoredState(database, await (server.login() if logs_in else server.reconnect(counter=1)))
         with pytest.raises(FencedError):
             StoredState(database, paused)
         successor.save(b"new")
+
+
+async def test_the_epoch_keeps_out_a_previous_owner_whose_clock_is_wrong(database):
+    async with servers() as (first, second, _):
+        deluded = SimpleNamespace(session_id="alice", epoch=(await first.login()).epoch, is_live=True)
+        StoredState(database, await second.reconnect(counter=1))
+        with pytest.raises(FencedError):
+            StoredState(database, deluded)
