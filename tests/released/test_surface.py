@@ -68,8 +68,8 @@ BREAKS = [
     ("backlog_events_max", "backlog_max", "cluster.conf: audit.backlog_events_max"),
     ('"raftstore_term"', '"raftstore_raft_term"', "metric: raftstore_term"),
     (
-        "asyncio.run(adding())._asdict()",
-        '{key: value for key, value in asyncio.run(adding())._asdict().items() if key != "public_key"}',
+        "**result._asdict()}",
+        '**{key: value for key, value in result._asdict().items() if key != "public_key"}}',
         "output: raftstore wireguard add alice --config gateways.conf -o json > public_key",
     ),
     (
