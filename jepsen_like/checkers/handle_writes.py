@@ -52,7 +52,7 @@ class Traces:
         self.set_directly = {one["value"]["value"] for one in history if one["f"] == "host_set"}
         # The machine refuses a write for this reason only if the life is over. Its sweep may come much later.
         expired = (op for op in pair(history) if op.f == "set_value" and op.reason == "SESSION_EXPIRED")
-        self.refused_as_expired = {op.args["value"] for op in expired}
+        self.refused_as_expired = {op.args["value"] for op in expired if "value" in op.args}
         self._events = [one for one in history if one["f"] in ("host_answer", "host_unsaved", "host_hands_on")]
 
     def first(self, f: str, key: str | None, **fields: object) -> float:

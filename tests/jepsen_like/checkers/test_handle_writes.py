@@ -53,7 +53,8 @@ def renewal(ms, until_ms):
 
 def refused(value, reason):
     call = {"key": "s", "node": "n1", "process": 1}
-    invocation = at(40, "invoke", "set_value", value={"expected_version": 1, "value": value}, **call)
+    arguments = {"expected_version": 1} | ({} if value is None else {"value": value})
+    invocation = at(40, "invoke", "set_value", value=arguments, **call)
     return invocation, at(45, "fail", "set_value", value={"reason": reason}, **call)
 
 
@@ -121,6 +122,7 @@ CASES = {
     "a last value is overdue": ([DETACH, RELEASE, DUE], [VALUE_LOST]),
     "a last value comes after the expiry": ([RELEASE, *refused("last", "SESSION_EXPIRED"), DUE], []),
     "a last value is refused for a passing reason": ([RELEASE, *refused("last", "OVERLOADED"), DUE], [VALUE_LOST]),
+    "a write without a value comes after the expiry": ([RELEASE, *refused(None, "SESSION_EXPIRED"), DUE], [VALUE_LOST]),
     "a last value is not due yet": ([DETACH, RELEASE], []),
     "a last value follows a reconnect": ([*RECONNECT, RELEASE, DUE], []),
     "a last value follows an unseen arrival": ([LAPSE, event(28, "host_made", state_version=1), RELEASE, DUE], []),
