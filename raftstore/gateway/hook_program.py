@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import shutil
+import tempfile
 from collections.abc import Mapping
 from typing import IO
 
@@ -14,6 +15,7 @@ import orjson
 
 from raftstore.errors import RaftstoreError
 from raftstore.store.node.gateway_api import RELEASE_MAX_S
+from raftstore.system.platform import create_memory_file
 from raftstore.system.programs import start_program, wait_or_kill
 
 DECLARATION_BYTES_MAX = 65_536  # A program must declare its optional commands within this many bytes of its start.
@@ -155,4 +157,7 @@ class HookProgram:
 
 def _memory_file() -> IO[bytes]:
     """Return an empty file that needs no disk, because a full temporary directory must not fail a release."""
-    return open(os.memfd_create("raftstore-hook"), "w+b", buffering=0)
+    try:
+        return open(create_memory_file("raftstore-hook"), "w+b", buffering=0)
+    except OSError:  # A sandbox may forbid the call. Then a disk is better than no hook.
+        return tempfile.TemporaryFile(buffering=0)

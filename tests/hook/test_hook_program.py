@@ -1,7 +1,11 @@
-"""Only a program that has run can confirm a release."""
+"""The program runs on every build of Python, and only a program that has run can confirm a release."""
+
+import os
+import tempfile
 
 import pytest
 
+from raftstore.gateway import hook_program
 from raftstore.gateway.hook_program import HookMissingError, HookProgram
 from raftstore.system import programs
 
@@ -15,3 +19,30 @@ async def test_an_empty_file_confirms_nothing(tmp_path, monkeypatch, text):
     path.chmod(0o755)
     with pytest.raises(HookMissingError, match="is empty"):
         await HookProgram(str(path)).call("release", {"session_id": "alice"})
+
+
+@pytest.fixture
+def echo(tmp_path):
+    """A hook that saves its input beside itself, and lists what it has saved."""
+    path = tmp_path / "hook"
+    path.write_text('#!/bin/sh\nif [ "$1" = list ]; then cat "$0.input"; else cat >"$0.input"; fi\n')
+    path.chmod(0o755)
+    return HookProgram(str(path))
+
+
+async def test_a_portable_python_needs_no_temporary_directory_either(echo, tmp_path, monkeypatch):
+    """Builds for old systems, such as conda's, lack `os.memfd_create`."""
+    with monkeypatch.context() as patch:
+        patch.delattr(os, "memfd_create", raising=False)
+        patch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+        await echo.call("release", {"session_id": "alice"})
+        assert await echo.query("list") == b'{"session_id":"alice"}\n'
+
+
+async def test_a_sandbox_may_forbid_files_in_memory(echo, monkeypatch):
+    def forbid(name):
+        raise OSError("this system has no memfd")
+
+    monkeypatch.setattr(hook_program, "create_memory_file", forbid)
+    await echo.call("release", {"session_id": "alice"})
+    assert await echo.query("list") == b'{"session_id":"alice"}\n'
