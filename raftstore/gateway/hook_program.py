@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import re
 import shutil
@@ -159,5 +160,7 @@ def _memory_file() -> IO[bytes]:
     """Return an empty file that needs no disk, because a full temporary directory must not fail a release."""
     try:
         return open(create_memory_file("raftstore-hook"), "w+b", buffering=0)
-    except OSError:  # A sandbox may forbid the call. Then a disk is better than no hook.
-        return tempfile.TemporaryFile(buffering=0)
+    except OSError as problem:
+        if problem.errno in (errno.EMFILE, errno.ENFILE):
+            raise  # `tempfile` would fail too, and blame its directory.
+        return tempfile.TemporaryFile(buffering=0)  # A sandbox may forbid the call. Then a disk is better than no hook.

@@ -111,16 +111,24 @@ def allocate(descriptor: int, size: int) -> None:
 
 
 def create_memory_file(name: str) -> int:
-    """Return the descriptor of a new file that exists only in memory. Raises OSError if the system has none.
+    """Return the descriptor of a new private file that exists only in memory. Raises OSError if there can be none.
 
     This calls the C library, because portable builds of Python, such as conda's, lack `os.memfd_create`.
     """
     import ctypes  # Most commands start without it.
 
-    create = getattr(ctypes.CDLL(None), "memfd_create", None)
-    descriptor: int = -1 if create is None else create(name.encode(), _MFD_CLOEXEC)
+    create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
+    if create is None:
+        raise OSError(errno.ENOSYS, "this system has no memfd")
+    descriptor: int = create(name.encode(), _MFD_CLOEXEC)
     if descriptor < 0:
-        raise OSError("this system has no memfd")
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    try:
+        os.fchmod(descriptor, 0o600)
+    except OSError:
+        os.close(descriptor)
+        raise
     return descriptor
 
 

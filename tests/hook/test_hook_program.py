@@ -1,6 +1,7 @@
 """The program runs on every build of Python, and only a program that has run can confirm a release."""
 
 import os
+import resource
 import tempfile
 
 import pytest
@@ -46,3 +47,24 @@ async def test_a_sandbox_may_forbid_files_in_memory(echo, monkeypatch):
     monkeypatch.setattr(hook_program, "create_memory_file", forbid)
     await echo.call("release", {"session_id": "alice"})
     assert await echo.query("list") == b'{"session_id":"alice"}\n'
+
+
+async def test_a_lack_of_descriptors_is_not_blamed_on_the_temporary_directory(echo, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", None)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        with pytest.raises(HookMissingError) as raised:
+            await echo.call("reset")
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert "Too many open files" in str(raised.value)
+
+
+async def test_a_copy_of_the_input_is_private(tmp_path):
+    """`cp` keeps the mode, and a file in memory begins with 0777."""
+    path = tmp_path / "hook"
+    path.write_text('#!/bin/sh\numask 0\ncp /dev/stdin "$0.input"\n')
+    path.chmod(0o755)
+    await HookProgram(str(path)).call("release", {"session_id": "alice"})
+    assert (tmp_path / "hook.input").stat().st_mode & 0o777 == 0o600

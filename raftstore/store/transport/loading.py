@@ -65,7 +65,6 @@ def _in_memory(content: bytes) -> Iterator[str | None]:
         path = None
         with suppress(OSError):  # A sandbox may forbid the call.
             file = stack.enter_context(open(create_memory_file("tls"), "wb"))
-            os.fchmod(file.fileno(), 0o600)
             file.write(content)
             file.flush()
             path = f"/proc/self/fd/{file.fileno()}"
