@@ -17,6 +17,13 @@ from tests.wireguard.rig import sh
 
 NUMBERS = {"vpn-1": 1, "vpn-2": 2, "witness": 9}
 PATIENCE_S = 120
+# A starting gateway takes its lease before it opens its API. Meanwhile `status` shows it as the others see it, and may
+# exit with 0. So each node must also answer for itself.
+IS_HEALTHY = """
+    raftstore status # If this never succeeds, the table is easier to read.
+    answers=$(raftstore status -o json)
+    ! grep '"unanswered"' <<<"$answers"
+"""
 # Podman's own limits may be above this machine's hard limits, so the containers ask for less.
 SETTINGS = """
 [containers]

@@ -14,7 +14,7 @@ from raftstore.system.programs import which
 from raftstore.testing.devices import make_device
 from raftstore.testing.waiting import wait_until
 from tests.places.docker_site import CHECKOUT, DockerHosts, make_base
-from tests.places.podman_site import PATIENCE_S, blocks
+from tests.places.podman_site import IS_HEALTHY, PATIENCE_S, blocks
 from tests.wireguard.documented import ROOT
 from tests.wireguard.rig import sh
 
@@ -86,7 +86,7 @@ def running(site, name):
 
 
 def wait_until_healthy(site):
-    site.repeat("vpn-1", "cd gw; raftstore status")
+    site.repeat("vpn-1", f"cd gw\n{IS_HEALTHY}")
 
 
 def start_download(site, device):

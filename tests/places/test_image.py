@@ -12,7 +12,16 @@ from raftstore.system.programs import which
 from raftstore.testing.devices import make_device
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
-from tests.places.podman_site import GATEWAY, PATIENCE_S, WITNESS, Builder, PodmanHosts, blocks, removing_cgroups
+from tests.places.podman_site import (
+    GATEWAY,
+    IS_HEALTHY,
+    PATIENCE_S,
+    WITNESS,
+    Builder,
+    PodmanHosts,
+    blocks,
+    removing_cgroups,
+)
 from tests.wireguard.documented import ROOT
 from tests.wireguard.rig import sh
 
@@ -79,7 +88,7 @@ def in_gw(site, commands):
 
 
 def wait_until_healthy(site):
-    site.repeat("vpn-1", "raftstore status")
+    site.repeat("vpn-1", IS_HEALTHY)
 
 
 def connect(site, device, file):
