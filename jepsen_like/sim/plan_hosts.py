@@ -59,6 +59,7 @@ SCALED_BOUNDS = {
     "raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": (4, 8),
     "raftstore.client.worker.calls.WORKER_READS_SENT_MAX": (1, 2),
     "raftstore.client.worker.calls.WORKER_WAITING_MAX": (16, 32),  # A wave exceeds both.
+    "raftstore.store.node.host.slots.HAND_OVER_SLOTS_MAX": (1, 2),
 }
 
 

@@ -54,8 +54,8 @@ class Bindings:
         self.writes.on_dropped = self.unreleased.on_settled = self.review.look
         self.refusals = RefusalLog(runtime)
         self._host: Holder | None = None
-        self.slots = Slots()
-        self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots)  # for the hand-overs that this node requests
+        self.slots = Slots.for_calls()
+        self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots.for_hand_overs)
         self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
         self.claims_by_session: Counter[str] = Counter()  # Those with `replace=False` must not crowd out the owner's.
         self.recent_connects = RecentConnects(runtime.clock)

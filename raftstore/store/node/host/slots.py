@@ -5,7 +5,7 @@ together run in one iteration of the node's loop. With a bounded number of slots
 
 A call holds its slot while it reads or commits. It gives the slot back while it waits for anything that can take long:
 a lease, a release, or its session's turn. One slow client therefore delays no other. The hand-overs that it requests
-from each other node have as many slots of their own, which bounds that node's work too.
+from each other node have slots of their own, which bounds that node's work too.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from raftstore.errors import Unavailable
 from raftstore.store.node.intake.bridge import settle
 from raftstore.types import Reason
 
-# How many logins, reconnects and reads of its hosts a node runs at once, and how many hand-overs it requests from each
-# other node. The others are queued, and get OVERLOADED shortly before their timeout. With 512, a login takes 15% less
-# CPU time, but the node pauses for so long after a worker's death that its other worker loses its handles.
-CALL_SLOTS_MAX = 128
+# How many logins, reconnects and reads of its hosts a node runs at once. The others are queued, and get OVERLOADED
+# shortly before their timeout. More slots make larger batches, which save CPU time but take longer to apply.
+CALL_SLOTS_MAX = 512
+# How many hand-overs a node requests from each other node at once. The owner may work on those of all nodes in one
+# iteration, so this is lower.
+HAND_OVER_SLOTS_MAX = 128
 CALL_WAKES_MAX = 32  # How many of the queued or sleeping ones it lets continue in one iteration of its event loop.
 # A call stops waiting for a slot this long before its timeout, or after three quarters of a short one. With less time,
 # it could disconnect a client and then fail.
@@ -49,17 +51,28 @@ def queued_too_long() -> Unavailable:
 
 
 class Slots:
-    """The slots of one node. Only the node's event loop uses it."""
+    """A fixed number of slots, and the calls that wait for one. Only the node's event loop uses it."""
 
-    def __init__(self) -> None:
+    def __init__(self, count: int) -> None:
+        self._count = count
         self._taken = 0
         # Each future gets True with a slot, or False when its time is up.
         self._lines: list[deque[asyncio.Future[bool]]] = [deque() for _ in Rank]
         self._is_grant_scheduled = False
 
+    @classmethod
+    def for_calls(cls) -> Slots:
+        """Return the slots for the calls of a node's hosts."""
+        return cls(CALL_SLOTS_MAX)
+
+    @classmethod
+    def for_hand_overs(cls) -> Slots:
+        """Return the slots for the hand-overs that a node requests from one owner."""
+        return cls(HAND_OVER_SLOTS_MAX)
+
     def take_if_free(self, rank: Rank) -> bool:
         """Return whether the caller has got a slot without waiting."""
-        if self._taken < CALL_SLOTS_MAX and not any(self._lines[: rank + 1]):
+        if self._taken < self._count and not any(self._lines[: rank + 1]):
             self._taken += 1
             return True
         return False
@@ -91,13 +104,13 @@ class Slots:
         self._schedule_grant()
 
     def _schedule_grant(self) -> None:
-        if not self._is_grant_scheduled and self._taken < CALL_SLOTS_MAX and any(self._lines):
+        if not self._is_grant_scheduled and self._taken < self._count and any(self._lines):
             self._is_grant_scheduled = True
             asyncio.get_running_loop().call_soon(self._grant)
 
     def _grant(self) -> None:
         self._is_grant_scheduled = False
-        enough = min(CALL_SLOTS_MAX, self._taken + CALL_WAKES_MAX)
+        enough = min(self._count, self._taken + CALL_WAKES_MAX)
         while self._taken < enough and (line := next(filter(None, self._lines), None)):
             if not (granted := line.popleft()).done():
                 self._taken += 1

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import time
-from itertools import groupby
 
 import pytest
 
@@ -27,6 +26,7 @@ from tests.store.node.host.rig import (
     servers,
     socket_of,
 )
+from tests.support.iterations import Iterations
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -40,37 +40,6 @@ async def bare_logins(worker, count):
         worker.tell("login", id=number, session_id=f"user{number}", binding=address()._asdict())
     for _ in range(count):
         assert "handle" in await worker.read()
-
-
-class Iterations:
-    """Notes in which iteration of an event loop each event happens."""
-
-    def __init__(self):
-        self._numbers = []
-        self._current = 0
-        self._is_open = False
-
-    def note(self):
-        if not self._is_open:
-            self._is_open = True
-            asyncio.get_running_loop().call_soon(self._close)
-        self._numbers.append(self._current)
-
-    def _close(self):
-        self._current += 1
-        self._is_open = False
-
-    def count_calls(self, monkeypatch, owner, name):
-        original = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *arguments: self.note() or original(*arguments))
-
-    def __len__(self):
-        return len(self._numbers)
-
-    @property
-    def largest(self):
-        """The most events between two passes of the loop, which are up to two iterations apart."""
-        return max(len(list(group)) for _, group in groupby(self._numbers))
 
 
 @pytest.mark.slow
@@ -112,7 +81,7 @@ async def test_only_a_few_calls_run_at_once_and_waiting_ones_hold_no_slot(is_wor
 
 
 async def test_a_node_asks_an_owner_for_only_a_few_hand_overs_at_once(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.host.slots.CALL_SLOTS_MAX", 2)
+    monkeypatch.setattr("raftstore.store.node.host.slots.HAND_OVER_SLOTS_MAX", 2)
     may_release = asyncio.Event()
     async with servers(on_release=lambda handle: may_release.wait()) as (owner, other, _):
         olds = await logins(owner, 6)
