@@ -100,6 +100,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.store.node.intake.races.RACE_CALLERS_MAX": (1,),
     "raftstore.store.node.host.refusals.REFUSAL_LINES_MAX": (1,),
     "raftstore.store.node.host.review.DETACHES_AT_ONCE_MAX": (1,),
+    "raftstore.store.node.intake.throttle.THROTTLE_STARTS_MAX": (1, 2),
     "raftstore.store.node.host.slots.HAND_OVER_SLOTS_MAX": (1, 4),
 }
 # Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.

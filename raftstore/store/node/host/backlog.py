@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from itertools import islice
 from typing import Generic, TypeVar
 
+from raftstore.store.node.intake.throttle import Throttle
+
 T = TypeVar("T")
 
 log = logging.getLogger("raftstore.node")
@@ -42,13 +44,17 @@ def run_in_slices(handles: Iterable[T], step: Callable[[T], object], then: Calla
 
 
 class Backlog(Generic[T]):
-    """Calls `work(session)` for each session that is added, in order. Only one event loop uses it."""
+    """Calls `work(session)` for each session that is added, in order. Only one event loop uses it.
+
+    Many sessions may be in progress, but only a few begin in each iteration of the loop.
+    """
 
     def __init__(self, work: Callable[[T], Awaitable[object]], workers_max: int | None = None) -> None:
         self._work = work
         self._workers_max = workers_max
         self._waiting: OrderedDict[T, None] = OrderedDict()
         self._workers: dict[asyncio.Task[None] | None, None] = {}  # A dict keeps their order, for the simulator.
+        self._throttle = Throttle()
 
     @property
     def is_idle(self) -> bool:
@@ -75,6 +81,9 @@ class Backlog(Generic[T]):
     async def _run(self) -> None:
         try:
             while self._waiting:
+                await self._throttle.wait()
+                if not self._waiting:
+                    break
                 session, _ = self._waiting.popitem(last=False)
                 try:
                     await self._work(session)

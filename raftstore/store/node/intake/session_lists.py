@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from raftstore.errors import Rejected, Unavailable
 from raftstore.store.node.intake.admission import Admission
+from raftstore.store.node.intake.throttle import Throttle
 from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.sweep import as_swept, ended_with_owner
 from raftstore.types import Reason, Session, SessionState
@@ -56,12 +57,15 @@ async def for_each(sessions: Collection[T], work: Callable[[T], Awaitable[bool]]
     """Run `work` on each session or batch, with up to `at_once` (default SESSIONS_AT_ONCE) running concurrently.
 
     That many tasks share the sessions. A task stops when its work returns False, and this function then returns False
-    too. That avoids trying every session when none can currently be processed.
+    too. That avoids trying every session when none can currently be processed. Only a few sessions begin in each
+    iteration of the event loop, even if many have just finished together.
     """
     queue = iter(sessions)
+    throttle = Throttle()
 
     async def worker() -> bool:
         for session_id in queue:
+            await throttle.wait()
             if not await work(session_id):
                 return False
         return True

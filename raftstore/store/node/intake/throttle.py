@@ -1,0 +1,43 @@
+"""Spreads the starts of concurrent work over the iterations of an event loop.
+
+All tasks that are ready run in one iteration, and heartbeats wait behind them. A limit on concurrency would shorten
+that iteration too, but between distant sites it would also limit the work per round trip. A throttle limits only how
+many begin together, and so leaves as many in flight.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+THROTTLE_STARTS_MAX = 32  # How many tasks a throttle lets pass before the event loop does its other work.
+
+
+class Throttle:
+    """Lets tasks pass in order. Only one event loop uses it, and its user bounds the number of tasks."""
+
+    def __init__(self) -> None:
+        self._passed = 0  # since the loop last had an iteration for its other work
+        self._line: deque[asyncio.Future[None]] = deque()
+
+    async def wait(self) -> None:
+        """Return when the caller may begin its next piece of work. That is usually at once."""
+        if self._passed < THROTTLE_STARTS_MAX:
+            self._passed += 1
+            return
+        loop = asyncio.get_running_loop()
+        if not self._line:
+            loop.call_soon(self._admit)
+        admitted: asyncio.Future[None] = loop.create_future()
+        self._line.append(admitted)
+        await admitted
+
+    def _admit(self) -> None:
+        self._passed = 0
+        while self._line and self._passed < THROTTLE_STARTS_MAX:
+            admitted = self._line.popleft()
+            if not admitted.cancelled():
+                admitted.set_result(None)
+                self._passed += 1
+        if self._line:
+            asyncio.get_running_loop().call_soon(self._admit)
