@@ -20,7 +20,7 @@
 | `writes.py` | The writes that a handle makes to its session: save, close and logout. |
 | `write_queue.py` | Keeps a handle's writes in order, and merges the saves that wait. |
 | `undecided.py` | The writes that can still commit. **Explains why a new handle has every acknowledged value.** |
-| `ttl.py` | Renews the TTL, and ends a worker's handle when it expires. |
+| `ttl.py`, `session_timers.py` | Renews the TTL, and ends a worker's handle when it expires. |
 | `slots.py` | Bounds the calls that run at once. |
 | `sleepers.py` | Lets calls sleep until another attempt can succeed. |
 | `backlog.py`, `notes.py` | Bounds and slices the background work, and what the node remembers about sessions. |

@@ -5,17 +5,26 @@
 `Expiries` ends a worker's handle when its session expires, without waiting for the cluster to record that. An embedded
 handle compares the expiry with the clock at each check. A worker cannot, because it does not hear of renewals. If the
 node is paused, the worker's deadline is the bound.
+
+**Why a late end gives no second owner.** Handles that expire together end in slices, so some stay live in their worker
+a little longer. No other handle can be live meanwhile, because nothing else waits for these timers:
+
+- Another node can serve the id only after the cluster has ended or moved the session, and after the lease that this
+  node had by then has expired. This node gets a later lease only by applying that loss, which ends the handle
+  (`Bindings._removed`). That is rule 2 of `../workers/deadline.py`, and it holds even if no timer fires.
+- This node ends the previous handle, and waits for its release, before it opens another one or gives the session up.
+  The reason is still TTL_EXPIRED (`Bindings.why_lapsed`).
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 
 from raftstore.errors import RaftstoreError
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
+from raftstore.store.node.host.session_timers import SessionTimers
 from raftstore.store.node.host.states import State
 from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.serving.serving_node import ServingNode
@@ -25,8 +34,6 @@ log = logging.getLogger("raftstore.node")
 
 RENEW_AGAIN_S = 0.5  # how long a host waits after a failed renewal
 
-_TIMER_STEP_S = 0.001  # A shorter timer may fire without delay, again and again.
-
 
 class KeepAlive:
     """The renewals of one node. Only the node's event loop uses it."""
@@ -35,8 +42,8 @@ class KeepAlive:
         self._runtime = runtime
         self._index = index
         self._writes = writes
-        self._timers: dict[str, asyncio.TimerHandle] = {}
         self._backlog = Backlog(self._renew)
+        self._timers = SessionTimers(runtime.clock, self._backlog.add)
 
     def ttl_ms(self, holder: Holder, asked_ms: int | None = None) -> int | None:
         """Return the TTL that the holder's renewals set, or None. `asked_ms` is that of the handle's call."""
@@ -49,16 +56,13 @@ class KeepAlive:
         ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
         if ttl_ms is None or entry.state is not State.LIVE:
             return
-        self.cancel(entry.session_id)
         left_ms = entry.handle.session.expires_at_ms - self._runtime.core.cluster_clock.now_ms()
         delay_s = max(pause_s, (left_ms - ttl_ms / 2) / 1_000)
-        loop = asyncio.get_running_loop()
-        self._timers[entry.session_id] = loop.call_later(delay_s, self._backlog.add, entry.session_id)
+        self._timers.set(entry.session_id, self._runtime.clock.now_ns() + round(delay_s * 1e9))
 
     def cancel(self, session_id: str) -> None:
         """Drop the session's scheduled renewal."""
-        if timer := self._timers.pop(session_id, None):
-            timer.cancel()
+        self._timers.cancel(session_id)
 
     def stop(self) -> None:
         """Cancel the renewals in progress."""
@@ -86,26 +90,20 @@ class Expiries:
         self._runtime = runtime
         self._index = index
         self._end = end
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._timers = SessionTimers(runtime.clock, self._check)
 
     def watch(self, session_id: str) -> None:
         """Schedule the end of the session's handle. Call this again if the expiry moves earlier."""
-        self.cancel(session_id)
         entry = self._index.live.get(session_id)
         if entry is not None and entry.holder.is_remote:
-            delay_s = max(_TIMER_STEP_S, self._left_ns(session_id) / 1e9)
-            self._timers[session_id] = asyncio.get_running_loop().call_later(delay_s, self._check, session_id)
+            self._timers.set(session_id, self._runtime.owned.expires_ns(session_id))
 
     def cancel(self, session_id: str) -> None:
         """Drop the timer of a handle that has ended."""
-        if timer := self._timers.pop(session_id, None):
-            timer.cancel()
+        self._timers.cancel(session_id)
 
     def _check(self, session_id: str) -> None:
-        if self._left_ns(session_id) > 0:
+        if self._runtime.clock.now_ns() < self._runtime.owned.expires_ns(session_id):
             self.watch(session_id)
         elif session_id in self._runtime.owned:  # Otherwise its removal ends the handle, for its own reason.
             self._end(session_id, TTL_EXPIRED)
-
-    def _left_ns(self, session_id: str) -> int:
-        return self._runtime.owned.expires_ns(session_id) - self._runtime.clock.now_ns()

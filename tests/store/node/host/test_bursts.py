@@ -1,0 +1,93 @@
+"""An event that concerns all handles at once takes many short iterations of the node's loop."""
+
+import asyncio
+
+import pytest
+
+from raftstore.store.node.host import backlog
+from raftstore.store.node.host.binders import TakeUp
+from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.serving.releases import Releases
+from raftstore.store.node.workers.worker import RemoteWorker
+from raftstore.testing.waiting import until
+from tests.store.node.host.rig import SHORT_LEASE, cut_off, servers
+from tests.support.iterations import Iterations
+
+pytestmark = pytest.mark.usefixtures("without_tls")
+
+HANDLES = 200
+FEW = 100  # `Iterations` counts up to two iterations as one, and the first may exceed its share.
+TTL_MS = 4_000
+
+
+def logins(server, **options):
+    return asyncio.gather(*(server.login(f"user{number}", **options) for number in range(HANDLES)))
+
+
+async def test_a_drain_begins_few_releases_in_each_iteration(monkeypatch):
+    begun = Iterations()
+    begun.count_calls(monkeypatch, Releases, "give_up")
+    async with servers(on_release=lambda handle: None) as (server, *_):
+        await logins(server)
+        assert (await server.node.drain())["moved"] == HANDLES
+    assert begun.largest <= FEW
+
+
+async def test_a_drain_has_all_its_releases_in_flight_together():
+    may_release = asyncio.Event()
+    async with servers(on_release=lambda handle: may_release.wait()) as (server, *_):
+        handles = await logins(server)
+        drain = asyncio.create_task(server.node.drain())
+        await until(lambda: not any(handles))
+        may_release.set()
+        assert (await drain)["moved"] == HANDLES
+
+
+async def test_a_takeover_begins_few_arrivals_in_each_iteration(monkeypatch):
+    begun = Iterations()
+    begun.count_calls(monkeypatch, TakeUp, "run")
+    settings = {"timing": SHORT_LEASE, "takeover": "auto"}
+    async with servers(settings=settings, reaches_clients=True) as (lost, drained, survivor):
+        await drained.node.drain()
+        await logins(lost)
+        async with cut_off(lost, survivor):
+            await until(lambda: len(survivor.arrived) == HANDLES)
+    assert begun.largest <= FEW
+
+
+async def test_few_renewals_begin_in_each_iteration(monkeypatch):
+    begun = Iterations()
+    begun.count_calls(monkeypatch, HandleWrites, "renew")
+    async with servers(1, keep_alive=True, ttl_ms=TTL_MS) as (server,):
+        await logins(server)
+        await until(lambda: len(begun) >= HANDLES)
+    assert begun.largest <= FEW
+
+
+async def test_handles_that_expire_together_end_in_slices(monkeypatch):
+    monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4)
+    ended = Iterations()
+    ended.count_calls(monkeypatch, RemoteWorker, "note_ended")
+    async with servers(is_worker=True) as (server, *_):
+        handles = await logins(server, ttl_ms=TTL_MS)
+        server.node.isolate(set(server.node.config.node_ids))  # So no sweep ends them.
+        assert {await handle.wait_ended() for handle in handles} == {"TTL_EXPIRED"}
+        server.node.isolate(set())
+    assert ended.largest <= 12
+
+
+async def test_a_node_runs_more_calls_at_once_than_it_requests_hand_overs():
+    may_release = asyncio.Event()
+    async with servers(on_release=lambda handle: may_release.wait()) as (owner, other, _):
+        runtime, pending = owner.node._runtime, []
+        submit = runtime.submit
+        runtime.submit = lambda ticket: submit(ticket) or pending.append(len(runtime.core.proposals))
+        olds = await logins(owner)
+        moves = [asyncio.create_task(other.reconnect(old.session_id, counter=1)) for old in olds]
+        await until(lambda: sum(not old for old in olds) >= 128)
+        await other.login("unrelated")
+        requested = sum(not old for old in olds)
+        may_release.set()
+        await asyncio.gather(*moves)
+    assert requested == 128
+    assert max(pending) >= HANDLES
