@@ -17,6 +17,7 @@ from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
 from raftstore.hook import Hook, HookError, HookMissingError
 from raftstore.service.boot import Boot
+from raftstore.service.collector import collect_garbage
 from raftstore.service.resumer import Resumer
 from raftstore.service.signals import Signals
 from raftstore.status import GatewayStatus
@@ -72,6 +73,7 @@ async def serve(
     raise_descriptor_limit()
     boot = Boot(node_id, stop, lambda status: _notify(f"STATUS={status}"))
     watchdog = asyncio.create_task(_feed_watchdog())
+    collector = asyncio.create_task(collect_garbage())
     probes = HealthPort(node_id, ports_of_service(config, node_id, health_port))
     own = config.node(node_id)
     try:
@@ -101,6 +103,7 @@ async def serve(
         raise
     finally:
         watchdog.cancel()
+        collector.cancel()
         await probes.close()
         signals.close()
 
