@@ -10,7 +10,7 @@ import asyncio
 import heapq
 from collections.abc import Callable
 
-from raftstore.store.node.host import backlog
+from raftstore.store.node.intake import throttle
 from raftstore.system.clock import Clock
 
 _WAIT_MIN_S = 0.001  # A shorter timer may fire without delay, again and again.
@@ -19,7 +19,7 @@ _Timer = tuple[int, str]  # when it is due in nanoseconds, and its session
 
 
 class SessionTimers:
-    """Calls `on_due(session_id)`, earliest first, for one slice in each iteration. Only one event loop uses it."""
+    """Calls `on_due(session_id)`, earliest first, for a few in each iteration. Only one event loop uses it."""
 
     def __init__(self, clock: Clock, on_due: Callable[[str], object]) -> None:
         self._clock = clock
@@ -67,7 +67,7 @@ class SessionTimers:
         self._wake_up = None
         now_ns = self._clock.now_ns()
         try:
-            for _ in range(backlog.SLICE_HANDLES_MAX):
+            for _ in range(throttle.THROTTLE_STARTS_MAX):
                 if not self._heap or self._heap[0][0] > now_ns:
                     break
                 timer = heapq.heappop(self._heap)

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from raftstore.store.node.host import backlog
 from raftstore.store.node.host.binders import TakeUp
 from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.serving.releases import Releases
@@ -65,7 +64,6 @@ async def test_few_renewals_begin_in_each_iteration(monkeypatch):
 
 
 async def test_handles_that_expire_together_end_in_slices(monkeypatch):
-    monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4)
     ended = Iterations()
     ended.count_calls(monkeypatch, RemoteWorker, "note_ended")
     async with servers(is_worker=True) as (server, *_):
@@ -73,7 +71,7 @@ async def test_handles_that_expire_together_end_in_slices(monkeypatch):
         server.node.isolate(set(server.node.config.node_ids))  # So no sweep ends them.
         assert {await handle.wait_ended() for handle in handles} == {"TTL_EXPIRED"}
         server.node.isolate(set())
-    assert ended.largest <= 12
+    assert ended.largest <= FEW
 
 
 async def test_a_node_runs_more_calls_at_once_than_it_requests_hand_overs():
@@ -83,6 +81,7 @@ async def test_a_node_runs_more_calls_at_once_than_it_requests_hand_overs():
         submit = runtime.submit
         runtime.submit = lambda ticket: submit(ticket) or pending.append(len(runtime.core.proposals))
         olds = await logins(owner)
+        logins_at_once = max(pending)
         moves = [asyncio.create_task(other.reconnect(old.session_id, counter=1)) for old in olds]
         await until(lambda: sum(not old for old in olds) >= 128)
         await other.login("unrelated")
@@ -90,4 +89,4 @@ async def test_a_node_runs_more_calls_at_once_than_it_requests_hand_overs():
         may_release.set()
         await asyncio.gather(*moves)
     assert requested == 128
-    assert max(pending) >= HANDLES
+    assert logins_at_once >= HANDLES
