@@ -3,12 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from raftstore.status import GatewayStatus
 from raftstore.store.node.node import Node
 from raftstore.store.storage.failures import is_disk_full
 from raftstore.store.transport.tls import TlsContexts
 from raftstore.types import Session
+
+
+class SessionCounts(NamedTuple):
+    """The sessions that take up a node's memory."""
+
+    owned: int  # those that it acts for
+    stored: int  # all in its replica, including the ended ones
+
+
+def count_sessions(node: Node) -> SessionCounts:
+    """Return how many sessions the node has. Call this on its event loop."""
+    runtime = node._runtime
+    return SessionCounts(len(runtime.owned), len(runtime.machine.sessions))
 
 
 def resume_arrivals_with(node: Node, resume: Callable[[Session], None]) -> None:
