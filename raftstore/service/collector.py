@@ -1,11 +1,11 @@
-"""Schedules the garbage collections of a node's own process, so that each of them is short.
+"""Schedules the garbage collections of a node's own process, so that no ordinary event causes a long one.
 
 Python collects when the number of objects has grown. While as many clients leave as arrive, it does not grow, so a
 later collection has to visit every handle at once. Here new objects are collected by the clock instead.
 
 A cycle that has survived such a collection can only be freed by a full one, which does visit every handle, and which
-Python cannot divide. While that is short, it runs every minute. Otherwise it runs when memory has grown by half, and
-at least once a day.
+Python cannot divide. A small process therefore runs one every minute, but a large one only when its memory has grown
+by more than its sessions explain, and at least once a week. A takeover explains its growth, so it causes none.
 """
 
 from __future__ import annotations
@@ -13,15 +13,22 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
-import time
+from collections.abc import Callable
 
+from raftstore.store.node.node import Node
+from raftstore.store.node.service_api import SessionCounts, count_sessions
 from raftstore.system.gc_tuning import COLLECT_AFTER_ALLOCATIONS
 
 YOUNG_INTERVAL_S = 0.25  # how often the objects that are new since the last time are collected
 FULL_INTERVAL_MIN_S = 60.0  # how often the process checks whether a full collection is due
-FULL_INTERVAL_MAX_S = 86_400.0
-FULL_IS_SHORT_S = 0.025  # If the last full collection took less CPU time, the next check finds one due.
-FULL_AFTER_GROWTH = 1.5  # It is also due when the number of allocated blocks has grown by this factor.
+FULL_INTERVAL_MAX_S = 7 * 86_400.0
+
+# Memory is counted in the blocks of Python's allocator, because counting objects would visit them all.
+SMALL_GROWTH_BLOCKS = 120_000  # A process is small until it has grown by this much, which is about 5,000 handles.
+UNEXPLAINED_SHARE_MAX = 1 / 3  # how much of a large one may be garbage
+# These are upper estimates. If they are wrong, a full collection only comes sooner or later.
+OWNED_SESSION_BLOCKS = 24
+STORED_SESSION_BLOCKS = 4
 
 _YOUNG_GENERATIONS = 1  # the argument of `gc.collect` for generations 0 and 1
 _NEVER = 2**31 - 1
@@ -30,32 +37,40 @@ _NEVER = 2**31 - 1
 class Collector:
     """Decides which garbage collection is due."""
 
-    def __init__(self, now_s: float) -> None:
+    def __init__(self, sessions: Callable[[], SessionCounts], now_s: float) -> None:
+        self._sessions = sessions
         self._checked_s = now_s
-        self._full_by_s = now_s
-        self._blocks_after_full = sys.getallocatedblocks()
+        self._full_s = now_s
+        self._unexplained_after_full = self._unexplained_blocks()
+        self._small_blocks_max = self._unexplained_after_full + SMALL_GROWTH_BLOCKS
 
     def collect(self, now_s: float) -> None:
         """Run one collection. Call this every YOUNG_INTERVAL_S."""
-        if now_s - self._checked_s >= FULL_INTERVAL_MIN_S:
-            self._checked_s = now_s
-            if now_s >= self._full_by_s or sys.getallocatedblocks() > FULL_AFTER_GROWTH * self._blocks_after_full:
-                self._collect_all(now_s)
-                return
         gc.collect(_YOUNG_GENERATIONS)
+        if now_s - self._checked_s < FULL_INTERVAL_MIN_S:
+            return
+        self._checked_s = now_s
+        if self._is_full_due(now_s):
+            gc.collect()
+            self._full_s = now_s
+            self._unexplained_after_full = self._unexplained_blocks()
 
-    def _collect_all(self, now_s: float) -> None:
-        begun_s = time.thread_time()
-        gc.collect()
-        was_short = time.thread_time() - begun_s < FULL_IS_SHORT_S
-        self._full_by_s = now_s if was_short else now_s + FULL_INTERVAL_MAX_S
-        self._blocks_after_full = sys.getallocatedblocks()
+    def _is_full_due(self, now_s: float) -> bool:
+        blocks = sys.getallocatedblocks()
+        if blocks <= self._small_blocks_max or now_s - self._full_s >= FULL_INTERVAL_MAX_S:
+            return True
+        return self._unexplained_blocks() - self._unexplained_after_full > UNEXPLAINED_SHARE_MAX * blocks
+
+    def _unexplained_blocks(self) -> int:
+        sessions = self._sessions()
+        explained = OWNED_SESSION_BLOCKS * sessions.owned + STORED_SESSION_BLOCKS * sessions.stored
+        return sys.getallocatedblocks() - explained
 
 
-async def collect_garbage() -> None:
-    """Schedule the collections of the whole process until this is cancelled. A library must not call it."""
+async def collect_garbage(node: Node) -> None:
+    """Schedule the collections of the whole process until this is cancelled. Run it on the started node's loop."""
     loop = asyncio.get_running_loop()
-    collector = Collector(loop.time())
+    collector = Collector(lambda: count_sessions(node), loop.time())
     thresholds = gc.get_threshold()
     gc.set_threshold(COLLECT_AFTER_ALLOCATIONS, 1, _NEVER)  # Python still collects new objects if they come faster.
     try:

@@ -73,7 +73,6 @@ async def serve(
     raise_descriptor_limit()
     boot = Boot(node_id, stop, lambda status: _notify(f"STATUS={status}"))
     watchdog = asyncio.create_task(_feed_watchdog())
-    collector = asyncio.create_task(collect_garbage())
     probes = HealthPort(node_id, ports_of_service(config, node_id, health_port))
     own = config.node(node_id)
     try:
@@ -103,7 +102,6 @@ async def serve(
         raise
     finally:
         watchdog.cancel()
-        collector.cancel()
         await probes.close()
         signals.close()
 
@@ -165,6 +163,7 @@ async def _serve_until(
     debug_faults: bool,
 ) -> str | None:
     """Serve the API of a running node, until `stop` is set or something fails. Then stop the node."""
+    collector = asyncio.create_task(collect_garbage(node))
     try:
         async with beside(node), AdminServer(node, debug_faults=debug_faults, wait_for_address=True):
             ready = asyncio.create_task(_notify_when_ready(node))
@@ -182,6 +181,7 @@ async def _serve_until(
             # and operators can watch a drain.
             await serving.stop(drain=drain and why is None)
     finally:
+        collector.cancel()
         await node.stop()
     if why is not None and (has_given_up or why.startswith(DIRECTORY_CHANGED) or has_stopped_on_full_disk(node)):
         raise GaveUpError(why)

@@ -2,15 +2,14 @@
 
 import asyncio
 import gc
-import math
 import sys
 import weakref
 
 import pytest
 
 from raftstore import local_cluster
-from raftstore.service import collector
 from raftstore.service.collector import FULL_INTERVAL_MAX_S, FULL_INTERVAL_MIN_S, Collector, collect_garbage
+from raftstore.store.node.service_api import SessionCounts
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
 
@@ -30,61 +29,79 @@ class Cycle:
         self.cycle = self
 
 
+class Process:
+    """A collector, with the memory and the sessions that the test gives it."""
+
+    def __init__(self):
+        self.blocks = 300_000
+        self.sessions = SessionCounts(owned=0, stored=0)
+        self.now_s = 0.0
+
+    def start(self):
+        self._collector = Collector(lambda: self.sessions, self.now_s)
+
+    def add_handles(self, count):
+        self.blocks += 24 * count
+        self.sessions = SessionCounts(owned=count, stored=count)
+
+    def collect_after(self, seconds):
+        self.now_s += seconds
+        self._collector.collect(self.now_s)
+
+    def old_garbage(self):
+        """Return a weak reference to a cycle that has become garbage after it had survived a collection."""
+        cycle = Cycle()
+        self.collect_after(0)
+        return weakref.ref(cycle)
+
+
 @pytest.fixture
-def schedule():
-    """Yield a collector, and let no other collect."""
+def process(monkeypatch):
+    made = Process()
+    monkeypatch.setattr(sys, "getallocatedblocks", lambda: made.blocks)
+    made.start()
     gc.disable()
-    yield Collector(0.0)
+    yield made
     gc.enable()
 
 
-@pytest.fixture
-def crowded(schedule, monkeypatch):
-    """Return a collector that has just found, at the time 0, that a full collection takes long."""
-    monkeypatch.setattr(collector, "FULL_IS_SHORT_S", 0.0)
-    slow = Collector(-FULL_INTERVAL_MIN_S)
-    slow.collect(0.0)
-    return slow
-
-
-def old_garbage(schedule):
-    """Return a weak reference to a cycle that has become garbage after it had survived a collection."""
-    cycle = Cycle()
-    schedule.collect(0.0)
-    return weakref.ref(cycle)
-
-
-def test_a_new_cycle_is_freed_by_the_next_collection(schedule):
+def test_a_new_cycle_is_freed_by_the_next_collection(process):
     garbage = weakref.ref(Cycle())
-    schedule.collect(0.0)
+    process.collect_after(0)
     assert garbage() is None
 
 
-def test_old_cycles_are_freed_every_minute_while_that_is_quick(schedule, monkeypatch):
-    monkeypatch.setattr(collector, "FULL_IS_SHORT_S", math.inf)
-    for minute in (1, 2):
-        garbage = old_garbage(schedule)
-        schedule.collect(minute * FULL_INTERVAL_MIN_S)
+def test_a_small_node_frees_old_cycles_every_minute(process):
+    process.add_handles(1_000)
+    for _ in range(2):
+        garbage = process.old_garbage()
+        process.collect_after(FULL_INTERVAL_MIN_S)
         assert garbage() is None
 
 
-def test_a_crowded_node_frees_old_cycles_after_a_day(crowded):
-    garbage = old_garbage(crowded)
-    crowded.collect(FULL_INTERVAL_MAX_S - FULL_INTERVAL_MIN_S)
+def test_new_handles_cause_no_full_collection(process):
+    garbage = process.old_garbage()
+    process.add_handles(50_000)
+    process.collect_after(FULL_INTERVAL_MAX_S - FULL_INTERVAL_MIN_S)
     assert garbage() is not None
-    crowded.collect(FULL_INTERVAL_MAX_S)
+
+
+def test_a_node_that_always_has_many_handles_frees_old_cycles_eventually(process):
+    process.add_handles(50_000)
+    garbage = process.old_garbage()
+    process.collect_after(FULL_INTERVAL_MAX_S)
     assert garbage() is None
 
 
-def test_a_crowded_node_frees_old_cycles_once_for_each_growth_of_memory(crowded, monkeypatch):
-    garbage = old_garbage(crowded)
-    doubled = 2 * sys.getallocatedblocks()
-    monkeypatch.setattr(sys, "getallocatedblocks", lambda: doubled)
-    crowded.collect(FULL_INTERVAL_MIN_S)
+def test_unexplained_growth_causes_one_full_collection(process):
+    process.add_handles(50_000)
+    garbage = process.old_garbage()
+    process.blocks *= 2
+    process.collect_after(FULL_INTERVAL_MIN_S)
     assert garbage() is None
 
-    garbage = old_garbage(crowded)
-    crowded.collect(2 * FULL_INTERVAL_MIN_S)
+    garbage = process.old_garbage()
+    process.collect_after(FULL_INTERVAL_MIN_S)
     assert garbage() is not None
 
 
@@ -100,10 +117,11 @@ async def test_the_service_leaves_no_objects_for_a_later_and_longer_collection()
 
 async def test_python_gets_its_thresholds_back():
     before = gc.get_threshold()
-    collecting = asyncio.create_task(collect_garbage())
-    await until(lambda: gc.get_threshold() != before)
-    collecting.cancel()
-    await asyncio.wait([collecting])
+    async with local_cluster(1) as nodes:
+        collecting = asyncio.create_task(collect_garbage(nodes["vpn-1"]))
+        await until(lambda: gc.get_threshold() != before)
+        collecting.cancel()
+        await asyncio.wait([collecting])
     assert gc.get_threshold() == before
 
 
