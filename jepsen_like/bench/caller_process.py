@@ -41,8 +41,9 @@ class CallerProcesses(ProcessCluster):
     def use(self, installation: Installation) -> None:
         """Make the processes import raftstore from that installation, but the callers from this one."""
         only_callers = self.directory / "callers"
-        only_callers.mkdir()
-        (only_callers / jepsen_like.__name__).symlink_to(Path(jepsen_like.__file__).parent)
+        if not only_callers.exists():  # Nodes and their workers may share a directory.
+            only_callers.mkdir()
+            (only_callers / jepsen_like.__name__).symlink_to(Path(jepsen_like.__file__).parent)
         self._python = [installation.python, "-P"]
         self._environment = {"PYTHONPATH": str(only_callers)}
 

@@ -23,6 +23,7 @@ from jepsen_like.bench.peers.raftstore import of_installation
 from jepsen_like.bench.plan import KINDS, BenchPlan, cases_of
 from jepsen_like.bench.trials import gateway_findings, gateway_site, sized
 from jepsen_like.bench.trials.gateways import MEASUREMENTS, MODES
+from jepsen_like.bench.trials.pause_events import EVENTS
 from jepsen_like.bench.trials.storm import DEATHS
 from jepsen_like.cluster.installation import Installation
 from jepsen_like.commands import timing_option
@@ -105,8 +106,8 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     metavar="VENV",
     callback=_installations,
     help="A virtual environment with another release or build of raftstore. It alternates with this one in the parts "
-    "comparison, fleet, drain, restart and gateways. The comparison measures its low-level calls, and raftstore-host "
-    "and raftstore-host-save if they are among the peers.",
+    "comparison, storm, pauses, fleet, drain, restart and gateways. The comparison measures its low-level calls, and "
+    "raftstore-host and raftstore-host-save if they are among the peers.",
 )
 @click.option(
     "--concurrency",
@@ -136,6 +137,13 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     callback=_names_among(DEATHS),
     help="What dies in the storm part: a follower or the leader with its workers, one worker, or an embedded follower.",
 )
+@click.option(
+    "--events",
+    default=",".join(EVENTS),
+    show_default=True,
+    callback=_names_among(EVENTS),
+    help="What happens in the pauses part.",
+)
 @click.option("--soak-seconds", type=Duration("s", 1, 86_400), help="How long the soak lasts. [600; quick: 10]")
 @timing_option
 @click.option(
@@ -153,7 +161,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     "client_counts",
     callback=_numbers_up_to(CLIENTS_MAX),
     help="Client counts. [gateways: 250,1000,10000, quick: 250; storm: 10000, quick: 1000; lost-worker: 50000, "
-    "quick: 5000]",
+    "quick: 5000; pauses: 5000,50000, quick: 5000]",
 )
 @click.option(
     "--mode",

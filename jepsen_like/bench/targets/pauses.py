@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 import time
+from collections import defaultdict
 from collections.abc import Mapping
 
 TICK_S = 0.005  # A pause can be overstated by this much. More ticks would take the GIL from other threads too often.
@@ -15,7 +17,7 @@ class PauseWatch:
 
     A pause is the wall-clock time between two ticks of a timer on that loop. So it includes garbage collection, and
     waiting for the GIL or a CPU. It is also measured in the CPU time of the loop's thread, which other load on the
-    machine does not stretch.
+    machine does not stretch. Its *work* is that CPU time without the garbage collections on this thread.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -26,6 +28,10 @@ class PauseWatch:
         self._longest_s = 0.0
         self._longest_cpu_s = 0.0
         self._longest_collection_s = 0.0
+        self._longest_work_cpu_s = 0.0
+        self._longest_collection_cpu_s = 0.0
+        self._collecting_since_cpu_s = 0.0
+        self._collected_cpu_s: defaultdict[int, float] = defaultdict(float)  # by thread, since the last tick
         gc.callbacks.append(self._collected)
         loop.call_soon_threadsafe(lambda: self._tick(time.thread_time()))
 
@@ -37,7 +43,9 @@ class PauseWatch:
         return {
             "pause_ms": max(self._longest_s, unfinished_s) * 1_000,
             "pause_cpu_ms": self._longest_cpu_s * 1_000,
+            "work_cpu_ms": self._longest_work_cpu_s * 1_000,
             "collection_ms": self._longest_collection_s * 1_000,
+            "collection_cpu_ms": self._longest_collection_cpu_s * 1_000,
         }
 
     def _tick(self, previous_cpu_s: float) -> None:
@@ -45,6 +53,8 @@ class PauseWatch:
         now_cpu_s = time.thread_time()
         self._longest_s = max(self._longest_s, now_s - self._ticked_s)
         self._longest_cpu_s = max(self._longest_cpu_s, now_cpu_s - previous_cpu_s)
+        work_cpu_s = now_cpu_s - previous_cpu_s - self._collected_cpu_s.pop(threading.get_ident(), 0.0)
+        self._longest_work_cpu_s = max(self._longest_work_cpu_s, work_cpu_s)
         self._ticked_s = now_s
         if self._is_watching:
             self._loop.call_later(TICK_S, self._tick, now_cpu_s)
@@ -52,5 +62,9 @@ class PauseWatch:
     def _collected(self, phase: str, _info: Mapping[str, int]) -> None:
         if phase == "start":
             self._collecting_since_s = time.monotonic()
-        else:
-            self._longest_collection_s = max(self._longest_collection_s, time.monotonic() - self._collecting_since_s)
+            self._collecting_since_cpu_s = time.thread_time()
+            return
+        self._longest_collection_s = max(self._longest_collection_s, time.monotonic() - self._collecting_since_s)
+        cpu_s = time.thread_time() - self._collecting_since_cpu_s
+        self._longest_collection_cpu_s = max(self._longest_collection_cpu_s, cpu_s)
+        self._collected_cpu_s[threading.get_ident()] += cpu_s

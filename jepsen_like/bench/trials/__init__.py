@@ -14,6 +14,7 @@ from jepsen_like.bench.trials.idle import Idle
 from jepsen_like.bench.trials.lost_worker import LostWorker
 from jepsen_like.bench.trials.minority import Minority
 from jepsen_like.bench.trials.outage import Outage
+from jepsen_like.bench.trials.pauses import Pauses
 from jepsen_like.bench.trials.resting_worker import RestingWorker
 from jepsen_like.bench.trials.round_trips import RoundTrips
 from jepsen_like.bench.trials.scale import Scale
@@ -28,6 +29,7 @@ TRIALS: dict[str, Trial] = {
         Minority(),
         Storm(),
         LostWorker(),
+        Pauses(),
         Idle(),
         RestingWorker(),
         Fleet(),
@@ -44,6 +46,7 @@ QUICK: dict[str, Mapping[str, Any]] = {
     "minority": {"seconds": 1.0},
     "storm": {"client_counts": (1_000,), "kills": 1},
     "lost-worker": {"client_counts": (5_000,), "kills": 1},
+    "pauses": {"client_counts": (5_000,)},
     "idle": {"settle_seconds": 2.0, "seconds": 5.0},
     "worker": {"seconds": 5.0},
     "fleet": {"settle_seconds": 2.0, "seconds": 5.0},

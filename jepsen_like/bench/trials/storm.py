@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import shutil
 import statistics
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,8 @@ from jepsen_like.bench.run import Say
 from jepsen_like.bench.trials import crowds
 from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.crowds import Counts
+from jepsen_like.bench.trials.turns import in_turns, labelled
+from jepsen_like.cluster.installation import Installation
 from raftstore.system.clock import SystemClock
 
 TARGET = "4"
@@ -59,36 +61,41 @@ class Storm:
     idle_clients: int = 200
     spread_seconds: float = 2.0
     timing: Mapping[str, int] | None = None  # keys of the table [timing] in cluster.conf
+    beside: Sequence[Installation] = ()
     name: str = "storm"
     about: str = "a node or a worker dies, and its clients reconnect at the others"
     target: str = TARGET
 
     @property
     def estimate_seconds(self) -> float:
-        return self.kills * len(self.deaths) * sum(12 + clients / 1_000 for clients in self.client_counts)
+        storms = self.kills * len(self.deaths) * (1 + len(self.beside))
+        return storms * sum(12 + clients / 1_000 for clients in self.client_counts)
 
     async def run(self, directory: Path, say: Say) -> TrialResult:
         result = TrialResult({}, [])
         for clients, name in itertools.product(self.client_counts, self.deaths):
             what = f"{DEATHS[name].about}, {clients:,} clients"
-            storms = []
+            rounds = []
             for number in range(1, self.kills + 1):
                 say(f"{what}, storm {number} of {self.kills} ...")
-                home = directory / f"{name}-{clients}-{number}"
-                home.mkdir()
-                storms.append(await self._one(home, DEATHS[name], clients, say))
-                shutil.rmtree(home)
-                say(f"  {summary(storms[-1])}")
-            result.figures[f"{name}/{clients}"] = storms
-            result.findings += findings(what, storms, self.idle_clients)
+                rounds.append(await in_turns(partial(self._one, DEATHS[name], clients, say), self.beside, directory))
+                for storm in rounds[-1]:
+                    say(f"  {labelled(summary(storm), storm)}")
+            for storms in zip(*rounds, strict=True):  # those of one installation
+                result.figures[labelled(f"{name}/{clients}", storms[0])] = list(storms)
+                result.findings += findings(labelled(what, storms[0]), storms, self.idle_clients)
         return result
 
-    async def _one(self, directory: Path, death: Death, clients: int, say: Say) -> dict[str, Any]:
+    async def _one(
+        self, death: Death, clients: int, say: Say, directory: Path, installation: Installation | None
+    ) -> dict[str, Any]:
         target = "watched_node" if death.has_workers else "crowd"
-        peer = RaftstoreEmbedded(target=target, settings={"timing": self.timing or {}})
+        peer = RaftstoreEmbedded(target=target, settings={"timing": self.timing or {}}, installation=installation)
         with ExitStack() as running:
             nodes = running.enter_context(closing(await peer.start(directory)))
-            servers = running.enter_context(closing(await _start_workers(nodes))) if death.has_workers else nodes
+            servers = nodes
+            if death.has_workers:
+                servers = running.enter_context(closing(await _start_workers(nodes, installation)))
             return await self._storm(nodes, servers, death, clients, say)
 
     async def _storm(
@@ -136,13 +143,15 @@ def _workers_of(node: str) -> list[str]:
     return [f"{node}-worker-{number}" for number in range(1, WORKERS_PER_NODE + 1)]
 
 
-async def _start_workers(nodes: BenchCluster) -> BenchCluster:
+async def _start_workers(nodes: BenchCluster, installation: Installation | None) -> BenchCluster:
     given = {
         worker: {"target": "crowd", "endpoint": nodes.callers.endpoint(node)}
         for node in NODES
         for worker in _workers_of(node)
     }
     async with starting(BenchCluster(nodes.callers.directory, given)) as workers:
+        if installation is not None:
+            workers.callers.use(installation)
         return workers
 
 
