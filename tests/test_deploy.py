@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -11,9 +12,17 @@ from pathlib import Path
 import pytest
 
 from raftstore import deploy
+from raftstore.store.node.serving.dispatch import STOP_RELEASES_MAX_MS
 
 ROOT = Path(__file__).parents[1]
 UNIT = deploy.path(deploy.UNIT)
+
+
+def test_each_grace_period_has_room_for_the_releases_of_workers_and_their_node() -> None:
+    files = [UNIT, *ROOT.glob("deploy/compose*.yaml"), *ROOT.glob("raftstore/deploy/kubernetes/*.yaml")]
+    pattern = r"(?:TimeoutStopSec=|stop_grace_period: |terminationGracePeriodSeconds: )(\d+)"
+    periods_s = [int(seconds) for file in files for seconds in re.findall(pattern, file.read_text())]
+    assert len(periods_s) >= 3 and min(periods_s) > 2 * STOP_RELEASES_MAX_MS / 1_000
 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.store.node.host.slots.CALL_SLOTS_MAX": (1, 4),
     "raftstore.store.node.host.holder.SESSION_CALLS_MAX": (1, 2),
     "raftstore.store.node.host.backlog.SLICE_HANDLES_MAX": (1, 2),
-    "raftstore.store.node.host.callbacks.CALLBACKS_AT_ONCE_MAX": (1, 2),
+    "raftstore.store.node.serving.pacing.CALLBACKS_AT_ONCE_MAX": (1, 2),
     "raftstore.store.node.host.writes.HANDLE_SAVES_MAX": (1, 2),
     "raftstore.store.node.intake.bridge.INBOX_MAX": (4, 16),
     "raftstore.store.node.moves.bulk_moves.BULK_SESSIONS_MAX": (1, 3),
@@ -102,6 +102,8 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.store.node.host.review.DETACHES_AT_ONCE_MAX": (1,),
     "raftstore.store.node.intake.throttle.THROTTLE_STARTS_MAX": (1, 2),
     "raftstore.store.node.host.slots.HAND_OVER_SLOTS_MAX": (1, 4),
+    "raftstore.store.node.workers.window.WINDOW_MIN": (1,),
+    "raftstore.store.node.workers.window.WINDOW_MAX": (1, 2),
 }
 # Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
 KEPT_COPIES = ("raftstore.store.node.serving.comeback.LATE_BINDINGS_MAX",)

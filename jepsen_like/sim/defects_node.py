@@ -156,7 +156,11 @@ NODE_MUTANTS: dict[str, Defect] = {
         "A gateway stops a session's traffic only after the cluster has frozen the session.",
         "two_gateways",
         several(
-            edit(Releases._give_up, "await self._release(session_id)", "node.core.owned.end_release(session_id)"),
+            edit(
+                Releases._give_up,
+                "await self._release(session_id, is_patient)",
+                "node.core.owned.end_release(session_id)",
+            ),
             edit(Releases._give_up, "return await (propose or node.execute)(request)", _RELEASE_LAST),
         ),
     ),

@@ -21,7 +21,7 @@ from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.undecided import UndecidedWrites
 from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.host.write_queue import WriteQueue
-from raftstore.store.node.serving.releases import Releases
+from raftstore.store.node.serving.last_releases import LastReleases
 from raftstore.store.node.workers import deadline, worker
 from raftstore.store.node.workers.deadline import Deadline
 from raftstore.store.node.workers.worker import RemoteWorker
@@ -108,7 +108,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
         "Rule 1: a graceful shutdown does not wait for a worker's deadline.",
         "handles",
         several(
-            attribute(Releases, "release_all", lambda _: _waits_for_nothing),
+            attribute(LastReleases, "run", lambda _: _waits_for_nothing),
             attribute(RemoteWorker, "wait_stopped", lambda _: _waits_for_nothing),
         ),
     ),

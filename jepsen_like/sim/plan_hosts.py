@@ -50,7 +50,7 @@ CALLBACK_MS = (10, 150, 200)  # With the higher ones, all callbacks in a row exc
 SCALED_BOUNDS = {
     BACKLOG_WORKERS: (1, 2),
     "raftstore.store.node.host.backlog.SLICE_HANDLES_MAX": (1, 2),
-    "raftstore.store.node.host.callbacks.CALLBACKS_AT_ONCE_MAX": (1,),
+    "raftstore.store.node.serving.pacing.CALLBACKS_AT_ONCE_MAX": (1,),
     "raftstore.store.node.host.slots.CALL_SLOTS_MAX": (1, 2),
     "raftstore.store.node.host.slots.CALL_WAKES_MAX": (1,),
     "raftstore.store.node.workers.queues.WORKER_STARTS_MAX": (1,),

@@ -33,8 +33,8 @@ def drain(target: Target, end_in: int | None, force: bool) -> None:
     """Move all sessions off a node before you stop it.
 
     Name the node with --node. It takes no new sessions until `raftstore undrain` or a restart. If some sessions could
-    not be moved, the exit status is 1. To move a large number of sessions, allow more time with --timeout. A witness
-    has nothing to drain, so the command just succeeds.
+    not be moved, the exit status is 1. The command waits for as long as sessions keep leaving, unless you set a limit
+    with --timeout. A witness has nothing to drain, so the command just succeeds.
 
     A working gateway refuses to drain if no other gateway can serve its clients. If that happens during the drain, the
     remaining clients stay and the drain is cancelled.
@@ -50,7 +50,16 @@ def drain(target: Target, end_in: int | None, force: bool) -> None:
     if target.node_id is None:
         raise click.UsageError("Specify the node to drain with --node ID.")
 
-    done = asyncio.run(drain_node(target, target.node_id, end_in_ms=end_in, progress=print_progress, force=force))
+    done = asyncio.run(
+        drain_node(
+            target,
+            target.node_id,
+            end_in_ms=end_in,
+            progress=print_progress,
+            force=force,
+            while_moving=target.status_timeout_s is None,  # Only an explicit --timeout sets that.
+        )
+    )
     pairs: list[tuple[str, object]]
     if "empty_in_ms" in done:
         empty_in = f"{format_duration(done['empty_in_ms'])}, at the latest"

@@ -24,7 +24,11 @@ from raftstore.service import GaveUpError, configure_logging, serve
 from raftstore.service.logs import LOG_FORMATS, LOG_LEVELS
 from raftstore.service.options import RunOptions
 from raftstore.store.node.node import Node
+from raftstore.store.node.serving.dispatch import STOP_RELEASES_MAX_MS
 from raftstore.system.platform import require_node_platform
+from raftstore.system.time_options import Duration
+
+RELEASE_TIMEOUT_MAX_S = 86_400
 
 
 def gate_option(text: str) -> Option:
@@ -82,6 +86,16 @@ def gateway_options(command: Callable[..., None]) -> Callable[..., None]:
     metavar="PORT",
     help="Serve the health checks over plain HTTP on this port, on all addresses. [default: RAFTSTORE_HEALTH_PORT]",
 )
+@click.option(
+    "--release-timeout",
+    type=Duration("s", 0.001, RELEASE_TIMEOUT_MAX_S),
+    default=STOP_RELEASES_MAX_MS / 1_000,
+    envvar="RAFTSTORE_RELEASE_TIMEOUT",
+    show_default=False,
+    metavar="SECONDS",
+    help="How long a graceful shutdown waits for its workers' releases, after any drain. "
+    f"[default: RAFTSTORE_RELEASE_TIMEOUT, {STOP_RELEASES_MAX_MS // 1_000}]",
+)
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
 @click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="The log level.")
 @click.option("--log-format", type=click.Choice(LOG_FORMATS), default="text", help="Log text or JSON objects.")
@@ -95,6 +109,7 @@ def run(
     gates: list[GatedPlace],
     announce: str | None,
     health_port: int,
+    release_timeout: float,
     debug_faults: bool,
     log_level: str,
     log_format: str,
@@ -143,6 +158,7 @@ def run(
         gateway=gateway,
         devices=devices,
         health_port=health_port,
+        release_timeout_ms=round(release_timeout * 1_000),
     )
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         try:

@@ -48,7 +48,14 @@ class Engine:
         self.loops = loops = Loops(node.node_id)
         self.sessions = sessions = GatewaySessions(store)
         self.deadline = deadline = GateDeadline(store, open_gate)
-        self.lifecycle = lifecycle = Lifecycle(store, loops, deadline, empty=self._release_all, close=self._close)
+        self.lifecycle = lifecycle = Lifecycle(
+            store,
+            loops,
+            deadline,
+            empty=self._release_all,
+            close=self._close,
+            count_clients=lambda: len(self.installed.clients),
+        )
         self.mode = mode = make_mode(self._mode_context())
         self.table = ClientTable(store, mode.own_entries)
         self.installed = InstalledClients(node, data_path, mode, sessions, lifecycle)

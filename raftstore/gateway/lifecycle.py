@@ -19,14 +19,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Callable
 
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.loops import Loops, Work
 from raftstore.store.node.gateway_api import RELEASE_MAX_S, GatewayApi
+from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.tasks import shielded
 
 log = logging.getLogger("raftstore.gateway")
+
+PROGRESS_POLL_S = 0.1  # how often a stopping gateway without a kernel gate counts the clients in its data path
 
 
 class Lifecycle:
@@ -34,6 +38,7 @@ class Lifecycle:
 
     `empty` returns once no client's packets can pass. `close` is called after the node has stopped. `farewell`
     tells the clients to leave, in an orderly stop with a gate that is about to drop that message.
+    `count_clients` shows the progress of an `empty` that takes several steps.
     """
 
     def __init__(
@@ -45,6 +50,7 @@ class Lifecycle:
         empty: Work,
         close: Work,
         farewell: Work | None = None,
+        count_clients: Callable[[], int] = lambda: 0,
     ) -> None:
         self._store = store
         self._node = store.node
@@ -53,6 +59,7 @@ class Lifecycle:
         self._empty = empty
         self._close = close
         self._farewell = farewell
+        self._count_clients = count_clients
         self.is_stopping = False  # Once set, no client is installed and the deadline does not advance.
         self.failure = ""  # why the gateway has permanently given up
         self.keeps_vote = False  # whether the program wants it to resign rather than stop, where that is safe
@@ -151,10 +158,24 @@ class Lifecycle:
             if self._deadline.gate is not None:
                 self._deadline.gate.shut()  # before the node leaves, because a release may hang
             if not self._deadline.is_in_kernel:
-                async with asyncio.timeout(RELEASE_MAX_S):
-                    await self._empty()
+                await self._empty_while_it_shrinks()
             self._store.allow_leave()
         except Exception as problem:  # Whatever the error, packets may still be passing.
             log.warning("%s is stopping, but clients may be left in its data path: %r", self._node.node_id, problem)
         await self._node.stop()
         await self._close()
+
+    async def _empty_while_it_shrinks(self) -> None:
+        """Raises TimeoutError after a period of RELEASE_MAX_S in which no client has left the data path."""
+        fewest = self._count_clients()
+        end_s = asyncio.get_running_loop().time() + RELEASE_MAX_S
+
+        def left_s() -> float:
+            nonlocal fewest, end_s
+            now_s = asyncio.get_running_loop().time()
+            if (clients := self._count_clients()) < fewest:
+                fewest, end_s = clients, now_s + RELEASE_MAX_S
+            return min(end_s - now_s, PROGRESS_POLL_S)
+
+        async with moving_timeout(left_s):
+            await self._empty()

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
 
-from raftstore.client import Client
+from raftstore.client import Client, NoAnswer
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import current_map, was_removed
@@ -16,17 +20,24 @@ from raftstore.manage.views import best_of, lease_of
 from raftstore.members import why_level_too_low
 from raftstore.protocol import ops
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer, UndrainAnswer
-from raftstore.system.polling import Polling
+from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.wording import counted, is_a_witness, sessions_wait, undrain_first
 from raftstore.types import Reason
 
 POLL_S = 0.2
-# How long a drain waits for one that is already running on the same node. After that it fails with NODE_DRAINING.
+# How long a drain waits for one that stands still on the same node. After that it fails with NODE_DRAINING.
 OTHER_DRAIN_MAX_S = 600.0
+DRAIN_MAX_S = 86_400.0  # how long `raftstore drain` waits for a drain that keeps making progress
 
 
 async def drain_node(
-    cluster: Cluster, node_id: str, *, end_in_ms: int | None = None, progress: Progress = silent, force: bool = False
+    cluster: Cluster,
+    node_id: str,
+    *,
+    end_in_ms: int | None = None,
+    progress: Progress = silent,
+    force: bool = False,
+    while_moving: bool = False,
 ) -> DrainAnswer:
     """Move all sessions off a node before you stop it. It takes no new ones until `undrain_node` or a restart.
 
@@ -37,23 +48,53 @@ async def drain_node(
     A working gateway raises Unavailable if no other gateway can serve its clients, unless you pass `force`.
 
     If an earlier call was interrupted, the node continues that drain. This waits for it, and then moves the rest.
+
+    The drain may take the cluster's timeout. With `while_moving`, that counts from when a session last left.
     """
-    async with cluster.at(node_id).connect() as client:
-
-        async def remaining() -> str | None:
-            drain = (await client.status()).get("drain")
-            if not drain or not drain.get("running"):
-                return None
-            return f"{counted(drain['remaining'], 'session still has', 'sessions still have')} to move"
-
+    patient = replace(cluster, timeout_s=DRAIN_MAX_S) if while_moving else cluster
+    async with patient.at(node_id).connect() as client:
+        watch = _DrainWatch(client)
+        timeout = watch.timeout(cluster.timeout_s) if while_moving else nullcontext()
         try:
-            async with reporting(progress, remaining):
-                return await _drain_in_turn(client, end_in_ms, force)
+            async with reporting(progress, watch.look), timeout:
+                return await _drain_in_turn(client, watch, end_in_ms, force)
         except Unavailable as refusal:
             if not await _is_refused_as_witness(client, refusal):
                 raise
         progress(f"{is_a_witness(node_id)} and owns no sessions, so there is nothing to drain.")
         return {"outcome": "drained", "running": False, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
+
+
+class _DrainWatch:
+    """Follows the progress of a node's drain."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._remaining: int | None = None
+        self._changed_s = time.monotonic()
+
+    async def look(self) -> str | None:
+        """Ask the node, and describe what is left."""
+        drain = (await self._client.status()).get("drain")
+        if not drain or not drain.get("running"):
+            return None
+        if self._remaining not in (None, drain["remaining"]):
+            self._changed_s = time.monotonic()
+        self._remaining = drain["remaining"]
+        return f"{counted(drain['remaining'], 'session still has', 'sessions still have')} to move"
+
+    def left_s(self, standstill_max_s: float) -> float:
+        """Return how much longer the drain may stand still."""
+        return self._changed_s + standstill_max_s - time.monotonic()
+
+    @asynccontextmanager
+    async def timeout(self, standstill_max_s: float) -> AsyncIterator[None]:
+        """End the block as the client's own timeout would, once the drain has stood still for that long."""
+        try:
+            async with moving_timeout(partial(self.left_s, standstill_max_s)):
+                yield
+        except TimeoutError:
+            raise NoAnswer(self._client.endpoint, "no answer in time", may_have_happened=True) from None
 
 
 async def _is_refused_as_witness(client: Client, refusal: Unavailable) -> bool:
@@ -64,14 +105,14 @@ async def _is_refused_as_witness(client: Client, refusal: Unavailable) -> bool:
     return refusal.reason is Reason.LEASE_LOST and bool((await client.status()).get("is_witness"))
 
 
-async def _drain_in_turn(client: Client, end_in_ms: int | None, force: bool) -> DrainAnswer:
-    polling = Polling(OTHER_DRAIN_MAX_S, POLL_S)
+async def _drain_in_turn(client: Client, watch: _DrainWatch, end_in_ms: int | None, force: bool) -> DrainAnswer:
     while True:
         try:
             return await client.drain(end_in_ms=end_in_ms, force=force)
         except Rejected as refusal:
-            if refusal.reason is not Reason.NODE_DRAINING or not await polling.pause():
+            if refusal.reason is not Reason.NODE_DRAINING or watch.left_s(OTHER_DRAIN_MAX_S) <= 0:
                 raise
+        await asyncio.sleep(POLL_S)
 
 
 async def undrain_node(cluster: Cluster, node_id: str, *, progress: Progress = silent) -> UndrainAnswer:

@@ -24,7 +24,12 @@ from raftstore.status import GatewayStatus
 from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.store.node.health_port import HealthPort, ports_of_service
 from raftstore.store.node.node import Node
-from raftstore.store.node.service_api import extend_status, has_stopped_on_full_disk, resume_arrivals_with
+from raftstore.store.node.service_api import (
+    extend_status,
+    has_stopped_on_full_disk,
+    resume_arrivals_with,
+    set_release_timeout,
+)
 from raftstore.store.storage.failures import is_disk_full
 from raftstore.store.storage.pinned_disk import DIRECTORY_CHANGED
 from raftstore.store.transport.tls import TlsFiles
@@ -52,6 +57,7 @@ async def serve(
     gateway: Callable[[Node], Gateway | Hook] | None = None,
     devices: Sequence[str] = (),
     health_port: int = 0,
+    release_timeout_ms: int | None = None,
 ) -> str | None:
     """Run the node and its API until a signal arrives or the node fails permanently.
 
@@ -65,7 +71,7 @@ async def serve(
 
     `beside` returns a context manager that stays entered while the node runs. `gateway` creates the gateway that serves
     the node's clients, and `devices` are the network devices that it needs. If `health_port` is set, it serves the
-    health checks over plain HTTP.
+    health checks over plain HTTP. `release_timeout_ms` is the same as for `Node.stop`.
     """
     stop = asyncio.Event()
     signals = Signals(stop)
@@ -83,6 +89,7 @@ async def serve(
             if stop.is_set():
                 return None
             node = Node(config, node_id, insecure=insecure, own_thread=False, wait_for_address=True)
+            set_release_timeout(node, release_timeout_ms)
             try:
                 serving = await _start(node, gateway)
             except NotReadyYet as problem:

@@ -320,6 +320,25 @@ async def test_a_live_gateway_without_a_gate_has_time_to_release_a_client(monkey
         await until(lambda: carrier(paths[:2], new_name))
 
 
+async def test_a_stopping_gateway_without_a_gate_waits_while_clients_leave_its_data_path(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise it could not announce its leave, and its clients would wait for an operator."""
+    async with gateways(3, without_gate="vpn-3") as paths:
+        first, _, slow = paths
+        await serve(paths, *names_for(paths, "vpn-3", 4))
+        one_by_one, release = asyncio.Lock(), slow.release
+
+        async def release_slowly(session_id: str) -> None:
+            async with one_by_one:
+                await asyncio.sleep(lifecycle.RELEASE_MAX_S / 2)
+                await release(session_id)
+
+        monkeypatch.setattr(slow, "release", release_slowly)
+        await slow.stop()
+        await until(lambda: first.node._runtime.machine.nodes["vpn-3"].left, within_s=5)
+
+
 async def test_a_returning_gateway_without_a_gate_reports_that_again_before_it_serves() -> None:
     """The others have forgotten it, because an operator has ordered them to take over."""
     async with gateways(3, without_gate="vpn-3") as paths:

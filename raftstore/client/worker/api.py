@@ -11,6 +11,7 @@ from functools import partial
 from typing import Self, TypeVar
 
 from raftstore.client.worker.dial import dial
+from raftstore.client.worker.stop import WORKER_LAST_ANSWER_S
 from raftstore.client.worker.worker import WorkerClient, on_this_loop
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.store.node.host.callbacks import Options
@@ -137,9 +138,14 @@ class WorkerHost(HostMethods):
         """
         await self._worker.start(wait_ms)
 
-    async def stop(self) -> None:
-        """End and release all handles, and disconnect. Otherwise their sessions wait for the deadline to pass."""
-        await self._worker.stop()
+    async def stop(self, *, release_timeout_ms: int | None = None) -> None:
+        """End and release all handles, and disconnect. Otherwise their sessions wait for the deadline to pass.
+
+        This goes on while `on_release` makes progress, and a session whose client has gone elsewhere goes first. All
+        releases may take `release_timeout_ms`, by default 25 s. If they take longer, or callbacks hang, the worker logs
+        how many it has skipped.
+        """
+        await self._worker.stop(release_timeout_ms)
 
 
 class BlockingWorkerHost(BlockingHostMethods):
@@ -198,11 +204,17 @@ class BlockingWorkerHost(BlockingHostMethods):
         """Wait until the node is connected and holds its lease. See `WorkerHost.start`."""
         self._run(self._worker.start(wait_ms))
 
-    def stop(self) -> None:
-        """End and release all handles, disconnect, and stop the host's threads."""
+    def stop(self, *, release_timeout_ms: int | None = None) -> None:
+        """End and release all handles, disconnect, and stop the host's threads. See `WorkerHost.stop`."""
         if self._calls.is_running:
             with suppress(Unavailable):  # Another thread has stopped the host meanwhile.
-                self._run(self._worker.stop())
+                self._run(self._worker.stop(release_timeout_ms))
             self._calls.stop(WORKER_LAST_CALLBACKS_S)
             self._calls.ended.result()
-            self._callbacks.stop(WORKER_LAST_CALLBACKS_S)
+            self._callbacks.stop(self._grace_s())
+
+    def _grace_s(self) -> float:
+        """Return how long to wait for the last callbacks. The stop has already waited for one that hangs."""
+        stop = self._worker.last_stop
+        patience_s = WORKER_LAST_CALLBACKS_S if stop is None else stop.patience_s()
+        return min(WORKER_LAST_CALLBACKS_S, max(WORKER_LAST_ANSWER_S, patience_s))

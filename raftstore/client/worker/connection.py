@@ -11,7 +11,6 @@ import asyncio
 import copy
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 
 from raftstore.client.reading import raise_outcome, session_from
@@ -23,7 +22,6 @@ from raftstore.errors import OutcomeUnknown, RaftstoreError, Unavailable
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import BaseHandle
-from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.wire import CallCount, Message, too_many_calls
 from raftstore.system.clock import Clock
@@ -111,7 +109,7 @@ class Connection:
     async def _greet(self, link: NodeLink) -> None:
         options = self._options
         hello = {"ttl_ms": options.ttl_ms, "keep_alive": options.keep_alive, "arrivals": options.on_arrival is not None}
-        answer = await _ask(link, {"op": "hello", **hello}) if link.is_connected else None
+        answer = await link.ask({"op": "hello", **hello}) if link.is_connected else None
         if answer is not None and "error" in answer:
             raise_outcome(self._endpoint, 101, answer["error"])
         if answer is None or not link.is_connected:
@@ -141,21 +139,11 @@ class Connection:
                 raise problem
             await asyncio.sleep(_POLL_S)
 
-    async def leave(self) -> None:
-        """Release all handles, so that their sessions need not wait for the deadline. Further calls are refused."""
+    def leave(self) -> NodeLink | None:
+        """Refuse further calls, and connect no more. Returns the connection, if there is one."""
         self._is_stopping = True
         self._refuse_waiting()
-        link = self._usable_link()
-        left = None if link is None else _ask(link, {"op": "leave"})
-        self._held.stop()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_SILENCE_MAX_S):
-                if left is not None:
-                    await left  # Arrivals that were on their way have been read by then, and are released too.
-                while self._held.is_releasing and not self._application.loop.is_closed():  # noqa: ASYNC110 - bounded
-                    await asyncio.sleep(_POLL_S)
-                if link is not None and link.is_connected:
-                    await _ask(link, {"op": "leave"})  # Once this is answered, the node has read all confirmations.
+        return self._usable_link()
 
     # --- calls -----------------------------------------------------------------------------------------------------
     def submit(self, call: Call, deliver: Callable[[Result], object]) -> None:
@@ -288,10 +276,3 @@ class Connection:
         if call.link is None or call.request["op"] == "get":
             return Unavailable(Reason.OVERLOADED if reason is Reason.DEADLINE_PASSED else reason, detail)
         return OutcomeUnknown(call.link.op_id, reason, call.session_id, detail=detail)
-
-
-def _ask(link: NodeLink, request: Message) -> asyncio.Future[Message | None]:
-    """Send a request over an open connection. The result is None if it closes before the response."""
-    answer: asyncio.Future[Message | None] = asyncio.get_running_loop().create_future()
-    link.request(request, partial(settle, answer))
-    return answer

@@ -20,8 +20,9 @@ from functools import partial
 from weakref import WeakKeyDictionary
 
 from raftstore.client.reading import session_from
-from raftstore.client.worker.application import Application
+from raftstore.client.worker.application import WORKER_STOPPING, Application
 from raftstore.client.worker.link import NodeLink
+from raftstore.store.node.host.backlog import in_slices
 from raftstore.store.node.host.handles import DETACHED, BaseHandle, MakeHandle, Writes
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.workers.wire import Message, encoded
@@ -31,7 +32,6 @@ log = logging.getLogger("raftstore.worker")
 
 LEASE_LAPSED = "LEASE_LAPSED"
 CONNECTION_LOST = "CONNECTION_LOST"
-WORKER_STOPPING = "WORKER_STOPPING"
 
 Deliver = Callable[[BaseHandle | None], object]  # receives the handle, or None if it ended before the program saw it
 
@@ -116,6 +116,7 @@ class HeldHandles:
         self._releasing: dict[str, list[Held]] = {}  # by session, with the new handles that wait for the release
         self._failed: dict[str, Held] = {}  # by session, the ANSWERED handle whose `on_release` may be retried
         self._is_stopping = False
+        self.confirmed = 0  # how many handles this worker has released
         # By session, the context of a call in flight. It tells `CallbackThreads` which callback waits for a release.
         self.contexts: dict[str | None, Context] = {}
 
@@ -123,6 +124,11 @@ class HeldHandles:
     def is_releasing(self) -> bool:
         """Whether a release is running or pending."""
         return bool(self._releasing)
+
+    @property
+    def unreleased(self) -> int:
+        """How many handles have not been released."""
+        return len(self._by_number)
 
     def is_being_released(self, session_id: str | None) -> bool:
         """Return whether a release of this session is running or pending."""
@@ -180,8 +186,11 @@ class HeldHandles:
     # --- connection events -----------------------------------------------------------------------------------------
     def ended(self, link: NodeLink, number: int, reason: str) -> None:
         held = self._by_number.get((link, number))
-        if held is not None:  # Otherwise the confirmation crossed this event in flight.
-            self.end(held, reason)
+        if held is None:  # The confirmation has crossed this event in flight.
+            return
+        if held.remote.is_releasing and held.handle.reason == WORKER_STOPPING:
+            self._application.hurry(held.handle)
+        self.end(held, reason)
 
     def forget(self, link: NodeLink, number: int) -> None:
         if held := self._by_number.get((link, number)):
@@ -205,11 +214,12 @@ class HeldHandles:
         for held in [held for held in self._by_number.values() if held.link is link]:
             self.end(held, CONNECTION_LOST)
 
-    def stop(self) -> None:
-        """End all handles, and those that arrive from now on."""
+    async def stop(self) -> None:
+        """End all handles, and those that arrive from now on. The deadline is renewed in between."""
         self._is_stopping = True
-        for held in list(self._by_number.values()):
-            self.end(held, WORKER_STOPPING)
+        async for held in in_slices(list(self._by_number.values())):
+            if (held.link, held.number) in self._by_number:
+                self.end(held, WORKER_STOPPING)
 
     # --- releases --------------------------------------------------------------------------------------------------
     def end(self, held: Held, reason: str) -> None:
@@ -263,6 +273,7 @@ class HeldHandles:
             message = "the last value of session %s was not saved, because the connection to the node is lost"
             log.warning(message, held.handle.session_id)
         held.is_confirmed = True
+        self.confirmed += 1
         held.link.send({"op": "released", "handle": held.number, "value": encoded(value)})
         self._forget(held)
 

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Protocol
 
 from raftstore.store.node.host.handles import WORKER_LOST
+from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.workers.wire import Lines, Message, ProtocolError
 from raftstore.system.clock import Clock
 from raftstore.types import OpId
@@ -81,6 +82,12 @@ class NodeLink(Lines):
         message["id"] = self._last_id
         self._waiting[self._last_id] = on_answer
         self.send(message)
+
+    def ask(self, request: Message) -> asyncio.Future[Message | None]:
+        """Send a request over an open connection. The result is None if it closes before the response."""
+        answer: asyncio.Future[Message | None] = self._loop.create_future()
+        self.request(request, partial(settle, answer))
+        return answer
 
     def received(self, message: Message) -> None:
         try:

@@ -20,9 +20,18 @@ from raftstore.client.worker.calls import Call, too_many_waiting
 from raftstore.client.worker.connection import Connect, Connection, stopped
 from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import NodeLink
+from raftstore.client.worker.stop import Stop
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
-from raftstore.store.node.host.arguments import BINDING, MAYBE_VALUE, REPLACE, TTL_MS, Verified, checked_proof
+from raftstore.store.node.host.arguments import (
+    BINDING,
+    MAYBE_VALUE,
+    RELEASE_TIMEOUT_MS,
+    REPLACE,
+    TTL_MS,
+    Verified,
+    checked_proof,
+)
 from raftstore.store.node.host.callbacks import Options, refuse_inside_release
 from raftstore.store.node.host.handles import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle, MakeHandle
 from raftstore.store.node.intake.bridge import Bridge
@@ -71,7 +80,7 @@ class WorkerClient:
         make_bridge: Callable[[], Bridge] = on_this_loop,
     ) -> None:
         options.validate()
-        self.dispatcher = dispatch.Dispatcher()
+        self.dispatcher = dispatch.Dispatcher(clock)
         self._endpoint = endpoint
         self._connect = connect
         self._clock = clock
@@ -80,6 +89,7 @@ class WorkerClient:
         self._make_bridge = make_bridge
         self._pid = 0  # the process in which it has begun
         self._is_stopping = False
+        self.last_stop: Stop | None = None
         self._running: asyncio.Task[None] | None = None
         _WORKERS.add(self)
 
@@ -115,20 +125,22 @@ class WorkerClient:
         if wait_ms is not None:
             await self._bridge.run(self._connection.wait_ready(wait_ms))
 
-    async def stop(self) -> None:
+    async def stop(self, release_timeout_ms: int | None = None) -> None:
         """Release all handles, so that their sessions need not wait for the deadline, and disconnect."""
+        RELEASE_TIMEOUT_MS.validate(release_timeout_ms)
         self._is_stopping = True
         if not self._pid or self.is_forked:
             return
         try:
             with suppress(Unavailable):  # The connection's loop has ended, for example in another stop.
-                await self._bridge.run(self._disconnect())
+                await self._bridge.run(self._disconnect(release_timeout_ms or dispatch.STOP_RELEASES_MAX_MS))
         finally:
             await self._bridge.close()
 
-    async def _disconnect(self) -> None:
+    async def _disconnect(self, release_timeout_ms: int) -> None:
+        self.last_stop = Stop(self._clock, self._held, self._application)
         try:
-            await self._connection.leave()
+            await self.last_stop.run(self._connection.leave(), release_timeout_ms)
         finally:
             self._application.cancel()
             await asyncio.sleep(0)  # If the worker has only just begun, its task starts now.

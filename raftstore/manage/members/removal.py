@@ -86,7 +86,7 @@ def _check_drained(status: Status, node_id: str) -> None:
 async def _hand_over(cluster: Cluster, member: Member, force: bool, progress: Progress) -> None:
     """Have a running node hand over its sessions and its leadership."""
     if member.owns:
-        done = await drain_node(cluster, member.node_id, progress=progress, force=force)
+        done = await drain_node(cluster, member.node_id, progress=progress, force=force, while_moving=True)
         if done.get("failed"):
             raise RefusedError(
                 f"{counted(done['failed'], 'session')} of {member.node_id} did not move, so it stays in the cluster. "

@@ -119,6 +119,7 @@ class Core:
         self.observer = observer
         self.stopped: str | None = None  # why this node has stopped serving, or None while it serves
         self.is_stopping = False  # whether callers' operations are refused because the node is shutting down
+        self.is_still_serving = False  # whether it nevertheless serves the sessions that it has not released yet
         self.why_storage_refuses: Callable[[], str | None] = lambda: None
         self.mark_replaced: Callable[[str], None] = lambda text: None  # keeps this node from starting again
         self.mark_copied: Callable[[str], None] = lambda text: None  # likewise

@@ -122,6 +122,7 @@ class Request:
         "is_own_version",
         "is_upkeep",
         "op",
+        "passes_stop",
         "session_id",
         "timeout_ms",
     )
@@ -144,6 +145,7 @@ class Request:
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
         self.is_upkeep = False  # whether it is for a gateway, drain or takeover (raftstore/store/node/intake/upkeep.py)
         self.is_callers = False  # whether it comes from the low-level or HTTP API, whose caller serves the binding
+        self.passes_stop = op is ops.renew  # whether a stopping node accepts it while its releases last
         # These two are for raftstore/store/node/serving/releases.py.
         self.is_in_release = False  # whether the program asks from inside `on_release` for the same session
         self.is_own_version = False  # whether the node, rather than a caller, chose the expected version

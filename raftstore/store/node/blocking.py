@@ -56,7 +56,7 @@ class BlockingNode:
 
     Callbacks run in order, one at a time, on a dedicated thread. An `async def` callback runs as a task on that
     thread's event loop. A callback that blocks delays later callbacks, but not your calls. The exception is a call that
-    needs `on_release`: it waits for up to three seconds, and then fails and leaves the session where it is.
+    needs `on_release`: if that has not started within three seconds, the call fails and leaves the session where it is.
 
     A callback may call the node. If that call needs `on_release`, as `detach` does, `on_release` runs on another thread
     while the callback waits. To avoid a deadlock, do not make such a call while holding a lock that `on_release` takes.
@@ -120,14 +120,14 @@ class BlockingNode:
             self._end()
             raise
 
-    def stop(self, *, drain: bool = False) -> None:
+    def stop(self, *, drain: bool = False, release_timeout_ms: int | None = None) -> None:
         """Shut the node down gracefully. See `Node.stop`.
 
         Finally, it waits up to five seconds for pending and running callbacks.
         """
         if self._calls.is_running:
             with suppress(Unavailable):  # Another thread has already stopped the node.
-                self._run(self._node.stop(drain=drain))
+                self._run(self._node.stop(drain=drain, release_timeout_ms=release_timeout_ms))
             self._end()
 
     def _end(self) -> None:

@@ -188,13 +188,19 @@ class Node(Caller):
             await self.stop()
             raise
 
-    async def stop(self, *, drain: bool = False) -> None:
+    async def stop(self, *, drain: bool = False, release_timeout_ms: int | None = None) -> None:
         """Shut the node down gracefully, so that other nodes can take over its sessions immediately.
 
         With `drain`, the node first moves its sessions to the other nodes. This method starts no threads, so you can
         also use it in an `atexit` handler.
+
+        The node then calls `on_release` for each remaining session, for as long as those calls make progress. Meanwhile
+        it keeps serving the others, and hands over any session whose client has gone elsewhere. All releases may take
+        `release_timeout_ms`, by default 25 s, which does not include the drain. If they take longer, or a callback
+        hangs, the node logs how many it has skipped, and other nodes must wait for its lease to expire.
         """
         runtime = self._runtime
+        runtime.set_release_timeout(release_timeout_ms)
         if self._is_forked():
             return
         if runtime.dispatcher.loop is not None and not self._bridge.has_ended:

@@ -5,8 +5,8 @@ of its bases, `Admission` or `ServingNode`. Everything here runs on the event lo
 worker, the audit writer and the watchdog have their own threads, and post their events to that loop.
 
 The shutdown order matters for "never two owners". A stopping node first gives up all sessions, then makes sure that the
-application knows this, and only then tells the cluster that it has left (`_stop`). From that moment on, other nodes may
-take over its sessions without waiting for its lease to expire.
+application knows this, and only then tells the cluster that it has left (`_leave`). From that moment on, other nodes
+may take over its sessions without waiting for its lease to expire.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from raftstore.store.node import cluster_changes
 from raftstore.store.node.disk.first_start import begin_if_marked
 from raftstore.store.node.disk.persistence import POLLS_PER_S, Persistence
 from raftstore.store.node.environment import Environment
+from raftstore.store.node.host.arguments import RELEASE_TIMEOUT_MS
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.server import HandleServer
 from raftstore.store.node.intake import waiting
@@ -38,6 +39,8 @@ from raftstore.store.node.intake.listing import EventStream, Listings
 from raftstore.store.node.moves.drain import Drain, StickyDrain
 from raftstore.store.node.moves.hand_over import hand_over
 from raftstore.store.node.moves.takeover import Takeovers
+from raftstore.store.node.serving.dispatch import STOP_RELEASES_MAX_MS
+from raftstore.store.node.serving.last_releases import LastReleases
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.events import Event
@@ -52,7 +55,7 @@ from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.node")
 
-STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take
+STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take, unless its work grows with the sessions
 FILE_THREADS_MAX = 2  # for opening and closing files; the second cleans up after an open that hangs
 
 _RUNTIMES: WeakSet[Runtime] = WeakSet()  # all runtimes in this process, so that a forked child can disable its copies
@@ -70,6 +73,7 @@ class Runtime(ServingNode):
         self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
         self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They persist, so a stop starts none.
         self.is_stop_wanted = False
+        self._release_timeout_ms = STOP_RELEASES_MAX_MS  # for all releases of the stop
         self._handing_over = TaskSet()
         self._insecure = insecure
         self.bindings = Bindings(self)
@@ -211,6 +215,11 @@ class Runtime(ServingNode):
             raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was stopped")
         return f"{self.failed[0]}: {self.failed[1]}"
 
+    def set_release_timeout(self, timeout_ms: int | None) -> None:
+        """Set how long the releases of the stop may take, unless they have begun. Any thread may call this."""
+        RELEASE_TIMEOUT_MS.validate(timeout_ms)
+        self._release_timeout_ms = timeout_ms or self._release_timeout_ms
+
     async def stop(self, *, drain: bool, may_announce_leave: bool = True) -> None:
         """Shut the node down gracefully. A second call waits for the first."""
         self.is_stop_wanted = True  # A start that is waiting for the data directory gives up.
@@ -230,32 +239,11 @@ class Runtime(ServingNode):
         if isinstance(self.drain, StickyDrain):
             self.drain.cancel()
         if core.stopped is None:
-            if drain and not self.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
-                await self._drain_before_stop()
-            # The sessions are not served between their release and the `leave`, and an election would add to that time.
-            await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
-            await waiting.regains_quorum(core, STOP_STEP_MS)
-            core.stop_taking()
-            self.comeback.cancel()
-            self.takeovers.cancel()
-            has_released = await self.releases.release_all() and may_announce_leave
-            # From here on this node owns nothing. Only now may it announce that it has left, because the next owner may
-            # act as soon as that is committed. If any step fails, the node exits silently, and the others wait until
-            # its lease expires.
-            self.fenced(core.owned.give_up_all(), "NODE_STOPPING")
-            has_released &= await self.bindings.stop(STOP_STEP_MS)
-            await self.promises.wait_for_all()
-            can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
-            # A binding may still be in flight. The application must learn of it, and that it has already ended.
-            if (
-                can_leave
-                and await waiting.has_answered_all(core, STOP_STEP_MS)
-                and await self._on_fenced_has_finished()
-            ):
-                with suppress(RaftstoreError):  # The others then take over when the lease expires.
-                    await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
-            core.close("stopped")
-        await self.bindings.stop(STOP_STEP_MS)  # A node that has failed still owes its program the last `on_release`.
+            await self._leave(drain, may_announce_leave)
+        else:  # A node that has failed still owes its program the last `on_release`.
+            releases = LastReleases(self, self._release_timeout_ms)
+            await self.bindings.stop(STOP_STEP_MS, releases.until_ns)
+            releases.log_summary(self.bindings.unreleased.skipped)
         self.is_open = False
         self._has_ended.set()
         self._housekeeping.cancel()
@@ -268,6 +256,39 @@ class Runtime(ServingNode):
             await self.persistence.write_last_snapshot()
         await self._close_files()
         self.file_threads.shutdown()
+
+    async def _leave(self, drain: bool, may_announce_leave: bool) -> None:
+        core = self.core
+        if drain and not self.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
+            await self._drain_before_stop()
+        # The sessions are not served between their release and the `leave`, and an election would add to that time.
+        await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
+        await waiting.regains_quorum(core, STOP_STEP_MS)
+        core.stop_taking()
+        self.comeback.cancel()
+        self.takeovers.cancel()
+        has_released = await self._give_up_all() and may_announce_leave
+        # From here on this node owns nothing. Only now may it announce that it has left, because the next owner may act
+        # as soon as that is committed. If any step fails, the node exits silently, and the others wait until its lease
+        # expires.
+        await self.promises.wait_for_all()
+        can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
+        # A binding may still be in flight. The application must learn of it, and that it has already ended.
+        if can_leave and await waiting.has_answered_all(core, STOP_STEP_MS) and await self._on_fenced_has_finished():
+            with suppress(RaftstoreError):  # The others then take over when the lease expires.
+                await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
+        core.close("stopped")
+
+    async def _give_up_all(self) -> bool:
+        """Stop acting for all sessions. Returns whether the application has released them."""
+        releases = LastReleases(self, self._release_timeout_ms)
+        has_released = await releases.run()
+        if releases.has_given_up:
+            self.bindings.unreleased.skip_the_rest()
+        self.fenced(self.core.owned.give_up_all(), "NODE_STOPPING")
+        has_released &= await self.bindings.stop(STOP_STEP_MS, releases.until_ns)
+        releases.log_summary(self.bindings.unreleased.skipped)
+        return has_released
 
     async def _on_fenced_has_finished(self) -> bool:
         """Return whether `on_fenced` has finished for every session that was owned here.

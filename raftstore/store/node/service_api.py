@@ -37,6 +37,11 @@ def resume_arrivals_with(node: Node, resume: Callable[[Session], None]) -> None:
     server.leave_gaps_to_the_program()
 
 
+def set_release_timeout(node: Node, timeout_ms: int | None) -> None:
+    """Set the default of `Node.stop`, which a gateway calls too. None keeps it."""
+    node._runtime.set_release_timeout(timeout_ms)
+
+
 def extend_status(node: Node, more: GatewayStatus) -> None:
     """Add these fields to the status of the node's gateway. Later changes to them show too."""
     gateway = node._runtime.gateway

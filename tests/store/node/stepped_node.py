@@ -1,5 +1,6 @@
 """A stand-in for a node, on which migration and drain run step by step."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 from raftstore.store.core.proposals import Answer, Request, error_of
@@ -23,7 +24,7 @@ class SteppedNode:
         self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica)
         self.gateway = AttachedGateway()
         self.turns = SessionTurns()
-        self.server = SimpleNamespace(resumes_every_arrival=lambda: True)
+        self.server = SimpleNamespace(resumes_every_arrival=lambda: True, room_to_release=nullcontext)
         self.kinds: list[str] = []
         self.begun: list[str] = []
         self.dead: set[str] = set()

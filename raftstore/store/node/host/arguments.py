@@ -14,6 +14,7 @@ TOKEN_BYTES_MAX = 1_024  # A longer token is refused. Pass its hash instead.
 ANSWER_GRACE_MS = 500  # How long a call waits beyond its timeout for the node's own, more precise answer.
 TTL_MS = ops.Number("ttl_ms", 1, optional=True)
 KEEP_ALIVE = ops.Flag("keep_alive")
+RELEASE_TIMEOUT_MS = ops.Number("release_timeout_ms", 1, optional=True)
 RELEASE_VETO = ops.Flag("release_veto")
 BINDING = ops.Transport("binding")
 MAYBE_VALUE = ops.Value(optional=True)

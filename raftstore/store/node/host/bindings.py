@@ -234,8 +234,11 @@ class Bindings:
         if self._host is not None:
             self._host.tick()
 
-    async def stop(self, within_ms: int) -> bool:
-        """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished."""
+    async def stop(self, within_ms: int, until_ns: int) -> bool:
+        """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished.
+
+        The times are those of `Unreleased.stop`.
+        """
         if not self.is_used:
             return True
         self.review.stop()
@@ -246,4 +249,4 @@ class Bindings:
         self.refusals.end_period()
         for worker in list(self.workers):
             await worker.wait_stopped()
-        return await self.unreleased.stop(within_ms)
+        return await self.unreleased.stop(within_ms, until_ns)

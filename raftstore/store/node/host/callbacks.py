@@ -1,9 +1,5 @@
 """Calls a host's `on_arrival` and `on_release`. Workers use this module too, so it must not import the node.
 
-After a failure, thousands of callbacks become due at once. If they all started in one iteration of the application's
-loop, it would serve no packet meanwhile, and releases would time out behind arrivals. A `Pacer` therefore lets that
-loop catch up after each few.
-
 A call that `on_release` makes for its own session may have to wait for that very callback, so a mark identifies such
 calls. The mark is a context variable, so check it before a call crosses to another loop. The callback's tasks inherit
 it. The callback may await such a task, as `asyncio.gather` does, or leave it to run later, and only time can tell
@@ -17,7 +13,6 @@ import inspect
 import logging
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple
@@ -27,15 +22,13 @@ from raftstore.errors import Rejected
 from raftstore.store.node.host.arguments import KEEP_ALIVE, RELEASE_VETO, TTL_MS
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle
-from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.callbacks import checked
 from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.store.node.serving.pacing import Pacer
 from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.callbacks")
-
-CALLBACKS_AT_ONCE_MAX = 64  # How many arrivals, or releases, a host starts before it lets the application catch up.
 
 _NOT_RELEASED = object()  # stands for the result of a call that has raised, or has returned an awaitable
 
@@ -61,38 +54,6 @@ class Options(NamedTuple):
             checked(self.on_arrival, "on_arrival", "handle")
         if self.on_release is not None:
             checked(self.on_release, "on_release", "handle")
-
-
-class Pacer:
-    """Keeps callbacks from piling up where they run. Only one event loop uses it."""
-
-    def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
-        self._dispatcher = dispatcher
-        self._line = asyncio.Lock()
-        self._started = 0
-
-    async def wait(self) -> None:
-        """Return when one more callback may be started."""
-        async with self._line:
-            if self._started >= CALLBACKS_AT_ONCE_MAX:
-                await self._caught_up()
-                self._started = 0
-            self._started += 1
-
-    async def _caught_up(self) -> None:
-        """Wait until the pending callbacks have started.
-
-        The wait is bounded, because a release behind a blocked callback must get to its own timeout.
-        """
-        loop = asyncio.get_running_loop()
-        reached: asyncio.Future[None] = loop.create_future()
-
-        def report() -> None:
-            with suppress(RuntimeError):  # The host has stopped.
-                loop.call_soon_threadsafe(settle, reached, None)
-
-        if self._dispatcher.after_pending(report):
-            await asyncio.wait((reached,), timeout=dispatch.RELEASE_MAX_S)
 
 
 class HostCallbacks:
@@ -156,8 +117,9 @@ class HostCallbacks:
         if (result := _result_so_far(served)) is not _NOT_RELEASED:
             return result
         on_release = partial(_call_marked, self._dispatcher, self._call_on_release)
+        is_repeat = served._release_call is not None
         try:
-            return await self._dispatcher.run_release([on_release], served, is_repeat=served._release_call is not None)
+            return await self._dispatcher.run_release([on_release], served, is_repeat=is_repeat, is_patient=True)
         except Exception:
             if self._options.release_veto:
                 raise

@@ -7,6 +7,7 @@ successor. The handle does not refer to its entry, so neither has to wait for th
 from __future__ import annotations
 
 import asyncio
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
@@ -32,6 +33,8 @@ class Holder(Protocol):
     def make_handle(self, session: Session) -> BaseHandle: ...
 
     def forget(self, handle: BaseHandle) -> None: ...
+
+    def room_to_release(self, handle: BaseHandle) -> AbstractAsyncContextManager[None]: ...
 
     async def take_up(self, session_id: str) -> None: ...
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -69,6 +70,10 @@ class HandleHolder(ABC):
 
     def forget(self, handle: BaseHandle) -> None:  # noqa: B027 - only a worker keeps anything
         """Drop an ended handle, because the node will not ask for its release again."""
+
+    def room_to_release(self, handle: BaseHandle) -> AbstractAsyncContextManager[None]:
+        """Return the context for a release by a stop or a drain. Only a worker needs its own."""
+        return nullcontext()
 
     async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle checks the node directly
         """Return when none of this holder's handles can still be live. The node has already ended them all."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
 
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.host.bindings import Bindings
@@ -45,6 +46,13 @@ class HandleServer(Server):
     def why_lapsed(self, session_id: str) -> str | None:
         return self._bindings.why_lapsed(session_id)
 
+    def holder_of(self, session_id: str) -> object:
+        entry = self._unreleased.owed(session_id)
+        return None if entry is None else entry.holder
+
+    def room_to_release(self, session_id: str) -> AbstractAsyncContextManager[bool]:
+        return self._unreleased.room_for(session_id)
+
     def end(self, session_id: str, reason: str) -> None:
         """End the session's handle, and make the release wait for its writes.
 
@@ -54,8 +62,8 @@ class HandleServer(Server):
         for ticket in self._bindings.undecided.in_flight(session_id):
             self._bindings.runtime.releases.note_write(ticket)
 
-    async def release(self, session_id: str) -> bool:
-        await self._unreleased.release(session_id)
+    async def release(self, session_id: str, *, is_patient: bool) -> bool:
+        await self._unreleased.release(session_id, is_patient=is_patient)
         return False
 
     def logs_own_failures(self) -> bool:

@@ -15,15 +15,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.node.host.arguments import last_value_from
 from raftstore.store.node.host.backlog import Backlog, in_slices
-from raftstore.store.node.host.callbacks import Pacer
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.host.states import IDLE, SETTLED, UNCONFIRMED, Event, State
@@ -31,6 +30,8 @@ from raftstore.store.node.host.writes import HandleWrites, may_succeed_later
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
+from raftstore.store.node.serving import dispatch
+from raftstore.store.node.serving.pacing import ReleasePacer
 from raftstore.store.node.serving.server import LastValueNotSavedError
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership.transitions import standing
@@ -40,6 +41,7 @@ from raftstore.types import Reason
 log = logging.getLogger("raftstore.callbacks")
 
 REPEATS_AT_ONCE_MAX = 64  # How many failed releases a node repeats concurrently, so that new ones still have room.
+CALL_WAITS_FOR_RELEASES = 2  # A call waits for `on_release` for at most this many times that callback's limit.
 
 Release = Callable[[Any], Awaitable[object]]  # releases a handle, and returns its last value
 
@@ -57,13 +59,33 @@ class Unreleased:
         self.on_release: Release | None = None
         self._backlog = Backlog(self._release_in_background)
         self._repeats = Backlog(self._release_in_background, REPEATS_AT_ONCE_MAX)
-        self._pacer = Pacer(runtime.dispatcher)
+        self._pacer = ReleasePacer(runtime.dispatcher)
         self._unsaved = Backlog(self._save_in_background)
         self._review: asyncio.Task[None] | None = None
+        self._calls_running = 0
+        self._progress_ns = 0  # when a handle was last released, or a last value saved
+        self._is_skipping = False  # whether the node's stop has given up, so that no further callback starts
+        self.skipped: set[str] = set()  # the sessions whose handles the node's stop has left unreleased
 
     def must_release(self, session_id: str) -> bool:
         """Return whether the program has a handle of this session that it has not released yet."""
         return self.on_release is not None and (session_id in self._index.live or session_id in self._entries)
+
+    def owed(self, session_id: str) -> HandleEntry | None:
+        """Return the entry of the handle that `must_release` refers to."""
+        return self._index.live.get(session_id) or self._entries.get(session_id)
+
+    @asynccontextmanager
+    async def room_for(self, session_id: str) -> AsyncIterator[bool]:
+        """Wait until the holder of the session's handle has room for its release. See `Server.room_to_release`."""
+        entry = self.owed(session_id)
+        if entry is None or entry.state is State.UNSAVED:
+            yield True
+        elif entry.holder.is_remote:
+            async with entry.holder.room_to_release(entry.handle):
+                yield True
+        else:
+            yield await self._pacer.wait()
 
     def is_in_the_way(self, session_id: str, taker: Holder) -> bool:
         """Return whether a release must come before this holder gets the session's next handle."""
@@ -75,6 +97,11 @@ class Unreleased:
     def _advance(self, entry: HandleEntry, event: Event) -> None:
         self._index.advance(entry, event)
         entry.call = None
+        if event in (Event.CONFIRMED, Event.CONFIRMED_WITH_VALUE, Event.SAVED):
+            self._progress_ns = self._runtime.clock.now_ns()
+            self.skipped.discard(entry.session_id)
+        elif event is Event.DEADLINE_PASSED and self._runtime.core.is_stopping:
+            self.skipped.add(entry.session_id)
         if entry.state in SETTLED:
             self._runtime.releases.forget_problem(entry.session_id)
             if event is not Event.SUPERSEDED:  # The holder needs that handle to announce its successor.
@@ -90,7 +117,7 @@ class Unreleased:
         record = self._runtime.machine.sessions.get(entry.session_id)
         entry.value_at_end = None if record is None else record.value
         self._advance(entry, Event.RETIRED)
-        if not entry.holder.is_remote:
+        if not entry.holder.is_remote and not self._is_skipping:
             self._backlog.add(entry.session_id)
 
     def confirm(self, entry: HandleEntry, value: bytes | None, event: Event = Event.CONFIRMED) -> None:
@@ -148,13 +175,30 @@ class Unreleased:
             return entry.session_id not in self._runtime.machine.sessions
         return living(self._runtime, entry.session_id, self._runtime.node_id) is None
 
-    async def stop(self, within_ms: int) -> bool:
-        """Wait for pending callbacks and values, because the node is stopping. Returns whether the callbacks ended."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(within_ms / 1_000):
-                # `waiting` would give up when the node has failed.
-                while not (self._backlog.is_idle and self._unsaved.is_idle):  # noqa: ASYNC110
-                    await asyncio.sleep(waiting.POLL_S)
+    def skip_the_rest(self) -> None:
+        """Start no further callback, because the node's stop has given up."""
+        self._is_skipping = True
+        self._backlog.cancel()
+
+    def _is_idle(self) -> bool:
+        return self._backlog.is_idle and self._unsaved.is_idle and not self._calls_running
+
+    async def stop(self, within_ms: int, until_ns: int) -> bool:
+        """Wait for pending callbacks and values, because the node is stopping. Returns whether the callbacks ended.
+
+        This waits for `within_ms`, and beyond that while they make progress, but then only until `until_ns`.
+        """
+        now_ns = self._runtime.clock.now_ns
+        begun_ns = now_ns()
+
+        def left_s() -> float:
+            end_ns = begun_ns + within_ms * 1_000_000
+            if self._progress_ns >= begun_ns:
+                end_ns = max(end_ns, min(until_ns, self._progress_ns + int(dispatch.RELEASE_MAX_S * 1e9)))
+            return (end_ns - now_ns()) / 1e9
+
+        while not self._is_idle() and left_s() > 0:  # noqa: ASYNC110 - `waiting` would give up when the node has failed
+            await asyncio.sleep(waiting.POLL_S)
         has_ended = self._backlog.is_idle
         self._backlog.cancel()
         self._repeats.cancel()
@@ -167,14 +211,17 @@ class Unreleased:
                 outcome = "may be lost," if entry.may_be_saved else "was not saved, and is lost"
                 log.warning("the last value of session %s %s because %s", entry.session_id, outcome, cause)
                 self._advance(entry, Event.DROPPED)
+            elif entry.state in UNCONFIRMED:
+                self.skipped.add(entry.session_id)
         return has_ended
 
     # --- requesting a release --------------------------------------------------------------------------------------
-    async def release(self, session_id: str, left_ms: int = 0) -> None:
+    async def release(self, session_id: str, left_ms: int = 0, *, is_patient: bool = False) -> None:
         """Return when the program has released the session's ended handle, and its last value is saved.
 
-        The write may take `left_ms`, and at least `timing.op_timeout_ms`. Raises what the callback raises,
-        TimeoutError, or LastValueNotSavedError.
+        The callback keeps its place behind others for as long as they make progress. Unless `is_patient`, this waits
+        for only as long as one other callback and its own may take. The write may take `left_ms`, and at least
+        `timing.op_timeout_ms`. Raises what the callback raises, TimeoutError, or LastValueNotSavedError.
         """
         entry = self._entries.get(session_id)
         if entry is None:
@@ -182,7 +229,8 @@ class Unreleased:
         entry.waiters += 1
         try:
             if entry.state in UNCONFIRMED:
-                await self._run_callback(entry)
+                async with asyncio.timeout(None if is_patient else CALL_WAITS_FOR_RELEASES * dispatch.RELEASE_MAX_S):
+                    await self._run_callback(entry)
             if entry.state is State.UNSAVED:
                 await self._save_last_value(entry, left_ms)
         finally:
@@ -197,7 +245,7 @@ class Unreleased:
         """
         fences = self._runtime.owned.fences
         try:
-            await self.release(session_id, left_ms)
+            await self.release(session_id, left_ms, is_patient=True)
         except LastValueNotSavedError as problem:
             if self._runtime.owned.fences != fences:
                 raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
@@ -251,6 +299,7 @@ class Unreleased:
     async def _call(self, entry: HandleEntry) -> None:
         assert self.on_release is not None
         self._runtime.answers_ready()  # The caller must get its handle before `on_release` does.
+        self._calls_running += 1
         try:
             result = await self.on_release(entry.handle)
         except BaseException as problem:
@@ -258,6 +307,8 @@ class Unreleased:
                 is_unanswered = entry.holder.is_remote and isinstance(problem, TimeoutError)
                 self._advance(entry, Event.UNANSWERED if is_unanswered else Event.FAILED)
             raise
+        finally:
+            self._calls_running -= 1
         self.confirm(entry, last_value_from(result, entry.session_id, log))
 
     # --- the last value --------------------------------------------------------------------------------------------

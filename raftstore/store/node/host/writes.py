@@ -396,7 +396,7 @@ class HandleWrites:
         request = entry.holder.requests.make(op, (record.session_id, record.state_version, *fields), time.left_ms)
         request.is_upkeep = op is ops.renew or (op is ops.set_value and entry.state is State.UNSAVED)
         request.is_in_release = entry.handle.reason is not None and not op.gives_up
-        request.is_own_version = True
+        request.is_own_version = request.passes_stop = True
         return request
 
     async def commit(self, request: Request) -> SessionRecord:

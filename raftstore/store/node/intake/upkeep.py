@@ -1,4 +1,4 @@
-"""Lets a node do the work that its lease obliges it to do, even while it refuses callers with OVERLOADED.
+"""Lets a node do the work that its lease obliges it to do, even while it refuses other callers.
 
 As long as a node holds a lease, no other node may touch its sessions. If it refused to renew or move them, they would
 expire there even though healthy nodes are available. An overloaded node therefore makes two exceptions:
@@ -10,6 +10,9 @@ expire there even though healthy nodes are available. An overloaded node therefo
   values (`Request.is_upkeep`), have a reserve beyond `limits.pending_ops_max`, which callers cannot use. Such requests
   are also accepted when disk space is low. A gateway that is low on disk space reports itself as unhealthy, so it is
   given clients only if no other gateway is healthier.
+
+A stopping node holds its lease until its application has released all sessions, which can take a while. Until then it
+accepts renewals, hand-overs and the writes of handles (`Request.passes_stop`).
 
 A node without a majority or without a lease makes no exception. The machine validates these operations like all others.
 """
@@ -32,7 +35,15 @@ def why_not_taken(core: Core, request: Request | None = None) -> Unavailable | N
     refusal = core.why_not_taken()
     if refusal is not None and refusal.reason is Reason.OVERLOADED and passes_overload(core, request):
         return None
+    if refusal is not None and refusal.reason is Reason.NODE_STOPPING and _passes_stop(core, request):
+        return None
     return refusal
+
+
+def _passes_stop(core: Core, request: Request | None) -> bool:
+    if request is None or not request.passes_stop or not core.is_still_serving or core.stopped is not None:
+        return False
+    return core.raft.has_quorum and core.lease.is_held and core.proposals.has_reserve
 
 
 def passes_overload(core: Core, request: Request | None) -> bool:

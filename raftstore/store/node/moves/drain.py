@@ -343,7 +343,10 @@ class Drain(DrainBase):
 
     async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
         try:
-            if await self._move_away(session_id) or self._was_fetched(session_id):
+            # The wait comes before the session is read, because its client may change it meanwhile.
+            async with self._node.server.room_to_release(session_id):
+                has_moved = await self._move_away(session_id)
+            if has_moved or self._was_fetched(session_id):
                 progress["moved"] += 1
         except RaftstoreError as problem:
             progress["failed"] += 1

@@ -94,7 +94,7 @@ async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverA
     version = node.machine.sessions[asked.session_id].state_version
     freeze = requests.make(ops.freeze, (asked.session_id, version, "MIGRATION", to))
     freeze.deadline_ms = asked.deadline_ms
-    freeze.is_own_version = True
+    freeze.is_own_version = freeze.passes_stop = True
     return await _HandOver(node, requests, freeze).run()
 
 

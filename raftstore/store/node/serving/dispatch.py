@@ -21,6 +21,8 @@ from typing import Any
 
 from raftstore.store.node.serving.callback_threads import CallbackThreads, Work
 from raftstore.store.node.serving.callbacks import Calls
+from raftstore.system.clock import Clock, SystemClock
+from raftstore.system.moving_timeout import moving_timeout
 from raftstore.types import OpId, Session, Table
 
 log = logging.getLogger("raftstore.callbacks")
@@ -33,18 +35,63 @@ TableCallback = Callable[[Table], object]
 ReleaseCallback = Callable[[Session], object]  # a plain function, or one that returns an awaitable
 News = Iterable[tuple[object, ...]]  # the arguments of each call
 
-RELEASE_MAX_S = 3.0  # how long the application may take to release a session
+RELEASE_MAX_S = 3.0  # how long `on_release` may take from its start, and how long no callback may start before it
+# How long all releases of a graceful stop may take by default. It fits into gunicorn's 30 s, and twice into the 90 s of
+# the shipped unit and manifests, where workers stop before their node.
+STOP_RELEASES_MAX_MS = 25_000
 LATE_ANSWER_MAX_S = 3.0  # how long an async `on_late_commit` may take before it counts as False
+
+_NS_PER_S = 1_000_000_000
+_TIMER_SLACK_S = 0.005  # A callback that its timeout has cancelled may seem to have run for slightly less.
 
 
 class LoopNotRunningError(RuntimeError):
     """A callback cannot run, because its event loop is idle or closed."""
 
 
+class _TimedRelease:
+    """One run of the release callbacks. It is timed from its start, on whichever thread that is."""
+
+    def __init__(self, dispatcher: Dispatcher, work: Work, is_patient: bool) -> None:
+        self._dispatcher = dispatcher
+        self._now_ns = dispatcher.clock.now_ns
+        self._work = work
+        self._is_patient = is_patient
+        self._queued_ns = self._now_ns()
+        self._started_ns: int | None = None
+        self._is_in_time = False  # If so, its outcome is on its way, perhaps behind callbacks that block the loop.
+
+    async def run(self) -> object:
+        dispatcher = self._dispatcher
+        started_ns = dispatcher.last_start_ns = self._started_ns = self._now_ns()
+        try:
+            return await self._work()
+        finally:
+            ended_ns = self._now_ns()
+            took_s = dispatcher.last_release_s = (ended_ns - started_ns) / _NS_PER_S
+            if took_s < RELEASE_MAX_S - _TIMER_SLACK_S:
+                self._is_in_time = True
+                dispatcher.last_release_ns = ended_ns
+
+    def left_s(self) -> float:
+        """Return how much longer its outcome is worth waiting for."""
+        if self._started_ns is None and self._is_patient:
+            return self._dispatcher.left_to_start_s(self._queued_ns)
+        since_ns = self._queued_ns if self._started_ns is None else self._started_ns
+        if self._is_in_time:
+            return self._dispatcher.left_to_start_s(since_ns)
+        return RELEASE_MAX_S - (self._now_ns() - since_ns) / _NS_PER_S
+
+
 class Dispatcher:
     """Holds the application's callbacks and calls them on the loop that started the node. Any thread may use it."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock | None = None) -> None:
+        self.clock = clock or SystemClock()
+        # The threads that run callbacks write these three.
+        self.last_start_ns = 0  # when any callback last started
+        self.last_release_ns = 0  # when a release last ended within its time
+        self.last_release_s: float | None = None  # how long the last release took
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
         self.on_node_gone: list[NodeCallback] = []
@@ -133,36 +180,51 @@ class Dispatcher:
     def _begin(self, session_id: str | None, call: Callable[[], object], *, is_awaited: bool = False) -> None:
         """Run application code, either here on `loop` or on the callback threads."""
         if self.threads is None:
-            call()
+            self._start(call)
         else:
-            self.threads.submit(session_id, call, is_awaited=is_awaited)
+            self.threads.submit(session_id, partial(self._start, call), is_awaited=is_awaited)
+
+    def _start(self, call: Callable[[], object]) -> None:
+        self.last_start_ns = self.clock.now_ns()
+        call()
+
+    def left_to_start_s(self, queued_ns: int) -> float:
+        """Return how much longer a callback that was queued at that time may wait. Each start of another extends it."""
+        return RELEASE_MAX_S - (self.clock.now_ns() - max(queued_ns, self.last_start_ns)) / _NS_PER_S
 
     def notify(self, callback: Callable[..., object], *arguments: object) -> None:
         """Call one callback after the pending ones, without waiting for it. Exceptions are logged."""
         self._notify_all([callback], lambda: [arguments], self._calls)
 
-    async def release(self, session: Session | None) -> None:
+    async def release(self, session: Session | None, *, is_patient: bool = False) -> None:
         """Run the `on_release` callbacks, as `run_release` does. With None there is nothing to release."""
-        await self.run_release([] if session is None else list(self.on_release), session)
+        await self.run_release([] if session is None else list(self.on_release), session, is_patient=is_patient)
 
     async def run_release(
-        self, callbacks: Sequence[Callable[[Any], object]], argument: object, *, is_repeat: bool = False
+        self,
+        callbacks: Sequence[Callable[[Any], object]],
+        argument: object,
+        *,
+        is_repeat: bool = False,
+        is_patient: bool = False,
     ) -> object:
         """Run release callbacks to completion, after all pending callbacks. Returns the result of the last one.
 
-        Raises what a callback raises, TimeoutError after RELEASE_MAX_S, or LoopNotRunningError. A repeat of a failed
-        release lets all other blocking callbacks go first.
+        Raises what a callback raises, LoopNotRunningError, or TimeoutError if they run for longer than RELEASE_MAX_S.
+        They must also start within that time or, if `is_patient`, within that time of the callback before them. A
+        repeat of a failed release lets all other blocking callbacks go first.
         """
-        done = self._begin_release(partial(_call_in_order, callbacks, argument), _session_of(argument), is_repeat)
+        release = _TimedRelease(self, partial(_call_in_order, callbacks, argument), is_patient)
+        done = self._begin_release(release.run, _session_of(argument), is_repeat)
         try:
-            return await self._result_of(done)
+            return await self._result_of(done, release.left_s)
         except TimeoutError:
             if (why := self.why_undeliverable()) is not None:
                 raise LoopNotRunningError(why) from None
             raise
 
-    async def _result_of(self, done: ThreadFuture[object]) -> object:
-        async with asyncio.timeout(RELEASE_MAX_S):
+    async def _result_of(self, done: ThreadFuture[object], left_s: Callable[[], float]) -> object:
+        async with moving_timeout(left_s):
             try:
                 return await asyncio.wrap_future(done)
             except asyncio.CancelledError:

@@ -4,7 +4,7 @@ A gateway's data path is often outside this process, for example in the kernel. 
 become false. Every operation that ends this node's right to a session therefore goes through `Releases.give_up`, which
 takes these steps in order:
 
-1. It waits for its turn, if the application limits concurrent releases. RELEASE_MAX_S starts after that.
+1. It waits for its turn, if the application limits concurrent releases.
 2. `owns()` becomes false, so that the data path is not set up again.
 3. The application's `on_release` callbacks run to completion.
 4. The operation is proposed. Only its commit can give the session to another node.
@@ -37,12 +37,11 @@ from raftstore.status import UnreleasedSession
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.intake.bridge import settle
-from raftstore.store.node.intake.session_lists import for_each, living_sessions
+from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.promises import Promises
 from raftstore.store.node.serving.server import LastValueNotSavedError, Server
-from raftstore.store.ownership import ATTACHED
 from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.callbacks")
@@ -103,6 +102,7 @@ class Releases:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._problems: dict[str, str] = {}
         self._running: dict[str, Release] = {}
+        self._released_for_good: set[str] = set()  # by the stop
         self._turns: asyncio.Semaphore | None = None
         self._upkeep_turns: asyncio.Semaphore | None = None
 
@@ -166,11 +166,12 @@ class Releases:
             return await node.execute(request)  # The session stays, so the application need not notice.
         reason = "MOVED" if request.op is ops.freeze else request.field("reason")
         reason = self._server.why_lapsed(session_id) or reason
+        is_patient = request.op is ops.freeze and request.field("reason") == "DRAIN"
         node.core.owned.begin_release(session_id, reason)
         try:
             with self._writes_noted(session_id, request.is_own_version) as release:
                 self._server.end(session_id, reason)
-                await self._release(session_id)
+                await self._release(session_id, is_patient)
                 stop_timer()
                 await self._promises.wait_for(request)
                 version = await release.version_after_writes(request.field("expected_version"))
@@ -218,14 +219,16 @@ class Releases:
     def _lock(self, session_id: str) -> asyncio.Lock:
         return self._locks.setdefault(session_id, asyncio.Lock())
 
-    async def _release(self, session_id: str) -> bool:
+    async def _release(self, session_id: str, is_patient: bool) -> bool:
         """Return when the application has released the session, and whether that stands in for `on_fenced`.
 
         The application is asked even if this node is not currently acting for the session. The node may have briefly
         lost its lease, or have just started, while the data path kept running.
         """
+        if session_id in self._released_for_good:
+            return False
         try:
-            is_notified = await self._server.release(session_id)
+            is_notified = await self._server.release(session_id, is_patient=is_patient)
         except Exception as problem:
             raise self.failure(session_id, problem) from None
         if is_notified:  # Otherwise `on_fenced` reports the loss, unless the cluster rejects the operation.
@@ -265,40 +268,31 @@ class Releases:
         """Record that no failed release holds the session any more."""
         self._problems.pop(session_id, None)
 
-    async def release_all(self) -> bool:
-        """Ask the application to release all sessions, because the node is stopping. Returns whether it did.
+    def in_progress(self) -> list[str]:
+        """Return the sessions that are being released, or whose operation is undecided."""
+        return [session_id for session_id, lock in self._locks.items() if lock.locked()]
 
-        If not, the node does not announce that it has left, and `on_fenced` reports the remaining sessions.
-        """
-        if not self._server.has_release_callback():
-            return True
-        # The node may have briefly lost its lease and not be acting for all of them, while the data path keeps running.
-        mine = living_sessions(self._node, self._node.node_id)
-        must_release = self._server.must_release
-        sessions = {one.session_id async for one in mine if one.state == ATTACHED or must_release(one.session_id)}
-        sessions |= {session_id for session_id, lock in self._locks.items() if lock.locked()}
-        # In-flight bindings may have been committed in the meantime, so repeat until none is left.
-        while sessions := sessions | {session_id for session_id, _ in self._node.core.owned.held()}:
-            if not await for_each(sorted(sessions), self._release_for_good):
-                return False
-            sessions = set()
-        return True
-
-    async def _release_for_good(self, session_id: str) -> bool:
+    async def release_for_good(self, session_id: str) -> None:
+        """Have the application release a session, because the node is stopping. Raises Unavailable if it does not."""
         owned = self._node.core.owned
-        await asyncio.sleep(0)  # A session without a handle needs no waiting, and there may be very many.
-        try:
-            async with self._lock(session_id):
-                reason = self._server.why_lapsed(session_id) or Reason.NODE_STOPPING
-                owned.begin_release(session_id, reason)
-                with self._writes_noted(session_id, follows_any_write=False):
-                    self._server.end(session_id, reason)
-                    is_notified = await self._release(session_id)
-                if is_notified:
-                    owned.revoke(session_id)  # The application needs no further notification about it.
-        except Unavailable:
-            return False
-        return True
+        async with self._lock(session_id):
+            if self._was_handed_over(session_id):
+                return
+            reason = self._server.why_lapsed(session_id) or Reason.NODE_STOPPING
+            owned.begin_release(session_id, reason)
+            with self._writes_noted(session_id, follows_any_write=False):
+                self._server.end(session_id, reason)
+                is_notified = await self._release(session_id, is_patient=True)
+            if is_notified:
+                owned.revoke(session_id)  # The application needs no further notification about it.
+            self._released_for_good.add(session_id)
+
+    def _was_handed_over(self, session_id: str) -> bool:
+        """Return whether the session has left, and the application knows. `on_fenced` reports any other loss."""
+        node = self._node
+        is_here = living(node, session_id, node.node_id) is not None
+        is_carried = node.core.owned.carried_epoch(session_id) is not None
+        return not (is_here or is_carried or self._server.must_release(session_id))
 
 
 def _stop(timeout: asyncio.Timeout) -> None:

@@ -8,13 +8,15 @@ Handles can coexist with callbacks, so `Servers` combines them, and refuses the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Literal
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.store.node.serving.pacing import ReleasePacer
 from raftstore.store.ownership import to_session
 from raftstore.types import Session, SessionState
 
@@ -66,13 +68,25 @@ class Server:
         """Return why the session has stopped being served before its release began, or None."""
         return None
 
+    def holder_of(self, session_id: str) -> object:
+        """Return what runs the session's release. Different holders do not wait for each other."""
+        return None
+
+    def room_to_release(self, session_id: str) -> AbstractAsyncContextManager[bool]:
+        """Return the context for a release by a stop or a drain. It is entered when the program can start on it soon.
+
+        The session is served until then, and a hand-over of it need not wait. The value is False if a callback hangs.
+        """
+        return nullcontext(True)
+
     def end(self, session_id: str, reason: str) -> None:
         """Do the part of a release that needs no waiting."""
 
-    async def release(self, session_id: str) -> bool:
+    async def release(self, session_id: str, *, is_patient: bool) -> bool:
         """Return when the program has released the session. Raises an exception if it has not.
 
-        The result is whether the release stands in for `on_fenced`.
+        If `is_patient`, no caller is waiting, so it may wait for its turn while other releases make progress. The
+        result is whether the release stands in for `on_fenced`.
         """
         return False
 
@@ -114,17 +128,22 @@ class CallbackServer(Server):
     def __init__(self, node: Admission, dispatcher: Dispatcher) -> None:
         self._node = node
         self._dispatcher = dispatcher
+        self._pacer = ReleasePacer(dispatcher)
 
     def needs_release(self) -> bool:
         return bool(self._dispatcher.on_release)
 
     has_release_callback = accepts_unbound = needs_release
 
-    async def release(self, session_id: str) -> bool:
+    @asynccontextmanager
+    async def room_to_release(self, session_id: str) -> AsyncIterator[bool]:
+        yield not self._dispatcher.on_release or await self._pacer.wait()
+
+    async def release(self, session_id: str, *, is_patient: bool) -> bool:
         if not self._dispatcher.on_release:
             return False
         record = self._node.machine.sessions.get(session_id)
-        await self._dispatcher.release(None if record is None else to_session(record))
+        await self._dispatcher.release(None if record is None else to_session(record), is_patient=is_patient)
         return True
 
     def accept(self, sessions: Sequence[Session]) -> None:
@@ -191,12 +210,21 @@ class Servers(Server):
     def why_lapsed(self, session_id: str) -> str | None:
         return self.handles.why_lapsed(session_id)
 
+    def holder_of(self, session_id: str) -> object:
+        return self.handles.holder_of(session_id)
+
+    def room_to_release(self, session_id: str) -> AbstractAsyncContextManager[bool]:
+        if self.kind == "gateway":  # It sets its own limit (`Releases.limit`), or removes many clients in one step.
+            return nullcontext(True)
+        slowest = self.handles if self.handles.must_release(session_id) else self._callbacks
+        return slowest.room_to_release(session_id)
+
     def end(self, session_id: str, reason: str) -> None:
         self.handles.end(session_id, reason)
 
-    async def release(self, session_id: str) -> bool:
-        await self.handles.release(session_id)
-        return await self._callbacks.release(session_id)
+    async def release(self, session_id: str, *, is_patient: bool) -> bool:
+        await self.handles.release(session_id, is_patient=is_patient)
+        return await self._callbacks.release(session_id, is_patient=is_patient)
 
     def logs_own_failures(self) -> bool:
         return self.handles.logs_own_failures()

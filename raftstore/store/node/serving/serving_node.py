@@ -34,6 +34,7 @@ from raftstore.types import Reason
 
 # Any other loss is a requested move, end or stop, or a node failure, which is logged separately.
 _UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
+_LOSSES_IN_CROWDS = ("WORKER_LOST",)
 
 log = logging.getLogger("raftstore.node")
 
@@ -48,7 +49,7 @@ class ServingNode(Admission):
         super().__init__(config, node_id, clock, environment)
         self.answers_ready: Callable[[], None] = lambda: None  # sends the queued answers to the callers
         self.gateway = AttachedGateway()
-        self.dispatcher = Dispatcher()
+        self.dispatcher = Dispatcher(clock)
         self.server = Servers(self, self.dispatcher)
         self.promises = Promises(self)
         self.releases = Releases(self, self.server, self.promises)
@@ -102,7 +103,9 @@ class ServingNode(Admission):
             if is_unwanted:
                 self.counters["fenced_sessions"] += len(lost)
                 self.event_log.note_fenced()
-            level = logging.WARNING if is_unwanted else logging.INFO
+            # A drain or a worker's stop ends thousands of sessions one by one, and logs its own summary.
+            is_routine = len(lost) == 1 and reason in _LOSSES_IN_CROWDS
+            level = logging.WARNING if is_unwanted else logging.DEBUG if is_routine else logging.INFO
             log.log(level, "%s may no longer act for %s: %s", self.node_id, counted(len(lost), "session"), reason)
             self.dispatcher.fenced(lost, reason)
 

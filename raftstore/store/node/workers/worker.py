@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from raftstore.errors import Rejected
@@ -17,7 +19,9 @@ from raftstore.store.node.host.states import Event, State
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.deadline import Deadline
+from raftstore.store.node.workers.window import ReleaseWindow
 from raftstore.store.node.workers.wire import Message, encoded
+from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.wording import counted
 from raftstore.types import Reason, Session
 
@@ -83,6 +87,7 @@ class RemoteWorker(HandleHolder):
         self._is_connected = True
         self._handles_at_leave: int | None = None  # set when it announces its stop
         self._deadline = Deadline(self._runtime, self.lose)
+        self._window = ReleaseWindow(self._runtime.clock, dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S)
         self._last_number = 0
         self._handles: dict[int, RemoteHandle] = {}  # handles sent to the worker, until they are released
         self._ended: deque[RemoteHandle] = deque()  # ended handles that the worker has not been notified of yet
@@ -203,6 +208,23 @@ class RemoteWorker(HandleHolder):
             self._send({"event": "release", "handle": handle.number, "reason": handle.reason})
 
     # --- releases --------------------------------------------------------------------------------------------------
+    @asynccontextmanager
+    async def room_to_release(self, handle: BaseHandle) -> AsyncIterator[None]:
+        number = cast("RemoteHandle", handle).number
+        await self._window.enter(number, self._last_number)
+        try:
+            if number not in self._handles:  # It was released during the wait, so no answer will make room.
+                self._window.leave(number)
+            yield
+        finally:
+            self._window.leave(number)
+
+    def _timeout_for(self, handle: RemoteHandle) -> AbstractAsyncContextManager[object]:
+        """A stop or a drain counts from the worker's last answer, and any other call from its own request."""
+        if handle.number in self._window:
+            return moving_timeout(partial(self._window.left_s, self._runtime.clock.now_ns()))
+        return asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S)
+
     async def release(self, handle: RemoteHandle) -> None:
         """Return when the worker has confirmed the release of an ended handle, or is lost.
 
@@ -214,7 +236,7 @@ class RemoteWorker(HandleHolder):
             self._ask_once(handle)
             handle.answer = asyncio.get_running_loop().create_future()
             try:
-                async with asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S):
+                async with self._timeout_for(handle):
                     problem = await handle.answer
             except TimeoutError:
                 # An answer in the same step counts.
@@ -243,6 +265,7 @@ class RemoteWorker(HandleHolder):
         """Handle a `released` message."""
         handle = self._handles.get(number)
         self._lost.pop(number, None)
+        self._window.note_answer(number, is_failure=problem is not None)
         if handle is not None and problem is None:
             self.confirm_release(handle)
         elif handle is not None and problem is not None:

@@ -8,9 +8,10 @@ import pytest
 
 from raftstore import Reason, SessionState, Unavailable, WorkerHost
 from raftstore.client.worker import application
-from raftstore.store.node.host import backlog, callbacks
+from raftstore.store.node.host import backlog
 from raftstore.store.node.host.binders import Binder
 from raftstore.store.node.host.new_login import NewLogin
+from raftstore.store.node.serving import pacing
 from raftstore.store.node.workers import wire
 from raftstore.store.node.workers.queues import RequestQueues
 from raftstore.store.node.workers.worker import RemoteWorker
@@ -200,7 +201,7 @@ async def test_a_last_value_counts_although_its_confirmation_is_still_queued(is_
 @pytest.mark.parametrize("callback", ["on_arrival", "on_release"])
 @both_hosts
 async def test_a_host_paces_its_callbacks(is_worker, callback, monkeypatch):
-    monkeypatch.setattr(callbacks, "CALLBACKS_AT_ONCE_MAX", 4)
+    monkeypatch.setattr(pacing, "CALLBACKS_AT_ONCE_MAX", 4)
     called = Iterations()
     async with servers(1, is_worker=is_worker, **{callback: lambda handle: called.note()}) as (server,):
         handles = await logins(server, 100)

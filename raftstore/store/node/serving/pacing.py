@@ -1,0 +1,101 @@
+"""Keeps callbacks from piling up where they run. Workers use this module too, so it must not import the node.
+
+After a failure, thousands of callbacks become due at once. If they all started in one iteration of the application's
+loop, it would serve no packet meanwhile. On a thread that runs them one by one, the release that a returning client
+needs would wait behind all of them. A `Pacer` therefore lets the application catch up after each few.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from raftstore.store.node.intake.bridge import settle
+from raftstore.store.node.serving import dispatch
+from raftstore.system.moving_timeout import moving_timeout
+from raftstore.system.tasks import shielded
+
+CALLBACKS_AT_ONCE_MAX = 64  # How many arrivals, or releases, a host starts before it lets the application catch up.
+RELEASE_BATCH_S = 0.1  # A blocking host starts only as many releases at once as take about this long.
+
+
+class Pacer:
+    """Paces arrivals. Only one event loop uses it."""
+
+    def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._line = asyncio.Lock()
+        self._started = 0
+
+    async def wait(self) -> None:
+        """Return when one more callback may be started.
+
+        The wait is bounded, because the application's loop may end without reaching the mark.
+        """
+        async with self._line:
+            if self._started >= CALLBACKS_AT_ONCE_MAX:
+                await asyncio.wait((_set_mark(self._dispatcher),), timeout=dispatch.RELEASE_MAX_S)
+                self._started = 0
+            self._started += 1
+
+
+class ReleasePacer:
+    """Paces the releases for which no caller waits, so that the others go first. Only one event loop uses it."""
+
+    def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._line = asyncio.Lock()
+        self._started = 0
+        self._mark: asyncio.Future[None] | None = None
+        self._marked_ns = 0
+
+    async def wait(self) -> bool:
+        """Return True when one more release may be started, or False if a callback is blocking all others.
+
+        While that lasts, this returns at once, because each release must get to its own timeout.
+        """
+        async with self._line:
+            if self._started >= self._batch_size():
+                if not await self._catches_up():
+                    return False
+                self._started = 0
+            self._started += 1
+            return True
+
+    def _batch_size(self) -> int:
+        if self._dispatcher.threads is None:  # These callbacks must not block, so a long one holds up no other.
+            return CALLBACKS_AT_ONCE_MAX
+        took_s = self._dispatcher.last_release_s
+        if took_s is None or took_s >= RELEASE_BATCH_S:
+            return 1
+        return int(RELEASE_BATCH_S / max(took_s, RELEASE_BATCH_S / CALLBACKS_AT_ONCE_MAX))
+
+    async def _catches_up(self) -> bool:
+        dispatcher = self._dispatcher
+        if self._mark is None:
+            self._mark = _set_mark(dispatcher)
+            self._marked_ns = dispatcher.clock.now_ns()
+        left_s = partial(dispatcher.left_to_start_s, self._marked_ns)
+        if not self._mark.done() and left_s() > 0:
+            with suppress(TimeoutError):
+                async with moving_timeout(left_s):
+                    await shielded(self._mark)
+        if not self._mark.done():
+            return False
+        self._mark = None
+        return True
+
+
+def _set_mark(dispatcher: dispatch.Dispatcher) -> asyncio.Future[None]:
+    """Return a future that completes when the pending callbacks have started, or at once if they never will."""
+    loop = asyncio.get_running_loop()
+    reached: asyncio.Future[None] = loop.create_future()
+
+    def report() -> None:
+        with suppress(RuntimeError):  # The host has stopped.
+            loop.call_soon_threadsafe(settle, reached, None)
+
+    if not dispatcher.after_pending(report):
+        reached.set_result(None)
+    return reached
