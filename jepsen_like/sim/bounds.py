@@ -28,7 +28,7 @@ CONSTANTS: dict[str, tuple[int, ...]] = {  # the dotted path of each constant, a
     "raftstore.store.ownership.sessions.MERGE_MIN": (1,),
     "raftstore.store.ownership.sessions.MERGE_PER_PACKED": (0, 1),
     "raftstore.store.ownership.events.RECENT_EVENTS_MAX": (1, 5),
-    "raftstore.store.ownership.sweep.PAGE_SESSIONS": (1, 2),
+    "raftstore.store.ownership.due_calendar.EMPTY_SLOTS_MAX": (1, 2),
     "raftstore.store.ownership.sweep.VISITS_MAX": (2, 5),
     "raftstore.store.core.proposals.GROUPS_IN_FLIGHT_MAX": (1, 2),
     "raftstore.store.core.replica.LATE_BINDINGS_MAX": (0, 1),

@@ -40,7 +40,9 @@ from raftstore.store.raft.seams import LEADER
 ENTRIES_IN_FLIGHT_MAX = 4  # With this many entries in flight, operations accumulate for the next one.
 FORWARDED_GROUPS_MAX = 64  # how many groups from other nodes may be queued here. Further ones must be resent later.
 RENEWALS_GATHER_MS = 10  # how long frequent renewals wait for those of the other nodes
-FORGET_AFTER_MS = 10_000  # A follower prunes its due index this far behind. If it is elected, it still has the rest.
+FORGET_AFTER_MS = 10_000  # A follower works through its due index this far behind. If it is elected, it has the rest.
+# How many more sweeps a tick may propose to forget tombstones early. One alone would be slower than logins can be.
+EXTRA_SWEEPS_MAX = 3
 GROUP_HEADER_BYTES = 128  # the maximum overhead of a group beyond its operations, or of a batch beyond its groups
 
 
@@ -58,7 +60,7 @@ class LeaderDuties:
         self._replica = core.replica
         self.forwarded: deque[tuple[bytes, int, str]] = deque()  # (group, number of operations, sender)
         self._resume_term = 0  # the term in which this node has proposed a resume batch
-        self._sweep: Ticket | None = None  # the latest sweep. The next may start once it is answered.
+        self._sweeps: list[Ticket] = []  # the latest sweeps. The next may start once these are answered.
         self.gathers_until_ns = 0  # when renewals stop waiting for others, or 0 if none are waiting
         self.batches = 0
         self.batched_ops = 0
@@ -200,16 +202,17 @@ class LeaderDuties:
         raft = self._raft
         replica = self._replica
         if not raft.is_leader_ready or not replica.is_joined or not self._cluster_clock.is_live:
-            # A follower's index must be pruned too, or it would keep the id of every session that ever existed.
-            replica.due.due(replica.machine.clock_ms - FORGET_AFTER_MS, ops.SWEEP_MAX)
+            replica.due.keep_up(replica.machine.clock_ms - FORGET_AFTER_MS)
             return
-        if self._sweep is None or self._sweep.answer is not None:
+        if all(sweep.answer is not None for sweep in self._sweeps):
             sweep_max = min(ops.SWEEP_MAX, self._core.config.limits.entry_bytes_max // ops.CANDIDATE_BYTES_MAX)
             now_ms = self.stamp_ms()
             machine = replica.machine
-            candidates = replica.due.due(now_ms, sweep_max)
+            candidates = replica.due.due(now_ms, sweep_max, EXTRA_SWEEPS_MAX * sweep_max)
             nodes = machine.nodes.values()
             has_lost = any(is_lost(node, now_ms) and not is_lost(node, machine.clock_ms) for node in nodes)
             if candidates or has_lost or removable(machine, now_ms):
-                self._sweep = Ticket(Request(ops.sweep, (candidates,), OWN_TIMEOUT_MS))
-                self._core.submit(self._sweep)
+                parts = [candidates[at : at + sweep_max] for at in range(0, len(candidates), sweep_max)] or [[]]
+                self._sweeps = [Ticket(Request(ops.sweep, (part,), OWN_TIMEOUT_MS)) for part in parts]
+                for sweep in self._sweeps:
+                    self._core.submit(sweep)

@@ -165,6 +165,8 @@ class Replica:
             self._observer.assigned(transferred)
         if applied.node_changed:
             self._note_nodes()
+        if applied.forgotten:
+            self.due.drop(applied.forgotten)
         if applied.due_earlier:
             self.due.note(applied.due_earlier)
         self.recent_events.add(first_event, len(applied.events), applied.events_packed)

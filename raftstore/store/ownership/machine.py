@@ -150,6 +150,7 @@ class Step:
         self.head = machine.head  # the head of the hash chain after this entry
         self.changed: list[SessionRecord] = []  # the record after each change; a session may occur more than once
         self.due_earlier: list[SessionRecord] = []  # those that ended, or may be overdue earlier than before
+        self.forgotten: list[str] = []  # the ids of the tombstones that were removed
         self.node_changed = False  # whether nodes or parameters changed; a renewed lease does not count
         self.resumed = False  # whether cluster time resumed after an outage, which restarts the leases
         self.ended_early: tuple[str, ...] = ()  # the nodes whose leases the entry has ended early
@@ -202,6 +203,7 @@ class Step:
     def forget(self, record: SessionRecord) -> None:
         """Remove an ended session. Its id may then be reused, starting above every version that was ever forgotten."""
         del self.sessions[record.session_id]
+        self.forgotten.append(record.session_id)
         self.machine.tally.add(record, -1)
         self.machine.floor = max(self.machine.floor, record.state_version)
 

@@ -8,7 +8,8 @@ A session still ends exactly on time, because no operation can change it after i
 `transitions.py`). The sweep only records that.
 
 An ended session stays as a tombstone for `sessions.tombstone_keep_ms`. A sweep then forgets it, and its id may be
-reused. `StateMachine.floor` ensures that this never decreases the id's version or epoch.
+reused. `StateMachine.floor` ensures that this never decreases the id's version or epoch. If tombstones fill more than
+half of the capacity that live sessions leave, the oldest are forgotten early.
 
 `DueIndex` finds the sessions to propose. Each node keeps its own, and it is not part of the replicated state. A bug in
 it could end a session late, but never too early.
@@ -16,12 +17,12 @@ it could end a session late, but never too early.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Iterable, Iterator
 from operator import length_hint
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from raftstore.protocol.ops import NUMBER_AT, SEQ_AT
+from raftstore.protocol.ops import NUMBER_AT, SEQ_AT, SWEEP_MAX
+from raftstore.store.ownership.due_calendar import Calendar
 from raftstore.store.ownership.events import Kind
 from raftstore.store.ownership.nodes import counts_as_lost, forget_removed
 from raftstore.store.ownership.records import (
@@ -55,8 +56,7 @@ LEFT_OVER = frozenset((FREEZE_TIMEOUT, RESUME_TIMEOUT, OWNER_RESTARTED, MOVE_REF
 SLOT_MS = 500  # the resolution of the index, which offers a session up to this much late
 RETRY_SLOTS = 2  # A session that was offered is offered again after this many slots, in case its sweep was lost.
 HELD_SLOTS = 20  # A tombstone held by a gateway without a gate is checked again after this many slots.
-PAGE_SESSIONS = 512  # how many of a slot's ids are stored in one tuple
-# How many records one call of `due` examines, so that it never stalls the event loop. The next sweep continues.
+# How many records one search of `due` examines, so that it never stalls the event loop. The next sweep continues.
 VISITS_MAX = 2_048
 
 
@@ -117,6 +117,12 @@ def as_swept(machine: StateMachine, record: SessionRecord) -> SessionRecord:
 def is_crowded(machine: StateMachine) -> bool:
     """Return whether tombstones fill more than half of the capacity left by live sessions."""
     return len(machine.sessions) + machine.tally.ended > int(machine.params["sessions_max"])
+
+
+def excess_tombstones(machine: StateMachine) -> int:
+    """Return how many tombstones the machine must forget until `is_crowded` is false. Each counts twice there."""
+    beyond = len(machine.sessions) + machine.tally.ended - int(machine.params["sessions_max"])
+    return max(0, (beyond + 1) // 2)
 
 
 def has_stopped(record: SessionRecord, now_ms: int, jumped_ms: int) -> bool:
@@ -210,79 +216,16 @@ def next_due_ms(record: SessionRecord) -> int:
     return min(expires_ms, record.reattach_by_ms or expires_ms, record.freeze_by_ms or expires_ms)
 
 
-class _Slot:
-    """The sessions that are filed under one time.
-
-    Most ids are stored in plain tuples of strings, because Python's garbage collector stops tracking such tuples.
-    """
-
-    __slots__ = ("_last", "_pages", "number")
-
-    def __init__(self, number: int) -> None:
-        self.number = number  # `DueIndex` shares this one object among all sessions of the slot.
-        self._pages: list[tuple[str, ...]] = []
-        self._last: list[str] = []
-
-    def __len__(self) -> int:
-        """Return a number that is 0 only if the slot is empty."""
-        return len(self._last) + len(self._pages)
-
-    def add(self, session_id: str) -> None:
-        if len(self._last) >= PAGE_SESSIONS:
-            self._pages.append(tuple(self._last))
-            self._last.clear()
-        self._last.append(session_id)
-
-    def pop(self) -> str:
-        if not self._last:
-            self._last.extend(self._pages.pop())
-        return self._last.pop()
-
-
-class _Calendar:
-    """Ids to be checked when they are due, in slots of SLOT_MS."""
-
-    __slots__ = ("_heap", "_slots")
-
-    def __init__(self) -> None:
-        self._slots: dict[int, _Slot] = {}
-        self._heap: list[int] = []
-
-    def add(self, session_id: str, slot: int) -> int:
-        """File an id. Returns the number of the slot, as the same object for all ids in it."""
-        members = self._slots.get(slot)
-        if members is None:
-            members = self._slots[slot] = _Slot(slot)
-            heapq.heappush(self._heap, slot)
-        members.add(session_id)
-        return members.number
-
-    def first_ms(self) -> int:
-        """Return the time of the first slot, or 0 if there is none."""
-        return self._heap[0] * SLOT_MS if self._heap else 0
-
-    def pop(self, until_ms: int) -> tuple[str, int] | None:
-        """Remove an id whose slot is due by `until_ms`, and return it with the number of the slot."""
-        if not self._heap or self.first_ms() > until_ms:
-            return None
-        slot = self._heap[0]
-        members = self._slots[slot]
-        session_id = members.pop()
-        if not len(members):
-            heapq.heappop(self._heap)
-            del self._slots[slot]
-        return session_id, slot
-
-
 class DueIndex:
     """Finds overdue sessions without scanning all of them.
 
-    Each session is filed in a slot of SLOT_MS, under the time at which it first becomes overdue. If a change makes the
-    session due later, it stays in its slot, and is filed again when the slot comes up. Most changes to a session thus
-    cost nothing here.
+    Each session is filed once, in a slot of SLOT_MS, under the time at which it first becomes overdue. If a change
+    makes the session due later, it stays in its slot, and is filed again when the slot comes up. Most changes to a
+    session thus cost nothing here.
 
     Tombstones have a calendar of their own, under the times at which they may be forgotten. The oldest can thus be
-    found quickly when there are too many.
+    found quickly when there are too many. One that was offered, or that the machine must still keep, waits in a third
+    calendar. Otherwise every search for the oldest would have to pass it again.
 
     When a node restarts or is lost, its sessions can become due immediately. The index then scans all sessions, a few
     with each call of `due`. This is also how a new index finds the sessions that predate it.
@@ -290,9 +233,10 @@ class DueIndex:
 
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
-        self._living = _Calendar()
-        self._ended = _Calendar()
-        self._filed: dict[str, int] = {}  # Each session's current slot. Its id may also linger in older slots.
+        self._living = Calendar()
+        self._ended = Calendar()
+        self._waiting = Calendar()  # tombstones, under the time of their next check
+        self._filed: dict[str, Any] = {}  # each session's slot, as `Calendar.add` returned it
         self._seen_nodes: tuple[tuple[object, ...], ...] = ()  # what the last scan knew of restarts and losses
         # The sessions to check because a node restarted or was lost. Their ids are in a plain tuple, because the
         # garbage collector would traverse a list in each of its full passes.
@@ -306,49 +250,114 @@ class DueIndex:
         """
         for record in changed:
             slot = next_due_ms(record) // SLOT_MS + 1
-            if record.state == TERMINATED or slot < self._filed.get(record.session_id, slot + 1):
-                self._file(record, slot)
+            if record.state == TERMINATED:
+                self._file(self._ended, record.session_id, slot)
+            elif slot < self._filed.get(record.session_id, slot + 1):
+                self._file(self._living, record.session_id, slot)
 
-    def _file(self, record: SessionRecord, slot: int) -> None:
-        calendar = self._ended if record.state == TERMINATED else self._living
-        self._filed[record.session_id] = calendar.add(record.session_id, slot)
+    def drop(self, forgotten: Iterable[str]) -> None:
+        """Remove the ids of `Step.forgotten`. Call this before `note`, because the same entry may have reused one."""
+        for session_id in forgotten:
+            self._unfile(session_id)
+            self._filed.pop(session_id, None)
 
-    def due(self, now_ms: int, limit: int) -> list[tuple[str, int]]:
+    def _file(self, calendar: Calendar, session_id: str, slot: int) -> None:
+        session_id = self._unfile(session_id) or session_id
+        self._filed[session_id] = calendar.add(session_id, slot)
+
+    def _unfile(self, session_id: str) -> str | None:
+        """Remove an id from the calendar that has it. Returns the same as `Calendar.remove`."""
+        slot = self._filed.get(session_id)
+        if slot is None:
+            return None
+        return (
+            self._living.remove(session_id, slot)
+            or self._ended.remove(session_id, slot)
+            or self._waiting.remove(session_id, slot)
+        )
+
+    def due(self, now_ms: int, limit: int, spare: int = 0) -> list[tuple[str, int]]:
         """Return up to `limit` sessions that a sweep would change at `now_ms`, with their versions.
 
-        One call examines no more than VISITS_MAX records, so that it never stalls the event loop. If it returns `limit`
-        sessions, call it again soon. A session that was returned is returned again a little later if it is still due,
-        because its sweep may have been lost.
+        A crowded machine also forgets tombstones early, but only until it is no longer crowded. Just that many are
+        returned, the oldest first. They may exceed `limit` by `spare`, so that other sessions cannot displace them.
+
+        It examines at most VISITS_MAX records each for overdue sessions, waiting tombstones and early ones. So it never
+        stalls the event loop, and none of the three starves another. If it returns `limit` sessions, call it again
+        soon. A session that was returned is returned again a little later if it is still due, because its sweep may
+        have been lost.
         """
-        found: dict[str, int] = {}
-        visits = self._visit(self._living, now_ms, now_ms, limit, found, 0)
-        until_ms = max(now_ms, self._ended.first_ms()) if is_crowded(self._machine) else now_ms
-        visits = self._visit(self._ended, until_ms, now_ms, limit, found, visits)
-        visits = self._visit_scan(now_ms, limit, found, visits)
-        self._visit(self._ended, now_ms, now_ms, limit, found, visits)  # The scan may have filed old tombstones.
+        found = self._find_overdue(now_ms, limit)
+        if excess := excess_tombstones(self._machine):
+            sessions = self._machine.sessions
+            expired = sum(sessions[session_id].state == TERMINATED for session_id in found)
+            # These come last, because the machine checks for each one whether it is still crowded.
+            self._visit(self._ended, now_ms, min(limit + spare, len(found) + excess - expired), found, 0, early=True)
         return list(found.items())
 
-    def _visit(
-        self, calendar: _Calendar, until_ms: int, now_ms: int, limit: int, found: dict[str, int], visits: int
-    ) -> int:
-        """Check the sessions whose slots are due by `until_ms`. Returns the updated number of visits."""
-        while visits < VISITS_MAX and len(found) < limit and (filed := calendar.pop(until_ms)) is not None:
-            visits += 1
-            session_id, slot = filed
-            if self._filed.get(session_id) != slot:
+    def keep_up(self, now_ms: int) -> None:
+        """Do the filing of `due` on a node that proposes no sweeps, so that it has no backlog if it is elected."""
+        self._find_overdue(now_ms, SWEEP_MAX)
+
+    def _find_overdue(self, now_ms: int, limit: int) -> dict[str, int]:
+        self._end_waits(now_ms)
+        found: dict[str, int] = {}
+        visits = self._visit(self._living, now_ms, limit, found, 0)
+        visits = self._visit(self._ended, now_ms, limit, found, visits)
+        visits = self._visit_scan(now_ms, limit, found, visits)
+        self._visit(self._ended, now_ms, limit, found, visits)  # The scan may have filed old tombstones.
+        return found
+
+    def _end_waits(self, now_ms: int) -> None:
+        """Put each waiting tombstone whose check is due back among the others, unless it must wait longer."""
+        for _ in range(VISITS_MAX):
+            if not self._waiting.has_slot(now_ms // SLOT_MS):
+                return
+            record = self._take(self._waiting)
+            if record is None or (record.state == TERMINATED and self._defer_if_kept(record, now_ms)):
                 continue
-            record = self._machine.sessions.get(session_id)
-            if record is None:  # A sweep has forgotten it.
-                del self._filed[session_id]
-            elif record.state == TERMINATED and is_held(self._machine, record):
-                self._file(record, until_ms // SLOT_MS + HELD_SLOTS)
-            elif record.state == TERMINATED:
-                if has_stopped(record, now_ms, self._machine.jumped_ms):
-                    found[session_id] = record.state_version
-                self._file(record, until_ms // SLOT_MS + RETRY_SLOTS)
-            elif not self._offer(record, now_ms, found):
-                self._file(record, max(next_due_ms(record), now_ms) // SLOT_MS + 1)
+            calendar = self._ended if record.state == TERMINATED else self._living  # It may have been revived.
+            self._file(calendar, record.session_id, next_due_ms(record) // SLOT_MS + 1)
+
+    def _visit(
+        self, calendar: Calendar, now_ms: int, limit: int, found: dict[str, int], visits: int, early: bool = False
+    ) -> int:
+        """Check the sessions whose slots are due, or with `early` any slots. Returns the updated number of visits."""
+        until = None if early else now_ms // SLOT_MS
+        while visits < VISITS_MAX and len(found) < limit and calendar.has_slot(until):
+            visits += 1
+            record = self._take(calendar)
+            if record is None:
+                continue
+            if record.state != TERMINATED:
+                if not self._offer(record, now_ms, found):
+                    self._file(self._living, record.session_id, max(next_due_ms(record), now_ms) // SLOT_MS + 1)
+            elif not self._defer_if_kept(record, now_ms):
+                found[record.session_id] = record.state_version
+                self._file(self._waiting, record.session_id, now_ms // SLOT_MS + RETRY_SLOTS)
         return visits
+
+    def _take(self, calendar: Calendar) -> SessionRecord | None:
+        """Take the next id from a calendar, and return its record if there is one. The caller must file it again."""
+        session_id = calendar.pop()
+        if session_id is None:
+            return None
+        record = self._machine.sessions.get(session_id)
+        if record is None:  # It ended and was forgotten in one entry, so `note` came after `drop`.
+            del self._filed[session_id]
+        return record
+
+    def _defer_if_kept(self, tombstone: SessionRecord, now_ms: int) -> bool:
+        """Make a tombstone wait if its last owner may still act for it. Returns whether it waits."""
+        jumped_ms = self._machine.jumped_ms
+        if is_held(self._machine, tombstone):
+            slot = now_ms // SLOT_MS + HELD_SLOTS
+        elif not has_stopped(tombstone, now_ms, jumped_ms):
+            slot = (tombstone.fence_until_ms + jumped_ms) // SLOT_MS + 1
+        else:
+            return False
+        self._file(self._waiting, tombstone.session_id, slot)
+        return True
 
     def _offer(self, record: SessionRecord, now_ms: int, found: dict[str, int]) -> bool:
         """Add a session to `found` if it is overdue, and file it for the next check. Returns whether it was added.
@@ -363,7 +372,7 @@ class DueIndex:
         if record.state == FROZEN and due[0] != TERMINATED and is_lost(nodes.get(record.owner), now_ms):
             return False
         found[record.session_id] = record.state_version
-        self._file(record, now_ms // SLOT_MS + RETRY_SLOTS)
+        self._file(self._living, record.session_id, now_ms // SLOT_MS + RETRY_SLOTS)
         return True
 
     def _visit_scan(self, now_ms: int, limit: int, found: dict[str, int], visits: int) -> int:

@@ -40,6 +40,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("CHECKS_PER_STALL", "PULSES_PER_LEASE", "JOIN_WAIT_LEASES", "WORKER_ASKS_PER_DEADLINE", "answer_times.*"),
         *("sweep.RETRY_SLOTS", "sweep.HELD_SLOTS", "persistence.*_FACTOR", "EARLY_DIVISOR", "EXTRA_LOG_BYTES_MIN"),
         "CALL_WAITS_FOR_RELEASES",
+        "leader.EXTRA_SWEEPS_MAX",
     ),
     "The simulator does not run this code.": (
         *("admin.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),

@@ -5,7 +5,7 @@ from typing import Any
 
 from raftstore.config.tables import LimitsTable, TimingTable
 from raftstore.protocol import ops
-from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX, FORGET_AFTER_MS, FORWARDED_GROUPS_MAX, LeaderDuties
+from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX, FORWARDED_GROUPS_MAX, LeaderDuties
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.ownership import batches
 from raftstore.store.ownership.batches import pack_op
@@ -275,8 +275,8 @@ def test_the_leader_notifies_all_nodes_when_a_lease_has_ended() -> None:
     assert [(request.op, request.fields) for request in rig.submitted] == [(ops.sweep, ([],))]
     replica.stamp_ms += 3_100
     replica.entry()
-    assert rig.duties._sweep is not None
-    rig.duties._sweep.answered(Answer(True, None))
+    [sweep] = rig.duties._sweeps
+    sweep.answered(Answer(True, None))
     rig.duties.tick()
     assert len(rig.submitted) == 1
 
@@ -306,7 +306,7 @@ def test_maintenance_waits_for_readiness_anchor_and_membership() -> None:
         assert rig.submitted == []
 
 
-def test_a_follower_keeps_no_id_of_a_session_that_is_long_forgotten() -> None:
+def test_a_follower_keeps_no_id_of_a_session_that_is_forgotten() -> None:
     """Only the leader proposes sweeps. But every node has an index of the sessions that are due, in case it leads."""
     rig = Rig()
     rig.raft.is_leader_ready = False
@@ -323,10 +323,6 @@ def test_a_follower_keeps_no_id_of_a_session_that_is_long_forgotten() -> None:
     replica.by("vpn-2", ops.sweep, [["s", 2]])
     assert not replica.replica.machine.sessions.get("s")
     due = replica.replica.due
-    assert due._living._slots and due._ended._slots
-    replica.stamp_ms += 2 * FORGET_AFTER_MS
-    replica.entry()
-    rig.duties.tick()
     assert (due._filed, due._living._slots, due._ended._slots) == ({}, {}, {})
 
 
