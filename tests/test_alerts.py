@@ -292,6 +292,20 @@ def test_unserved_sessions_are_a_ticket(tmp_path, real):
     recording.assert_raised(["ticket sessions_unserved"], by="severity,cause")
 
 
+@pytest.mark.parametrize(
+    ("live", "ended", "alerts"),
+    [
+        (0, 50, []),  # These two are as full as a cluster gets while it can forget ended sessions.
+        (70, 15, []),
+        (10, 81, ["RaftstoreEndedSessionsPileUp"]),
+        (71, 20, ["RaftstoreManySessions"]),
+    ],
+)
+def test_the_session_limit_raises_an_alert_before_it_is_reached(tmp_path, real, live, ended, alerts):
+    counts = {"sessions_total": live + ended, "sessions_ended": ended, "sessions_max": 100}
+    recorded(tmp_path, real, changed(real, (counts, counts, counts)), LONGEST_WAIT_S).assert_raised(alerts)
+
+
 @pytest.mark.parametrize(("left", "alerts"), [(1, []), (0, ["RaftstoreNoWorkers"])])
 def test_the_loss_of_all_workers_raises_an_alert(tmp_path, real, left, alerts):
     before, after = (changed(real, ({}, {}, {"workers_connected": count})) for count in (2, left))

@@ -504,6 +504,16 @@ groups:
         annotations:
           summary: 'The cluster is approaching its session limit'
           description: 'Raise the limit with `raftstore config set sessions.sessions_max NUMBER`.'
+      - alert: RaftstoreEndedSessionsPileUp
+        expr: >-
+          raftstore_sessions > 0.9 * raftstore_sessions_max
+          unless raftstore_sessions - raftstore_tombstones > 0.7 * raftstore_sessions_max
+        labels: { severity: ticket }
+        annotations:
+          summary: 'Ended sessions are filling the session limit, because the cluster is not forgetting them'
+          description: >-
+            Check whether a gateway without a gate is gone or cannot release its clients, or raise the limit with
+            `raftstore config set sessions.sessions_max NUMBER`.
       - alert: RaftstoreSlowOperations
         expr: 'histogram_quantile(0.99, rate(raftstore_op_latency_seconds_bucket[5m])) > 0.2'
         for: 5m

@@ -41,9 +41,11 @@ from raftstore.system.durations import format_duration
 from raftstore.system.wording import counted
 from raftstore.types import Reason
 
-CAPACITY_WARNING_SHARE = (
-    0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
-)
+# `raftstore status` warns when live sessions take more than this part of sessions.sessions_max.
+CAPACITY_WARNING_SHARE = 0.7
+# The same for live and ended sessions together. A cluster that can forget ended sessions lets them fill only half of
+# what live ones leave, so below the first share it stays below 0.85.
+STORED_WARNING_SHARE = 0.9
 UNRELEASED_SHOWN = 3  # the most sessions or problems listed for each node
 DISPUTE = re.compile(r"the probe from \S+ to (?P<target>\S+) fails at the step [^:]+")  # the start of such a warning
 MOVE_ADVICE = re.compile(r"; if clients are cut off, run `raftstore wireguard move [^`]*--to (?P<to>[^`]+)`$")
@@ -292,11 +294,18 @@ def _about_levels(views: Views, members: list[str]) -> Iterator[str]:
 
 def _about_capacity(status: Status) -> str:
     """Warn well before the cluster reaches its session limit."""
-    living = status.get("sessions_total", 0) - status.get("sessions_ended", 0)
+    stored = status.get("sessions_total", 0)
+    ended = status.get("sessions_ended", 0)
     most = status.get("sessions_max", 0)
-    if living <= CAPACITY_WARNING_SHARE * most:
-        return ""
-    return (
-        f"There are {living} live sessions, and sessions.sessions_max is {most}. The cluster refuses new sessions "
-        "at that limit. Raise it soon: raftstore config set sessions.sessions_max NUMBER."
-    )
+    if stored - ended > CAPACITY_WARNING_SHARE * most:
+        return (
+            f"There are {stored - ended} live sessions, and sessions.sessions_max is {most}. The cluster refuses new "
+            "sessions at that limit. Raise it soon: raftstore config set sessions.sessions_max NUMBER."
+        )
+    if stored > STORED_WARNING_SHARE * most:
+        return (
+            f"The cluster stores {stored} sessions, of which {ended} have ended but are not forgotten yet. It refuses "
+            f"new sessions at sessions.sessions_max, which is {most}. Check whether a gateway without a gate is gone "
+            "or cannot release its clients, or raise the limit: raftstore config set sessions.sessions_max NUMBER."
+        )
+    return ""

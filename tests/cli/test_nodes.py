@@ -156,6 +156,17 @@ def test_status_warns_well_before_the_session_limit_is_reached(cluster: FakeClus
     assert text.count("There are 71 live sessions, and sessions.sessions_max is 100.") == 1
 
 
+def test_status_warns_of_ended_sessions_only_if_they_pile_up(cluster: FakeCluster) -> None:
+    """A cluster that can forget them keeps them at half of the room that live sessions leave."""
+    for node in cluster.nodes.values():
+        node.extra_status = {"sessions_total": 85, "sessions_ended": 15, "sessions_max": 100}
+    assert "sessions_max" not in cluster.run("status").stdout
+    for node in cluster.nodes.values():
+        node.extra_status = {"sessions_total": 91, "sessions_ended": 81, "sessions_max": 100}
+    text = " ".join(cluster.run("status").stdout.split())
+    assert text.count("The cluster stores 91 sessions, of which 81 have ended but are not forgotten yet.") == 1
+
+
 def test_status_supports_json_and_watch(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The JSON has each node's complete status. `--watch` repeats the table until Ctrl-C."""
     found = cluster.json("status")
