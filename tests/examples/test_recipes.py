@@ -4,6 +4,7 @@ import asyncio
 import sqlite3
 from contextlib import closing, suppress
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -11,6 +12,7 @@ from examples.recipes import test_my_server as own_test
 from examples.recipes.devices import end_all_sessions, ids_of, log_in_device
 from examples.recipes.large_state import SCHEMA, FencedError, StoredState
 from examples.recipes.resume import resume_or_log_in
+from examples.recipes.shards import host_for
 from raftstore import Rejected
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import address, servers
@@ -118,3 +120,24 @@ async def test_the_epoch_keeps_out_a_previous_owner_whose_clock_is_wrong(databas
         StoredState(database, await second.reconnect(counter=1))
         with pytest.raises(FencedError):
             StoredState(database, deluded)
+
+
+def test_an_id_has_the_same_shard_in_every_process():
+    shards: Any = range(4)
+    assert [host_for(name, shards) for name in ("alice", "bob", "carol", "dave")] == [0, 1, 1, 2]
+
+
+async def test_each_shard_holds_only_its_own_sessions():
+    async with servers(1) as (first,), servers(1) as (second,):
+        hosts = [first.host, second.host]
+        alice, bob = [await host_for(name, hosts).login(name, binding=address()) for name in ("alice", "bob")]
+        assert [server.node.status()["sessions_total"] for server in (first, second)] == [1, 1]
+        await first.node.stop()
+        assert (bool(alice), bool(bob)) == (False, True)
+
+
+async def test_an_id_is_live_in_two_clusters_if_the_mapping_changes():
+    async with servers(1) as (first,), servers(1) as (second,):
+        before = await host_for("bob", [first.host]).login("bob", binding=address())
+        after = await host_for("bob", [first.host, second.host]).login("bob", binding=address())
+        assert before and after
