@@ -25,6 +25,7 @@ ON_ANY_CLOCK = {
     "false-alarms": [f"{SEEDS}::test_a_seed_that_raised_a_false_alarm_passes"],
     "pinned-seeds": [SEEDS],
     "cold-start": ["integration/test_cold_start.py"],
+    "aging": ["integration/test_aging.py"],
     "kubernetes": ["kubernetes/"],
     "docker": ["places/test_docker.py"],
     "podman": ["places/test_image.py"],
