@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager
 
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.states import State
 from raftstore.store.node.serving.server import Server
 from raftstore.types import Reason, Session
 
@@ -35,6 +36,10 @@ class HandleServer(Server):
 
     def is_unreleased(self, session_id: str) -> bool:
         return session_id in self._bindings.index.unreleased
+
+    def has_unsaved_value(self, session_id: str) -> bool:
+        entry = self._unreleased.owed(session_id)
+        return entry is not None and entry.state is State.UNSAVED
 
     def why_refused(self, request: Request) -> Answer | None:
         """Workers' calls wait for the release. Other callers do not, and would serve the session beside the worker."""

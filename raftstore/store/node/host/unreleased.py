@@ -60,6 +60,8 @@ class Unreleased:
         self._backlog = Backlog(self._release_in_background)
         self._repeats = Backlog(self._release_in_background, REPEATS_AT_ONCE_MAX)
         self._pacer = ReleasePacer(runtime.dispatcher)
+        # A callback may stop or drain the node, and those releases must not wait behind the ones that it blocks.
+        self._leaving_pacer = ReleasePacer(runtime.dispatcher)
         self._unsaved = Backlog(self._save_in_background)
         self._review: asyncio.Task[None] | None = None
         self._calls_running = 0
@@ -85,7 +87,7 @@ class Unreleased:
             async with entry.holder.room_to_release(entry.handle):
                 yield True
         else:
-            yield await self._pacer.wait()
+            yield await self._leaving_pacer.wait()
 
     def is_in_the_way(self, session_id: str, taker: Holder) -> bool:
         """Return whether a release must come before this holder gets the session's next handle."""

@@ -13,6 +13,7 @@ second owner. From protocol level 4 on, many migrations share one operation (`bu
 from __future__ import annotations
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from functools import partial
@@ -37,7 +38,10 @@ from raftstore.store.ownership import to_session
 from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 from raftstore.store.ownership.records import FROZEN, SessionRecord
 from raftstore.store.ownership.ungated import may_serve
+from raftstore.system.wording import counted
 from raftstore.types import Reason
+
+log = logging.getLogger("raftstore.node")
 
 # How many times a drain tries to move a session that keeps changing, or whose target does, before counting it as
 # failed.
@@ -142,6 +146,7 @@ class Drain(DrainBase):
                 await node.execute(self._requests.make(ops.drain))
             self._lacks_successor = self._why_no_fit_successor()  # Of two concurrent drains, the later now sees both.
             await self._move_all(progress)
+            log.info("%s has moved %s to other nodes", node.node_id, counted(progress["moved"], "session"))
             is_done = progress["moved"] and not progress["failed"]
             if self._lacks_successor and not is_done and not was_drained:
                 await self._roll_back(progress, self._lacks_successor)

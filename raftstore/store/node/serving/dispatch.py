@@ -41,6 +41,7 @@ RELEASE_MAX_S = 3.0  # how long `on_release` may take from its start, and how lo
 STOP_RELEASES_MAX_MS = 25_000
 LATE_ANSWER_MAX_S = 3.0  # how long an async `on_late_commit` may take before it counts as False
 
+_NO_SESSION = ""  # Unlike None, it takes no pending callbacks along to another thread.
 _NS_PER_S = 1_000_000_000
 _TIMER_SLACK_S = 0.005  # A callback that its timeout has cancelled may seem to have run for slightly less.
 
@@ -144,6 +145,10 @@ class Dispatcher:
     def after_pending(self, then: Callable[[], object]) -> bool:
         """Call `then` where callbacks run, once the pending ones have started. Returns False if that loop is closed."""
         return self.post(partial(self._begin, None, then))
+
+    def after_releases(self, then: Callable[[], object]) -> bool:
+        """Like `after_pending`, but where the current call's releases run, because a callback may be waiting for it."""
+        return self.post(partial(self._begin, _NO_SESSION, then, is_awaited=True))
 
     async def delivered(self) -> None:
         """Wait until every notification that was posted before this call has started. Await this on `loop`."""

@@ -26,6 +26,8 @@ from raftstore.system.wording import counted
 
 log = logging.getLogger("raftstore.node")
 
+HUNG_SHARE = 0.9  # A failure after this share of a callback's time is a timeout, which a worker measures on its own.
+
 _NS_PER_S = 1_000_000_000
 
 
@@ -99,7 +101,9 @@ class LastReleases:
             try:
                 await node.releases.release_for_good(session_id)
             except Unavailable:
-                has_hung = (node.clock.now_ns() - begun_ns) / _NS_PER_S >= dispatch.RELEASE_MAX_S * 0.9
+                took_s = (node.clock.now_ns() - begun_ns) / _NS_PER_S
+                has_hung = took_s >= HUNG_SHARE * dispatch.RELEASE_MAX_S
+                has_hung &= not node.server.has_unsaved_value(session_id)  # That was the cluster, and not the program.
                 self.has_given_up |= has_hung
                 return not has_hung
         self._unfinished.remove(session_id)

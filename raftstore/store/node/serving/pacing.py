@@ -8,6 +8,7 @@ needs would wait behind all of them. A `Pacer` therefore lets the application ca
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -35,7 +36,7 @@ class Pacer:
         """
         async with self._line:
             if self._started >= CALLBACKS_AT_ONCE_MAX:
-                await asyncio.wait((_set_mark(self._dispatcher),), timeout=dispatch.RELEASE_MAX_S)
+                await asyncio.wait((_set_mark(self._dispatcher.after_pending),), timeout=dispatch.RELEASE_MAX_S)
                 self._started = 0
             self._started += 1
 
@@ -74,7 +75,7 @@ class ReleasePacer:
     async def _catches_up(self) -> bool:
         dispatcher = self._dispatcher
         if self._mark is None:
-            self._mark = _set_mark(dispatcher)
+            self._mark = _set_mark(dispatcher.after_releases)
             self._marked_ns = dispatcher.clock.now_ns()
         left_s = partial(dispatcher.left_to_start_s, self._marked_ns)
         if not self._mark.done() and left_s() > 0:
@@ -87,7 +88,7 @@ class ReleasePacer:
         return True
 
 
-def _set_mark(dispatcher: dispatch.Dispatcher) -> asyncio.Future[None]:
+def _set_mark(after: Callable[[Callable[[], object]], bool]) -> asyncio.Future[None]:
     """Return a future that completes when the pending callbacks have started, or at once if they never will."""
     loop = asyncio.get_running_loop()
     reached: asyncio.Future[None] = loop.create_future()
@@ -96,6 +97,6 @@ def _set_mark(dispatcher: dispatch.Dispatcher) -> asyncio.Future[None]:
         with suppress(RuntimeError):  # The host has stopped.
             loop.call_soon_threadsafe(settle, reached, None)
 
-    if not dispatcher.after_pending(report):
+    if not after(report):
         reached.set_result(None)
     return reached

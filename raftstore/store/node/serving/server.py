@@ -59,6 +59,10 @@ class Server:
         """Return whether the session has ended here, and its release has not succeeded yet."""
         return False
 
+    def has_unsaved_value(self, session_id: str) -> bool:
+        """Return whether the program has released the session, and only its last value keeps it here."""
+        return False
+
     def why_refused(self, request: Request) -> Answer | None:
         """Return the refusal for an operation that would bind a session that this server has not released."""
         return None
@@ -203,6 +207,9 @@ class Servers(Server):
 
     def is_unreleased(self, session_id: str) -> bool:
         return self.handles.is_unreleased(session_id)
+
+    def has_unsaved_value(self, session_id: str) -> bool:
+        return self.handles.has_unsaved_value(session_id)
 
     def why_refused(self, request: Request) -> Answer | None:
         return self.handles.why_refused(request)

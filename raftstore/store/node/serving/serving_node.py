@@ -34,7 +34,7 @@ from raftstore.types import Reason
 
 # Any other loss is a requested move, end or stop, or a node failure, which is logged separately.
 _UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
-_LOSSES_IN_CROWDS = ("WORKER_LOST",)
+_LOSSES_IN_CROWDS = ("DRAIN", "WORKER_LOST")
 
 log = logging.getLogger("raftstore.node")
 

@@ -123,6 +123,13 @@ def test_a_stop_calls_a_low_level_callback_for_every_session():
     assert released == NAMES
 
 
+@pytest.mark.parametrize("leaves_by", ["drain", "stop"])
+def test_a_callback_that_empties_its_node_does_not_block_the_releases(leaves_by):
+    with site_with(is_worker=False) as site:
+        site.node._node._runtime.dispatcher.notify(getattr(site.node, leaves_by))
+        wait_until(lambda: len(site.released) == CLIENTS, within_s=2 * CLIENTS * RELEASE_S)
+
+
 @both_hosts
 def test_the_handles_of_a_failed_node_are_all_released(is_worker):
     with site_with(is_worker) as site:
@@ -140,6 +147,16 @@ def test_an_ordinary_stop_logs_a_summary(is_worker, stops, caplog):
         wait_until(lambda: any(f"released {CLIENTS} sessions in" in line for line in messages(caplog, logging.INFO)))
         time.sleep(1)
         assert len(messages(caplog, logging.INFO)) < 25
+
+
+@both_hosts
+def test_the_drain_of_a_stop_logs_a_summary(is_worker, caplog):
+    with site_with(is_worker) as site, caplog.at_level(logging.INFO):
+        caplog.clear()
+        site.node.stop(drain=True)
+        lines = [line for line in messages(caplog, logging.INFO) if line.startswith(site.node.node_id)]
+        assert len(lines) < 25, lines
+        assert any(f"moved {CLIENTS} sessions" in line for line in lines)
 
 
 @all_stops
