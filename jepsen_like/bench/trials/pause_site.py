@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from jepsen_like.bench import processes
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, BenchCluster, starting
 from jepsen_like.bench.peers.raftstore import STORAGE
@@ -78,14 +79,18 @@ class PauseSite:
 
     @asynccontextmanager
     async def watching(self, event: str, nodes: Sequence[str] = NODES) -> AsyncIterator[None]:
-        """Record how long the block takes, and the longest pauses of these nodes meanwhile."""
+        """Record how long the block takes, and the CPU time and the longest pauses of these nodes meanwhile."""
         await asyncio.gather(*(self.nodes.ask(node, "watch") for node in nodes))
         begun_s = time.monotonic()
+        cpu_before_s = self._cpu_seconds(nodes)
         yield
-        seconds = time.monotonic() - begun_s
+        took = {"seconds": time.monotonic() - begun_s, "cpu_seconds": self._cpu_seconds(nodes) - cpu_before_s}
         await asyncio.sleep(2 * TICK_S)  # The CPU time of a turn is known only at the next tick.
         pauses = await asyncio.gather(*(self.nodes.ask(node, "watched") for node in nodes))
-        self.measured[event] = {"seconds": seconds} | {key: max(one[key] for one in pauses) for key in pauses[0]}
+        self.measured[event] = took | {key: max(one[key] for one in pauses) for key in pauses[0]}
+
+    def _cpu_seconds(self, nodes: Sequence[str]) -> float:
+        return sum(processes.cpu_seconds(self.nodes.callers.processes[node].pid) or 0.0 for node in nodes)
 
 
 @asynccontextmanager

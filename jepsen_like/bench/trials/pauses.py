@@ -50,7 +50,8 @@ class Pauses:
     def _finding(self, what: str, measured: Mapping[str, float]) -> Figure:
         note = (
             f"CPU time; {measured['work_cpu_ms']:,.0f} ms without garbage collections, of which the longest took "
-            f"{measured['collection_cpu_ms']:,.0f} ms; over after {measured['seconds']:.1f} s"
+            f"{measured['collection_cpu_ms']:,.0f} ms; over after {measured['seconds']:.1f} s, in which "
+            f"the nodes used {measured['cpu_seconds']:.1f} s"
         )
         return Figure(self.target, what, measured["pause_cpu_ms"], "ms", note=note)
 
