@@ -8,7 +8,7 @@ import pytest
 from raftstore import Binding, local_cluster
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Request, Ticket
-from raftstore.store.node.moves.bulk_moves import BULK_SESSIONS_MAX, BulkMoves
+from raftstore.store.node.moves.bulk_moves import BULK_SESSIONS_MAX, GATHER_ITERATIONS_MAX, BulkMoves
 from raftstore.testing.waiting import until
 from tests.support.node_parts import REQUESTS
 from tests.support.virtual_cluster import BINDING, ready_world
@@ -118,6 +118,26 @@ async def test_a_session_whose_caller_is_cancelled_is_left_out():
     joined[1].cancel()
     await asyncio.wait(joined)
     assert proposed == [[["a", 1], ["c", 1]]]
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_an_operation_gathers_sessions_only_while_more_releases_begin(is_busy):
+    sizes = []
+
+    async def execute(request):
+        sizes.append(len(request.field("candidates")))
+
+    core = SimpleNamespace(config=SimpleNamespace(limits=SimpleNamespace(entry_bytes_max=1 << 20)))
+    bulk = BulkMoves(SimpleNamespace(core=core, execute=execute), REQUESTS)
+    joined = []
+    for number in range(3 * GATHER_ITERATIONS_MAX):
+        if is_busy:
+            bulk.note_release_begun()
+        joined.append(asyncio.create_task(bulk.join(Request(ops.freeze, (f"s{number}", 1, "DRAIN", "vpn-2")))))
+        await asyncio.sleep(0)
+    await asyncio.wait(joined)
+    assert sum(sizes) == len(joined)
+    assert max(sizes) - (GATHER_ITERATIONS_MAX if is_busy else 0) in (1, 2)
 
 
 def test_sessions_stay_given_up_until_an_unknown_outcome_is_decided():

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-THROTTLE_STARTS_MAX = 32  # How many tasks a throttle lets pass before the event loop does its other work.
+THROTTLE_STARTS_MAX = 64  # How many tasks a throttle lets pass before the event loop does its other work.
 
 
 class Throttle:

@@ -17,7 +17,9 @@ as soon as that is committed, so this node must have stopped acting before it pr
 
 A session that stays is served again, as after a rejected `freeze`, and the drain retries it individually.
 
-No session waits for another one's release: an operation takes those that become ready in one event loop iteration.
+No session waits for another one's release: an operation takes those that become ready in one event loop iteration. Only
+while the drain begins further releases in each iteration does it gather for a few more. The node is then short of CPU
+time, and every operation costs all nodes some.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from raftstore.system.tasks import TaskSet
 
 # Each session takes two transitions, and every node's event loop applies a whole entry without yielding.
 BULK_SESSIONS_MAX = ops.SWEEP_MAX // 2
+GATHER_ITERATIONS_MAX = 8  # for how many more iterations of the event loop an operation may gather sessions
 
 Candidate = list[str | int]  # a session id and the expected version
 _Waiting = tuple[Request, asyncio.Future[Answer]]
@@ -43,6 +46,7 @@ class BulkMoves:
         self._node = node
         self._requests = requests
         self._gathering: dict[str, list[_Waiting]] = {}  # for each target, the sessions of its next operation
+        self._releases_begun = 0
         self._tasks = TaskSet()
 
     @property
@@ -60,6 +64,10 @@ class BulkMoves:
         """Move these released sessions to `target`. The answer does not list them, so check `has_left` afterwards."""
         return await self._node.execute(self._requests.make(ops.move_in_bulk, (candidates, target)))
 
+    def note_release_begun(self) -> None:
+        """Record that the drain has begun to release a session, which will probably `join` soon."""
+        self._releases_begun += 1
+
     async def join(self, freeze: Request) -> Answer:
         """Move the session of this `freeze`, batched with all others that have been released by now."""
         loop = asyncio.get_running_loop()
@@ -67,12 +75,21 @@ class BulkMoves:
         waiting = self._gathering.get(target)
         if waiting is None or len(waiting) >= self.sessions_max:
             waiting = self._gathering[target] = []
-            self._tasks.start(self._execute_gathered(target, waiting))
+            self._tasks.start(self._execute_gathered(target, waiting, self._releases_begun))
         answered: asyncio.Future[Answer] = loop.create_future()
         waiting.append((freeze, answered))
         return await answered
 
-    async def _execute_gathered(self, target: str, waiting: list[_Waiting]) -> None:
+    async def _gather(self, waiting: list[_Waiting], begun_before: int) -> None:
+        """Let more sessions join, until an iteration passes in which no release begins."""
+        for _ in range(GATHER_ITERATIONS_MAX):
+            if self._releases_begun == begun_before or len(waiting) >= self.sessions_max:
+                return
+            begun_before = self._releases_begun
+            await asyncio.sleep(0)
+
+    async def _execute_gathered(self, target: str, waiting: list[_Waiting], begun_before: int) -> None:
+        await self._gather(waiting, begun_before)
         if self._gathering.get(target) is waiting:
             del self._gathering[target]
         candidates = [list(freeze.fields[:2]) for freeze, answered in waiting if not answered.cancelled()]

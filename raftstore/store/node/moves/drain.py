@@ -398,6 +398,7 @@ class Drain(DrainBase):
         """Release the session, and move it with all others that are ready by then. Returns whether it has left."""
         freeze = self._requests.make(ops.freeze, (record.session_id, record.state_version, "DRAIN", target))
         freeze.is_own_version = True
+        self._bulk.note_release_begun()
         await self._node.releases.give_up(freeze, self._bulk.join)
         return self._bulk.has_left(record.session_id)
 

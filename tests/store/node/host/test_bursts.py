@@ -14,8 +14,8 @@ from tests.support.iterations import Iterations
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
-HANDLES = 200
-FEW = 100  # `Iterations` counts up to two iterations as one, and the first may exceed its share.
+HANDLES = 250
+FEW = 3 * 64  # `Iterations` counts up to two iterations as one, and the first may exceed its share.
 TTL_MS = 4_000
 
 
