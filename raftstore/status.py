@@ -20,6 +20,7 @@ class PeerReplication(TypedDict):
     lag: NotRequired[int]  #: How many log entries the peer lacks. Reported only by the leader.
     last_contact_ms: NotRequired[int]  #: The time since the peer's last message. Reported only by the leader.
     voter: NotRequired[bool]  #: Whether the peer's vote counts. Reported only by the leader.
+    snapshot_bytes: NotRequired[int]  #: How much of a snapshot it has received. Only while the leader is sending one.
 
 
 class PeerStatus(PeerReplication):

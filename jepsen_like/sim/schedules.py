@@ -365,6 +365,7 @@ def end_that_a_snapshot_hides(run: ScriptedRun) -> None:
     ended = run.ask(leader, "terminate", rng=AsOperator())
     run.until("the session has ended", lambda: ended.outcome == "ok")
     run.wait(500)
+    run.world.network.break_connections(leader.node_id, owner.node_id)  # Otherwise the entries would only be late.
     heal()
     run.until("the owner installs a snapshot", lambda: owner.core.raft.snapshots_installed > 0)
     run.wait(1_000)

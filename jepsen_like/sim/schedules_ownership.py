@@ -137,7 +137,7 @@ def result_inside_a_snapshot(run: ScriptedRun) -> None:
     leader = run.leader
     caller = run.others(leader)[0]
     heal = run.world.network.block([(leader.node_id, caller.node_id)])
-    run.ask(caller, "create")
+    asked = run.ask(caller, "create")
     run.until("the session exists", lambda: run.known.key in leader.core.replica.machine.sessions)
     worker = caller.runtime.persistence._worker
     room, worker.backlog_bytes_max = worker.backlog_bytes_max, 0
@@ -148,7 +148,7 @@ def result_inside_a_snapshot(run: ScriptedRun) -> None:
     run.wait(RETRY_MS)
     worker.backlog_bytes_max = room
     run.until("the snapshot is installed", lambda: caller.core.raft.snapshots_installed > 0)
-    run.wait(TIMEOUT_MS)
+    run.until("the caller has a result", lambda: asked.outcome is not None)
 
 
 def renewal_that_commits_after_the_ttl(run: ScriptedRun) -> None:

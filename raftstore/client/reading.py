@@ -17,7 +17,7 @@ from raftstore.types import Binding, OpId, Reason, Session, SessionState, with_v
 
 # The types of the fields that the client and the command line depend on. A field has the same type in every response.
 _KINDS: dict[str, type | UnionType] = {
-    **dict.fromkeys(("cluster_time_ms", "event_seq", "lease_remaining_ms"), int),
+    **dict.fromkeys(("cluster_time_ms", "event_seq", "lease_remaining_ms", "snapshot_bytes"), int),
     **dict.fromkeys(("chain_index", "epoch", "freeze_by_ms", "lag", "last_contact_ms", "reattach_by_ms"), int | None),
     **dict.fromkeys(("node", "node_id", "strategy"), str),
     "preferred_owner": str | None,

@@ -6,6 +6,7 @@ production sends and passes the same outbox. A crash loses everything that was n
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from random import Random
@@ -226,6 +227,8 @@ class Cluster:
         # The number of the current connection of each (sorted) pair. A pair that is cut has none.
         self.generation: dict[tuple[str, str], int] = {}
         self.generations = 0
+        self.bytes_per_s: dict[str, int] = {}  # The rate of the links to a member. Others have no limit.
+        self.carried: Counter[str] = Counter()  # How many bytes were put on the links to each member.
         self.reorder = False
         self.late = False  # Whether messages of replaced connections still arrive.
         self.dropped: Callable[[str, str, Message], bool] = lambda a, b, m: False
@@ -327,6 +330,9 @@ class Cluster:
         at = self.now + self.delay_ns + jitter
         if not self.reorder and queue:
             at = max(at, queue[-1][0])
+        self.carried[b] += len(data)
+        if b in self.bytes_per_s:
+            at += len(data) * 1000 * MS // self.bytes_per_s[b]
         queue.append((at, generation, data))
         if self.reorder and self.rng.random() < 0.05:
             queue.append((at + self.rng.randrange(400 * MS), generation, data))

@@ -27,6 +27,7 @@ from raftstore.status import PeerReplication
 from raftstore.store.codec import MalformedMessage
 from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR, HardenedJournal
 from raftstore.store.raft.messages import Message
+from raftstore.store.raft.replication import SNAPSHOT
 from raftstore.store.raft.seams import FOLLOWER, LEADER, RaftPeer, RaftTiming
 from raftstore.store.raft.snapshots import Snapshots, SnapshotStore
 from raftstore.system.clock import Clock
@@ -329,5 +330,7 @@ class HardenedSyncObj(Snapshots):
                 row["lag"] = self.journal.last_index - progress.match
                 row["last_contact_ms"] = (now - progress.received_ns) // 1_000_000
                 row["voter"] = progress.votes
+                if progress.state == SNAPSHOT:
+                    row["snapshot_bytes"] = progress.snapshot_acked
             rows.append(row)
         return rows

@@ -14,6 +14,10 @@ The leader sends its log to all members of the newest cluster map, but only seat
 What a member has acknowledged belongs to the data directory that it had then. If the member connects with another
 directory, the leader forgets all of it.
 
+**A connection loses nothing while it lives,** however slow it is. A new connection starts over anyway, so the leader
+resends only what a follower has received and ignored (`Progress.is_lost`). A follower that is catching up gets its data
+no faster than the link delivers it (pacing.py).
+
 **Shortcuts** keep a lone operation from waking nodes that do not contribute to its result. Each has a cost:
 
 - A lone small entry goes first to only as many followers as a majority needs (`_asked_first`). The other copies arrive
@@ -42,6 +46,7 @@ from collections import deque
 from raftstore.store.raft.election import LONG_AGO_NS, Elections
 from raftstore.store.raft.journal import NO_OP, DiskState, entry_bytes
 from raftstore.store.raft.messages import Message
+from raftstore.store.raft.pacing import Pacer
 from raftstore.store.raft.seams import FOLLOWER, LEADER, InvariantViolation
 
 NEVER_NS = 1 << 62
@@ -82,6 +87,9 @@ class Progress:
         self.inflight: deque[tuple[int, int]] = deque()  # (last entry, bytes) of each unanswered message
         self.inflight_bytes = 0
         self.moved_ns = now_ns  # when a response last showed progress
+        self.overtaken_ns = now_ns  # when the follower first responded to a message that was sent after `moved_ns`
+        self.is_catching_up = True  # whether the leader has yet to send it the end of the log, since the last probe
+        self.pacer = Pacer()  # for what it gets while it is catching up
 
         # When the leader SENT the newest message that this follower has responded to. At that time the follower had not
         # left the leader's term. A new leader starts with the time of its election, so that others have time to
@@ -100,7 +108,7 @@ class Progress:
         self.is_learner = False  # whether its role gives it no seat, so that no commit will ever wait for it
         self.caught_up_ns = LONG_AGO_NS  # when it last responded and had all that was committed a heartbeat earlier
 
-        self.snapshot_index = 0  # the last entry of the snapshot that is being sent, or 0
+        self.snapshot_index = 0  # the last entry of the snapshot with which it is catching up, or 0
         self.snapshot_sent = 0  # how many of its bytes were sent
         self.snapshot_acked = 0  # how many of its bytes the follower has
 
@@ -114,6 +122,8 @@ class Progress:
         self.state = PROBE
         self.paused = False
         self.probed = 0
+        self.is_catching_up = True
+        self.pacer.start_over()
         self.next = self.match + 1 if self.match else self.next
         self._clear_inflight()
 
@@ -136,6 +146,7 @@ class Progress:
         self.caught_up_ns = LONG_AGO_NS
         self.match = 0
         self.sent_commit = 0
+        self.pacer = Pacer()
         self.probe()
         self.next = known + 1 if known else self.next
 
@@ -176,9 +187,23 @@ class Progress:
             self.next = max(self.match + 1, min(hint_next, rejected_prev))
             self.paused = False
 
+    def confirm(self, sent_ns: int, now_ns: int) -> None:
+        """Record that the follower has responded to a message that the leader sent at `sent_ns`."""
+        if self.confirmed_ns <= self.moved_ns < sent_ns:
+            self.overtaken_ns = now_ns
+        self.confirmed_ns = max(self.confirmed_ns, sent_ns)
+
     def is_stuck(self, now_ns: int, timeout_ns: int) -> bool:
-        """Return whether messages must have been lost, because no response has shown progress for `timeout_ns`."""
+        """Return whether entries are unanswered, and no response has shown progress for `timeout_ns`."""
         return bool(self.inflight) and now_ns - self.moved_ns > timeout_ns
+
+    def is_lost(self, now_ns: int, timeout_ns: int) -> bool:
+        """Return whether the oldest unacknowledged data, if there is any, must be sent again.
+
+        Time alone does not show that, because the connection may still be delivering it. But it has arrived once the
+        follower responds to a later message, such as a heartbeat. Its disk has `timeout_ns` from then on.
+        """
+        return self.confirmed_ns > self.moved_ns and now_ns - self.overtaken_ns > timeout_ns
 
     def _clear_inflight(self) -> None:
         self.inflight.clear()
@@ -278,7 +303,7 @@ class Replication(Elections):
         self._broadcast_heartbeat(now)
         for progress in self._progress.values():
             progress.paused = False
-            if progress.is_stuck(now, self.effective_timeout_ns):
+            if progress.inflight and progress.is_lost(now, self.effective_timeout_ns):
                 progress.probe()
 
     def _note_caught_up(self) -> None:
@@ -402,11 +427,15 @@ class Replication(Elections):
         if progress.state != SNAPSHOT and progress.next <= self.journal.base_index:
             progress.state = SNAPSHOT
             progress.snapshot_index = 0
+            progress.is_catching_up = True
         if progress.state == SNAPSHOT:
             self._send_snapshot(peer, progress)
             return
         while self._may_append(progress):
             self._send_append(peer, progress, now, commit_index)
+        if progress.is_catching_up and progress.state == REPLICATE and progress.next > self.journal.last_index:
+            progress.is_catching_up = False
+            progress.snapshot_index = 0
         if self._must_send_commit(progress):
             self._send_heartbeat(peer, now, probe=0)
 
@@ -444,19 +473,26 @@ class Replication(Elections):
             and progress.next <= self.journal.last_index
             and len(progress.inflight) < self.timing.inflight_appends_max
             and progress.inflight_bytes < self.timing.inflight_bytes_max
+            and (not progress.is_catching_up or progress.pacer.has_room)
         )
 
     def _send_append(self, peer: str, progress: Progress, now: int, commit_index: int) -> None:
         previous = progress.next - 1
         is_repeated_probe = progress.state == PROBE and progress.probed == progress.next
+        bytes_max = self.timing.append_bytes_max
+        if progress.is_catching_up:
+            bytes_max = min(bytes_max, progress.pacer.piece_bytes)
         # A repeated probe has no entries, so that copies of them do not fill a slow connection.
         if progress.next <= self.journal.last_index and not is_repeated_probe:
-            entries = self.journal.entries_from(progress.next, self.timing.append_bytes_max)
+            entries = self.journal.entries_from(progress.next, bytes_max)
         else:
             entries = []
         if not progress.inflight:
             progress.moved_ns = now
-        progress.sent(entries[-1][1] if entries else previous, sum(entry_bytes(e) for e in entries))
+        size = sum(entry_bytes(e) for e in entries)
+        progress.sent(entries[-1][1] if entries else previous, size)
+        if progress.is_catching_up and entries:
+            progress.pacer.sent(size, now)
         progress.sent_commit = max(progress.sent_commit, min(commit_index, previous + len(entries)))
         log = {"commit_index": commit_index, "prevLogIdx": previous, "prevLogTerm": self.journal.term_at(previous)}
         self._send(peer, "append_entries", entries=entries, probe=self._probe, sent_ns=now, **log)
@@ -585,8 +621,13 @@ class Replication(Elections):
         progress.received_ns = now
         progress.disk_is_fine = message["disk_is_fine"]
         # The time and the round are echoed by the follower, so a wrong value must not point into the future.
-        progress.confirmed_ns = max(progress.confirmed_ns, min(message["sent_ns"], now))
+        sent_ns = min(message["sent_ns"], now)
+        progress.confirm(sent_ns, now)
         progress.acked_probe = max(progress.acked_probe, min(message["probe"], self._probe))
+        if sent_ns:  # Otherwise the request was from an earlier term.
+            is_heartbeat = message["type"] == "heartbeat_response"
+            queue_max_ns = self.timing.heartbeat_interval_ns
+            progress.pacer.answered(sent_ns, now, is_heartbeat=is_heartbeat, queue_max_ns=queue_max_ns)
         return progress
 
     def _on_heartbeat_response(self, peer: str, message: Message, now: int) -> None:

@@ -74,8 +74,8 @@ class RaftTiming:
     apply_entries_max: int = 256
     apply_bytes_max: int = 256 << 10
 
-    snapshot_chunk_bytes: int = 256 << 10  # the size of one snapshot chunk, unless append_bytes_max is smaller
-    snapshot_window_chunks: int = 4  # how many chunks may be unanswered
+    snapshot_chunk_bytes: int = 256 << 10  # the largest snapshot chunk, unless append_bytes_max is smaller
+    snapshot_window_chunks: int = 4  # how many chunks of that size may be unanswered
     reads_max: int = 8192  # how many reads may wait until a majority has confirmed this leader
 
     @property

@@ -1,7 +1,8 @@
 """Sends a whole snapshot to a follower that is too far behind for the log.
 
 The leader sends a snapshot file in chunks. Each chunk carries its offset in the file, and the follower responds with
-how much it has, so an interrupted transfer resumes where it left off.
+how much it has, so an interrupted transfer resumes where it left off. The chunks are as small as the link requires
+(pacing.py).
 
 The follower writes the chunks to a file of its own. When it has all of them, it compares the checksum, makes the file
 durable, and restores the state from it. Only then does it acknowledge the snapshot. A corrupted transfer thus changes
@@ -20,7 +21,7 @@ from raftstore.members import ClusterMap
 from raftstore.store.raft.journal import DiskState
 from raftstore.store.raft.messages import Message
 from raftstore.store.raft.reads import Reads
-from raftstore.store.raft.replication import PROBE, Progress
+from raftstore.store.raft.replication import PROBE, SNAPSHOT, Progress
 from raftstore.store.raft.seams import InvariantViolation
 from raftstore.store.storage.values import SnapshotInfo
 
@@ -59,16 +60,19 @@ class Snapshots(Reads):
         if not progress.snapshot_index:
             self._begin_snapshot(peer, progress)
         snapshot = self._sending[peer]
+        pacer = progress.pacer
         now = self.clock.now_ns()
         if progress.snapshot_sent == progress.snapshot_acked:
             progress.moved_ns = now
-        elif now - progress.moved_ns > self.timing.election_timeout_max_ns:
-            progress.snapshot_sent = progress.snapshot_acked  # The chunks were lost, or the follower ignored them.
+        elif progress.is_lost(now, self.timing.election_timeout_max_ns):
+            progress.snapshot_sent = progress.snapshot_acked
             progress.moved_ns = now
+            pacer.start_over()
         chunk_bytes = min(self.timing.snapshot_chunk_bytes, self.timing.append_bytes_max)
         window_bytes = self.timing.snapshot_window_chunks * chunk_bytes
-        while progress.snapshot_sent < min(snapshot.size_bytes, progress.snapshot_acked + window_bytes):
-            data = self._snapshots.read(snapshot, progress.snapshot_sent, chunk_bytes)
+        end = min(snapshot.size_bytes, progress.snapshot_acked + window_bytes)
+        while progress.snapshot_sent < end and pacer.has_room:
+            data = self._snapshots.read(snapshot, progress.snapshot_sent, min(chunk_bytes, pacer.piece_bytes))
             if not data:
                 progress.snapshot_index = 0  # The file has been deleted. The next step starts on the newest snapshot.
                 return
@@ -76,22 +80,33 @@ class Snapshots(Reads):
             piece = {"size": snapshot.size_bytes, "offset": progress.snapshot_sent, "data": data}
             self._send(peer, "install_snapshot", probe=self._probe, sent_ns=now, **file, **piece)
             progress.snapshot_sent += len(data)
+            pacer.sent(len(data), now)
 
     def _begin_snapshot(self, peer: str, progress: Progress) -> None:
         """Choose the snapshot to send.
 
         The leader continues with the snapshot that it started, as long as its log still has the entries that follow. If
         it switched to each newer snapshot, a transfer that takes longer than the interval between snapshots would never
-        finish.
+        finish. Its second choice is the one that another follower is getting, because storage keeps only the file that
+        it read last open. That file stays readable after newer snapshots have replaced it.
         """
-        chosen = self._sending.get(peer)
-        if chosen is None or chosen.index < self.journal.base_index or not self._snapshots.read(chosen, 0, 1):
-            chosen = self._snapshots.latest()
+        receivers = [other for other in self._progress if self._is_receiving(other)]
+        begun = (self._sending.get(follower) for follower in (peer, *receivers))
+        chosen = next((snapshot for snapshot in begun if self._can_continue(snapshot)), self._snapshots.latest())
         if chosen is None:
             raise InvariantViolation("the beginning of the log was deleted, but there is no snapshot that replaces it")
         self._sending[peer] = chosen
         progress.snapshot_index = chosen.index
         progress.snapshot_sent = progress.snapshot_acked = 0
+
+    def _is_receiving(self, peer: str) -> bool:
+        return self._progress[peer].state == SNAPSHOT and self.is_connected(peer)
+
+    def _can_continue(self, snapshot: SnapshotInfo | None) -> bool:
+        """Whether the file is still readable, and the log still has the entries that follow it."""
+        if snapshot is None or snapshot.index < self.journal.base_index:
+            return False
+        return bool(self._snapshots.read(snapshot, 0, 1))
 
     def _on_snapshot_response(self, peer: str, message: Message, now: int) -> None:
         progress = self._hear(peer, message, now)
@@ -152,6 +167,22 @@ class Snapshots(Reads):
         self._answer(peer, "snapshot_response", message, index=message["index"], match=match, offset=offset)
 
     # --- own snapshots --------------------------------------------------------------------------------------
+    def base_for_transfers(self, base: int, bytes_max: int) -> int:
+        """Return how far the log may be compacted: up to `base`, or less while a follower catches up by a snapshot.
+
+        That follower needs the entries after its snapshot. Without them it would need the next snapshot, and over a
+        slow link that would never end. At most `bytes_max` of entries before `base` are kept for it.
+        """
+        needed = [
+            max(progress.snapshot_index, progress.match)
+            for peer, progress in self._progress.items()
+            if progress.snapshot_index and self.is_connected(peer)
+        ]
+        if not needed:
+            return base
+        lowest = self.journal.base_that_keeps(base, entries_max=base, bytes_max=bytes_max)
+        return min([base, *(index for index in needed if index >= lowest)])
+
     def compact(self, index: int) -> None:
         """Remove the entries up to `index` from the log in memory. A durable snapshot must cover them."""
         latest = self._snapshots.latest()

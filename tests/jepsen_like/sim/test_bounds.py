@@ -41,6 +41,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("sweep.RETRY_SLOTS", "sweep.HELD_SLOTS", "persistence.*_FACTOR", "EARLY_DIVISOR", "EXTRA_LOG_BYTES_MIN"),
         "CALL_WAITS_FOR_RELEASES",
         "leader.EXTRA_SWEEPS_MAX",
+        "raft.pacing.*",
     ),
     "The simulator does not run this code.": (
         *("admin.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),

@@ -434,12 +434,15 @@ class Persistence:
     def _cut_log(self, info: SnapshotInfo) -> None:
         """Drop the entries that the new snapshot covers.
 
-        Some of them stay in memory for slow followers. The disk keeps everything after the previous snapshot, so that
-        the older snapshot plus the log can replace a corrupt newer one.
+        Some of them stay in memory for slow followers. One that is getting a snapshot may need up to the size of a
+        snapshot in addition: if more is written during its transfer, its link is too slow for the log itself. The disk
+        keeps everything after the previous snapshot, so that the older snapshot plus the log can replace a corrupt
+        newer one.
         """
         previous, self._last_snapshot_index = self._last_snapshot_index, info.index
         covered = min(info.index, self._node.core.raft.last_applied)
         base = self.journal.base_that_keeps(covered, self._node.environment.keep_entries, KEEP_BYTES)
+        base = self._node.core.raft.base_for_transfers(base, max(KEEP_BYTES, info.size_bytes))
         if base > self.journal.base_index and self._node.core.stopped is None:
             self._node.core.raft.compact(base)
         self._worker.submit(lambda store: store.drop_through(previous))
