@@ -19,22 +19,20 @@ from raftstore.manage.cluster_map import (
     Edit,
     change_map,
     current_map,
-    local_map,
     member_in,
     read_cluster_map,
     why_waiting,
 )
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.members import changed_node, node_files
-from raftstore.manage.members.removal import connected_to, probe, take_out
+from raftstore.manage.members.catching_up import wait_for_vote
+from raftstore.manage.members.removal import probe, take_out
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import Unanswered, Views, answers, best_of, lease_of
 from raftstore.manage.wireguard.hosts import check_no_client_covers
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed, why_no_public_addresses
 from raftstore.system.shell import quoted, shell_command
 
-SEAT_WAIT_S = 600.0  # how long a new node may take to start and to copy the state of the cluster
-POLL_S = 0.2
 FOUNDERS_POLL_S = 0.5
 NODE_WAITS_S = 10.0  # how long a node waits for the others by itself, once it is asked to bootstrap
 
@@ -196,7 +194,7 @@ async def replace_member(
 
     `progress` receives the instructions for that. If `old` is still running, it leaves once the new node votes. If it
     is `lost`, it is removed immediately, because its vote is missing anyway. Raises RefusedError as `remove_member`
-    does, and if the new node has not caught up after ten minutes. `force` is as for `remove_member`.
+    does, and if the new node makes no progress for ten minutes. `force` is as for `remove_member`.
     """
     if old == node_id:
         update = shell_command("raftstore member update", old, options=f"--address {quoted(address)}")
@@ -330,7 +328,7 @@ async def _replace(
         if successor is None or successor.address != wanted.address:
             member_in(now, old)
         progress(f"{old} is not a member, and {wanted.node_id} already is.")
-        return await _wait_for_vote(client, wanted.node_id, progress)
+        return await wait_for_vote(cluster, client, wanted.node_id, progress)
     await probe(cluster, await client.status(), old, lost=lost)
     wanted = wanted._replace(role=outgoing.role, weight=outgoing.weight)
     await check_no_client_covers(cluster, client, wanted.node_id, Address.parse(wanted.address))
@@ -339,22 +337,10 @@ async def _replace(
     progress(f"{wanted.node_id} belongs to the cluster now. {steps}")
     if lost:
         await take_out(cluster, client, old, lost=lost, force=force, progress=progress)
-        return await _wait_for_vote(client, wanted.node_id, progress)
-    await _wait_for_vote(client, wanted.node_id, progress)
+        return await wait_for_vote(cluster, client, wanted.node_id, progress)
+    await wait_for_vote(cluster, client, wanted.node_id, progress)
     try:
         return await take_out(cluster, client, old, lost=lost, force=force, progress=progress)
     except Unavailable as refusal:
         refusal.add_note(f"{wanted.node_id} stays a member. Run this again to remove {old}")
         raise
-
-
-async def _wait_for_vote(client: Client, node_id: str, progress: Progress) -> ClusterMap:
-    """Wait until the node has its vote. A learner gets none, so only wait until it is connected."""
-    async with reporting(progress, f"{node_id} has not started, or not caught up yet"):
-        for _ in range(round(SEAT_WAIT_S / POLL_S)):
-            now = await local_map(client)  # The node was up to date a moment ago, and an election must not abort this.
-            found = member_in(now, node_id)
-            if found.store_id or (not found.votes and node_id in connected_to(await client.status())):
-                return now
-            await asyncio.sleep(POLL_S)
-    raise RefusedError(f"{node_id} has not caught up after {SEAT_WAIT_S:g} s. Check its log, and run this again.")
