@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -112,3 +113,22 @@ async def test_an_early_snapshot_is_due_only_where_it_is_cheap(start, monkeypatc
         monkeypatch.setattr(persistence, "PACKED_LEVEL", 99)
         assert not is_due(quarter, 100)
         assert is_due(INTERVAL_BYTES, 100 * INTERVAL_BYTES)
+
+
+@pytest.mark.parametrize(("events_per_wait", "written"), [(1, 1), (0, 0)])
+async def test_a_snapshot_waits_for_the_audit_files_while_they_advance(start, monkeypatch, events_per_wait, written):
+    slow = SimpleNamespace(durable_number=0, write_soon=lambda: None, append=lambda *_: None)
+
+    def wait_durable(number, _timeout_s):
+        slow.durable_number += events_per_wait
+        return slow.durable_number >= number
+
+    slow.wait_durable = wait_durable
+    async with start() as node:
+        await fill(node)
+        storage = node._runtime.persistence
+        with monkeypatch.context() as patch:
+            patch.setattr(node._runtime, "audit", slow)
+            storage._write_snapshot()
+            await storage._snapshot_ended.wait()
+        assert storage.snapshots_written == written

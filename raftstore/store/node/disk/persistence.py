@@ -65,7 +65,7 @@ log = logging.getLogger("raftstore.node")
 
 # Entries before a snapshot stay in memory for slow followers, up to this many bytes and `Environment.keep_entries`.
 KEEP_BYTES = 32 << 20
-AUDIT_WAIT_S = 10.0  # how long a snapshot waits for the audit files before it is postponed
+AUDIT_WAIT_S = 10.0  # A snapshot is postponed if the audit files that it waits for make no progress for this long.
 SNAPSHOT_AGAIN_S = 30  # how long to wait after a failed snapshot, because the next one may fail too
 PUT_OFF_FACTOR = 8  # After this many snapshot intervals, a snapshot is no longer postponed, to bound memory use.
 
@@ -412,12 +412,22 @@ class Persistence:
         """
         entries = frozen.index - self._last_snapshot_index
         must = entries >= PUT_OFF_FACTOR * self._config.storage.snapshot_every_entries
-        if not must and not self._node.audit.wait_durable(frozen.event_seq, AUDIT_WAIT_S):
+        if not must and not self._wait_for_audit(frozen.event_seq):
             raise StorageError(
-                f"the snapshot was postponed, because the audit files are more than {AUDIT_WAIT_S:g} s behind and need "
-                "the log; check the disk of the audit directory"
+                f"the snapshot was postponed, because the audit files have made no progress for {AUDIT_WAIT_S:g} s and "
+                "need the log; check the disk of the audit directory"
             )
         yield from frozen.chunks()
+
+    def _wait_for_audit(self, number: int) -> bool:
+        """Wait for as long as the audit files come closer to this event. Returns whether they hold it."""
+        audit = self._node.audit
+        while True:
+            before = audit.durable_number
+            if audit.wait_durable(number, AUDIT_WAIT_S):
+                return True
+            if audit.durable_number == before:
+                return False
 
     def _snapshot_written(self, info: SnapshotInfo | Exception) -> None:
         self._writing_snapshot = False
