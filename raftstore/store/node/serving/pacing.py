@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from raftstore.store.node.intake.batch_lock import BatchLock
 from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.serving import dispatch
 from raftstore.system.moving_timeout import moving_timeout
@@ -46,7 +47,7 @@ class ReleasePacer:
 
     def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._line = asyncio.Lock()
+        self._line = BatchLock()
         self._started = 0
         self._mark: asyncio.Future[None] | None = None
         self._marked_ns = 0

@@ -14,6 +14,7 @@ import asyncio
 from collections import OrderedDict, deque
 from contextlib import suppress
 
+from raftstore.store.node.intake.batch_lock import BatchLock
 from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.serving import dispatch
 from raftstore.system.clock import Clock
@@ -35,7 +36,7 @@ class ReleaseWindow:
     def __init__(self, clock: Clock, silence_max_s: float) -> None:
         self._now_ns = clock.now_ns
         self._silence_max_s = silence_max_s
-        self._line = asyncio.Lock()
+        self._line = BatchLock()
         self._open: OrderedDict[int, None] = OrderedDict()  # oldest first
         self._answered_ns: deque[int] = deque(maxlen=WINDOW_MAX)
         self._heard_ns = 0  # the time of the last answer, or of the first request after a time without any

@@ -6,8 +6,11 @@ import pytest
 
 from raftstore.store.node.host.binders import TakeUp
 from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.intake import throttle
 from raftstore.store.node.serving.releases import Releases
+from raftstore.store.node.workers.window import ReleaseWindow
 from raftstore.store.node.workers.worker import RemoteWorker
+from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import SHORT_LEASE, cut_off, servers
 from tests.support.iterations import Iterations
@@ -15,8 +18,14 @@ from tests.support.iterations import Iterations
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 HANDLES = 250
-FEW = 3 * 64  # `Iterations` counts up to two iterations as one, and the first may exceed its share.
+STARTS = 16
+FEW = 3 * STARTS  # `Iterations` counts up to two iterations as one, and the first may exceed its share.
 TTL_MS = 4_000
+
+
+@pytest.fixture(autouse=True)
+def few_starts(monkeypatch):
+    monkeypatch.setattr(throttle, "THROTTLE_STARTS_MAX", STARTS)
 
 
 def logins(server, **options):
@@ -30,6 +39,17 @@ async def test_a_drain_begins_few_releases_in_each_iteration(monkeypatch):
         await logins(server)
         assert (await server.node.drain())["moved"] == HANDLES
     assert begun.largest <= FEW
+
+
+async def test_releases_that_have_waited_for_a_worker_begin_together():
+    window = ReleaseWindow(SystemClock(), silence_max_s=3.5)
+    waiting = asyncio.gather(*(window.enter(handle, HANDLES) for handle in range(HANDLES)))
+    await asyncio.sleep(0)
+    window.note_answer(1, is_failure=False)  # An answer out of order makes room for all.
+    for _ in range(HANDLES // STARTS + 10):
+        await asyncio.sleep(0)
+    assert HANDLES - 1 in window
+    await waiting
 
 
 async def test_a_drain_has_all_its_releases_in_flight_together():
