@@ -17,6 +17,7 @@ from tests.support.node_parts import OTHERS, ReplicaRig
 
 TICK_MS = 100
 HOUR_MS = 3_600_000
+ENTRY_BYTES_MAX = 4_096  # This keeps a full sweep small.
 BINDING = ("t1", "udp", "198.51.100.7:51820")
 
 
@@ -36,7 +37,7 @@ class Cluster:
             cluster_clock=SimpleNamespace(is_live=True, now_ms=lambda: self.rig.stamp_ms),
             raft=SimpleNamespace(is_leader_ready=True),
             replica=self.rig.replica,
-            config=SimpleNamespace(limits=LimitsTable()),
+            config=SimpleNamespace(limits=LimitsTable(entry_bytes_max=ENTRY_BYTES_MAX)),
             submit=self._commit_sweep,
         )
         self._duties = LeaderDuties(core)
@@ -123,11 +124,12 @@ def test_forgetting_keeps_up_with_a_jump_in_the_rate():
         cluster.tick()
 
 
-def test_forgetting_keeps_up_while_expiring_sessions_fill_a_whole_sweep(monkeypatch):
-    monkeypatch.setattr(ops, "SWEEP_MAX", 8)
-    cluster = Cluster(sessions_max=400, lease_ms=500)
-    for _ in range(100):
-        assert len(cluster.log_in(8, ttl_ms=1)) == 8
+def test_forgetting_keeps_up_while_expiring_sessions_fill_a_whole_sweep():
+    full_sweep = ENTRY_BYTES_MAX // ops.CANDIDATE_BYTES_MAX
+    cluster = Cluster(sessions_max=30 * full_sweep, lease_ms=500)
+    cluster.tick(3_000)  # The first lease is longer, and would keep all tombstones for as long.
+    for _ in range(50):
+        assert len(cluster.log_in(full_sweep, ttl_ms=1)) == full_sweep
         cluster.tick()
 
 
