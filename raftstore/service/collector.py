@@ -19,7 +19,7 @@ from raftstore.store.node.node import Node
 from raftstore.store.node.service_api import SessionCounts, count_sessions
 from raftstore.system.gc_tuning import COLLECT_AFTER_ALLOCATIONS
 
-YOUNG_INTERVAL_S = 0.25  # how often the objects that are new since the last time are collected
+YOUNG_INTERVAL_S = 1.0  # how often new objects are collected. Each time visits all calls in flight.
 FULL_INTERVAL_MIN_S = 60.0  # how often the process checks whether a full collection is due
 FULL_INTERVAL_MAX_S = 7 * 86_400.0
 
