@@ -19,10 +19,10 @@ from raftstore.store.node.host.slots import may_queue_ms
 from raftstore.store.node.workers.wire import CallCount, Message
 from raftstore.types import Reason
 
-# How many logins and reconnects a `WorkerHost` sends to its node at once. The others wait in the worker. It is several
-# times what the node runs at once, because some wait there for a lease or a release, and must not hold up the others.
+# How many logins and reconnects a `WorkerHost` sends to its node at once. The others wait in the worker. It is twice
+# what the node runs at once, because some wait there for a lease or a release, and must not hold up the others.
 WORKER_BINDS_SENT_MAX = 1_024
-WORKER_READS_SENT_MAX = 128  # How many reads it sends at once. A node runs no more, so others would only queue there.
+WORKER_READS_SENT_MAX = 512  # How many reads it sends at once. A node runs no more, so others would only queue there.
 # How many logins and reconnects may wait in a `WorkerHost`, and as many reads. Further ones get OVERLOADED.
 WORKER_WAITING_MAX = 65_536
 WORKER_READ_WAIT_MS = 60_000  # How long a `get` without a timeout may wait in a `WorkerHost`. It then gets OVERLOADED.
