@@ -141,9 +141,9 @@ class WorkerHost(HostMethods):
     async def stop(self, *, release_timeout_ms: int | None = None) -> None:
         """End and release all handles, and disconnect. Otherwise their sessions wait for the deadline to pass.
 
-        This goes on while `on_release` makes progress, and a session whose client has gone elsewhere goes first. All
-        releases may take `release_timeout_ms`, by default 25 s. If they take longer, or callbacks hang, the worker logs
-        how many it has skipped.
+        This goes on while `on_release` makes progress. Each handle stays live until shortly before its callback, and a
+        session whose client has gone elsewhere goes first. All releases may take `release_timeout_ms`, by default 25 s.
+        If they take longer, or callbacks hang, the worker logs how many it has skipped.
         """
         await self._worker.stop(release_timeout_ms)
 

@@ -16,8 +16,8 @@ loop, and the callbacks on their own threads.
 
 from __future__ import annotations
 
+import inspect
 import logging
-from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
@@ -33,11 +33,9 @@ from raftstore.store.node.serving.dispatch import Dispatcher
 from raftstore.store.node.serving.pacing import ReleasePacer
 from raftstore.system.clock import Clock
 from raftstore.system.tasks import TaskSet
-from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.worker")
 
-WORKER_STOPPING = "WORKER_STOPPING"
 WORKER_STUCK_MS = 3_000  # A `WorkerHost` whose application's event loop has not run for this long stops renewing.
 
 _PROBLEM_CHARS_MAX = 200
@@ -68,11 +66,11 @@ class Application:
         self._dispatcher = dispatcher
         self._inbox = Inbox(self.loop, lambda: None)
         self._now_ns = clock.now_ns
-        self._has_on_release = options.on_release is not None
+        self.has_on_release = options.on_release is not None
+        is_plain = self.has_on_release and not inspect.iscoroutinefunction(options.on_release)
+        self.releases_one_by_one = is_plain and dispatcher.threads is not None
         self._callbacks = HostCallbacks(dispatcher, options, drop)
-        self._turns = Backlog(self._release_next)  # It has one turn for each release in the next two.
-        self._wanted: OrderedDict[BaseHandle, _Release] = OrderedDict()
-        self._for_stop: OrderedDict[BaseHandle, _Release] = OrderedDict()  # No client waits for these, so they go last.
+        self._releases = Backlog(self._release_in_turn)
         self._pacer = ReleasePacer(dispatcher)
         self._awaited = TaskSet()
         self._pinged_ns: int | None = None  # when the loop was asked to run, unless it has run since
@@ -113,47 +111,23 @@ class Application:
         must not wait behind other callbacks.
         """
         release = _Release(handle, confirm, repeat)
-        if not self._has_on_release:
+        if not self.has_on_release:
             self._post(partial(confirm, None, None))
         elif context is None:
-            self._post(partial(self._queue, release))
+            self._post(partial(self._releases.add, release))
         else:
             self._post(partial(self._release_now, release, context.copy()))
-
-    def hurry(self, handle: BaseHandle) -> None:
-        """Let a pending release go before those of a stop, because the node has asked for it."""
-        self._post(partial(self._move_ahead, handle))
-
-    @property
-    def last_release_ns(self) -> int:
-        """When `on_release` last ended within its time."""
-        return self._dispatcher.last_release_ns
 
     def cancel(self) -> None:
         """Cancel the pending callbacks."""
         self._post(self._callbacks.cancel)
-        self._post(self._cancel_releases)
-
-    def _cancel_releases(self) -> None:
-        self._turns.cancel()
-        self._wanted.clear()
-        self._for_stop.clear()
-
-    def _queue(self, release: _Release) -> None:
-        is_for_stop = release.handle.reason in (WORKER_STOPPING, Reason.NODE_STOPPING)
-        (self._for_stop if is_for_stop else self._wanted)[release.handle] = release
-        self._turns.add(release)
-
-    def _move_ahead(self, handle: BaseHandle) -> None:
-        if handle in self._for_stop:
-            self._wanted[handle] = self._for_stop.pop(handle)
+        self._post(self._releases.cancel)
 
     def _release_now(self, release: _Release, context: Context) -> None:
         self._awaited.add(self.loop.create_task(self._release(release), context=context))
 
-    async def _release_next(self, _turn: _Release) -> None:
+    async def _release_in_turn(self, release: _Release) -> None:
         await self._pacer.wait()
-        _, release = (self._wanted or self._for_stop).popitem(last=False)
         await self._release(release)
 
     async def _release(self, release: _Release) -> None:

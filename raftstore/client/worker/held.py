@@ -10,6 +10,7 @@ not simply confirmed: the application gets it as an ended handle, and releases t
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,9 +21,8 @@ from functools import partial
 from weakref import WeakKeyDictionary
 
 from raftstore.client.reading import session_from
-from raftstore.client.worker.application import WORKER_STOPPING, Application
+from raftstore.client.worker.application import Application
 from raftstore.client.worker.link import NodeLink
-from raftstore.store.node.host.backlog import in_slices
 from raftstore.store.node.host.handles import DETACHED, BaseHandle, MakeHandle, Writes
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.workers.wire import Message, encoded
@@ -32,6 +32,7 @@ log = logging.getLogger("raftstore.worker")
 
 LEASE_LAPSED = "LEASE_LAPSED"
 CONNECTION_LOST = "CONNECTION_LOST"
+WORKER_STOPPING = "WORKER_STOPPING"
 
 Deliver = Callable[[BaseHandle | None], object]  # receives the handle, or None if it ended before the program saw it
 
@@ -116,14 +117,15 @@ class HeldHandles:
         self._releasing: dict[str, list[Held]] = {}  # by session, with the new handles that wait for the release
         self._failed: dict[str, Held] = {}  # by session, the ANSWERED handle whose `on_release` may be retried
         self._is_stopping = False
+        self.has_answered = asyncio.Event()  # set whenever a release has ended
         self.confirmed = 0  # how many handles this worker has released
         # By session, the context of a call in flight. It tells `CallbackThreads` which callback waits for a release.
         self.contexts: dict[str | None, Context] = {}
 
     @property
-    def is_releasing(self) -> bool:
-        """Whether a release is running or pending."""
-        return bool(self._releasing)
+    def releasing(self) -> int:
+        """How many releases are running or pending."""
+        return len(self._releasing)
 
     @property
     def unreleased(self) -> int:
@@ -186,11 +188,8 @@ class HeldHandles:
     # --- connection events -----------------------------------------------------------------------------------------
     def ended(self, link: NodeLink, number: int, reason: str) -> None:
         held = self._by_number.get((link, number))
-        if held is None:  # The confirmation has crossed this event in flight.
-            return
-        if held.remote.is_releasing and held.handle.reason == WORKER_STOPPING:
-            self._application.hurry(held.handle)
-        self.end(held, reason)
+        if held is not None:  # Otherwise the confirmation crossed this event in flight.
+            self.end(held, reason)
 
     def forget(self, link: NodeLink, number: int) -> None:
         if held := self._by_number.get((link, number)):
@@ -214,12 +213,15 @@ class HeldHandles:
         for held in [held for held in self._by_number.values() if held.link is link]:
             self.end(held, CONNECTION_LOST)
 
-    async def stop(self) -> None:
-        """End all handles, and those that arrive from now on. The deadline is renewed in between."""
+    def begin_stop(self) -> list[Held]:
+        """End the handles that arrive from now on, and return the others. Pass each to `end_for_stop`."""
         self._is_stopping = True
-        async for held in in_slices(list(self._by_number.values())):
-            if (held.link, held.number) in self._by_number:
-                self.end(held, WORKER_STOPPING)
+        return list(self._by_number.values())
+
+    def end_for_stop(self, held: Held) -> None:
+        """End a handle, unless it was released in the meantime."""
+        if (held.link, held.number) in self._by_number:
+            self.end(held, WORKER_STOPPING)
 
     # --- releases --------------------------------------------------------------------------------------------------
     def end(self, held: Held, reason: str) -> None:
@@ -261,6 +263,7 @@ class HeldHandles:
 
     def _end_release(self, held: Held, value: bytes | None, problem: str | None) -> None:
         held.move_to(State.ANSWERED)
+        self.has_answered.set()
         if problem is None:
             self._confirm(held, value)
         else:

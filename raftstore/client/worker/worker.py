@@ -138,7 +138,7 @@ class WorkerClient:
             await self._bridge.close()
 
     async def _disconnect(self, release_timeout_ms: int) -> None:
-        self.last_stop = Stop(self._clock, self._held, self._application)
+        self.last_stop = Stop(self.dispatcher, self._held, self._application)
         try:
             await self.last_stop.run(self._connection.leave(), release_timeout_ms)
         finally:

@@ -206,7 +206,7 @@ class Bindings:
     def _retire(self, entry: HandleEntry) -> None:
         session_id = entry.session_id
         if self.index.live.get(session_id) is entry:
-            self.keep_alive.cancel(session_id)
+            self.keep_alive.note_ended(entry)
             self._expiries.cancel(session_id)
             self.unreleased.add(entry)
             self.review.note_ended(entry)

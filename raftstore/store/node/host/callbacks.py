@@ -123,6 +123,7 @@ class HostCallbacks:
         except Exception:
             if self._options.release_veto:
                 raise
+            self._dispatcher.unstarted_releases += served._release_call is None
             log.exception("on_release failed or timed out for session %s, which counts as released.", handle.session_id)
             return None
 

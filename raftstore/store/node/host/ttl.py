@@ -1,6 +1,7 @@
 """The timers that follow the TTL of each session with a live handle.
 
-`KeepAlive` renews the TTL when half of it remains.
+`KeepAlive` renews the TTL when half of it remains. It goes on for a handle that the node's stop has ended, because no
+other node can take that session over before the stop is complete.
 
 `Expiries` ends a worker's handle when its session expires, without waiting for the cluster to record that. An embedded
 handle compares the expiry with the clock at each check. A worker cannot, because it does not hear of renewals. If the
@@ -21,7 +22,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from raftstore.errors import RaftstoreError
+from raftstore.errors import RaftstoreError, Rejected
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
 from raftstore.store.node.host.session_timers import SessionTimers
@@ -29,6 +30,7 @@ from raftstore.store.node.host.states import State
 from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership.sweep import TTL_EXPIRED
+from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.node")
 
@@ -44,6 +46,7 @@ class KeepAlive:
         self._writes = writes
         self._backlog = Backlog(self._renew)
         self._timers = SessionTimers(runtime.clock, self._backlog.add)
+        self._ended_by_stop: dict[str, HandleEntry] = {}
 
     def ttl_ms(self, holder: Holder, asked_ms: int | None = None) -> int | None:
         """Return the TTL that the holder's renewals set, or None. `asked_ms` is that of the handle's call."""
@@ -54,23 +57,29 @@ class KeepAlive:
     def plan(self, entry: HandleEntry, pause_s: float = 0.0) -> None:
         """Schedule the next renewal of the handle's session, no sooner than after the pause."""
         ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
-        if ttl_ms is None or entry.state is not State.LIVE:
+        if ttl_ms is None or (entry.state is not State.LIVE and entry.session_id not in self._ended_by_stop):
             return
         left_ms = entry.handle.session.expires_at_ms - self._runtime.core.cluster_clock.now_ms()
         delay_s = max(pause_s, (left_ms - ttl_ms / 2) / 1_000)
         self._timers.set(entry.session_id, self._runtime.clock.now_ns() + round(delay_s * 1e9))
 
-    def cancel(self, session_id: str) -> None:
-        """Drop the session's scheduled renewal."""
-        self._timers.cancel(session_id)
+    def note_ended(self, entry: HandleEntry) -> None:
+        """Drop the scheduled renewal of a handle that has ended, unless the node's stop has ended it."""
+        if entry.handle.reason == Reason.NODE_STOPPING and self._runtime.core.is_still_serving:
+            self._ended_by_stop[entry.session_id] = entry
+        else:
+            self._timers.cancel(entry.session_id)
 
     def stop(self) -> None:
         """Cancel the renewals in progress."""
+        self._ended_by_stop.clear()
         self._backlog.cancel()
 
     async def _renew(self, session_id: str) -> None:
         entry = self._index.live.get(session_id)
         if entry is None or not entry.handle:
+            entry = self._ended_by_stop.get(session_id)
+        if entry is None:
             return
         ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
         assert ttl_ms is not None
@@ -78,6 +87,8 @@ class KeepAlive:
             await self._writes.renew(entry, ttl_ms)
         except RaftstoreError as problem:
             log.debug("session %s was not renewed: %s", session_id, problem)
+            if isinstance(problem, Rejected):  # It was handed over, or has ended.
+                self._ended_by_stop.pop(session_id, None)
             self.plan(entry, RENEW_AGAIN_S)
         else:
             self.plan(entry)

@@ -35,7 +35,8 @@ TableCallback = Callable[[Table], object]
 ReleaseCallback = Callable[[Session], object]  # a plain function, or one that returns an awaitable
 News = Iterable[tuple[object, ...]]  # the arguments of each call
 
-RELEASE_MAX_S = 3.0  # how long `on_release` may take from its start, and how long no callback may start before it
+# How long `on_release` may take from its start. It also times out if no callback starts for this long before it.
+RELEASE_MAX_S = 3.0
 # How long all releases of a graceful stop may take by default. It fits into gunicorn's 30 s, and twice into the 90 s of
 # the shipped unit and manifests, where workers stop before their node.
 STOP_RELEASES_MAX_MS = 25_000
@@ -93,6 +94,7 @@ class Dispatcher:
         self.last_start_ns = 0  # when any callback last started
         self.last_release_ns = 0  # when a release last ended within its time
         self.last_release_s: float | None = None  # how long the last release took
+        self.unstarted_releases = 0  # how many have counted as done without a veto, although they never started
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
         self.on_node_gone: list[NodeCallback] = []

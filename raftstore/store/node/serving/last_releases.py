@@ -3,8 +3,8 @@
 This goes on while the releases make progress, up to an overall limit. Each has its own timeout (dispatch.py, and
 ../workers/window.py), and a task that meets one starts no further release. Hanging callbacks therefore end the stop.
 
-**Meanwhile the node keeps its lease, and so no other node can take a session.** It therefore still renews those that it
-serves, and hands over any whose client has gone elsewhere (../intake/upkeep.py). That gives nobody a second owner: a
+**Meanwhile the node keeps its lease, and so no other node can take a session.** It therefore still renews its sessions,
+and hands over any whose client has gone elsewhere (../intake/upkeep.py). That gives nobody a second owner, because a
 hand-over releases its session like any other, and takes the same lock as the stop. A session that the stop has released
 counts as being given up from then on, so a failed hand-over does not bring it back.
 """
@@ -39,6 +39,7 @@ class LastReleases:
         self._timeout_s = timeout_ms / 1_000
         self._begun_ns = node.clock.now_ns()
         self.until_ns = self._begun_ns + timeout_ms * 1_000_000
+        self._unstarted_before = node.dispatcher.unstarted_releases
         self._unfinished: set[str] = set()
         self._finished: set[str] = set()
         self.has_given_up = False  # whether the limit, or a callback that hangs, has left releases undone
@@ -113,16 +114,18 @@ class LastReleases:
     def log_summary(self, unreleased_handles: Collection[str]) -> None:
         """Log what the stop has achieved. Handles are counted apart, because some are released only afterwards."""
         node = self._node
-        skipped = set(unreleased_handles)
+        unreleased = set(unreleased_handles)
         if node.dispatcher.on_release:
-            skipped |= self._unfinished
-        released = len((self._finished | self._unfinished) - skipped)
+            unreleased |= self._unfinished
+        unstarted = node.dispatcher.unstarted_releases - self._unstarted_before
+        skipped = len(unreleased) + unstarted
+        released = max(0, len((self._finished | self._unfinished) - unreleased) - unstarted)
         took_s = (node.clock.now_ns() - self._begun_ns) / _NS_PER_S
         if skipped:
             log.warning(
                 "%s is stopping, and skipped %s after it had released %s, because %s",
                 node.node_id,
-                counted(len(skipped), "release"),
+                counted(skipped, "release"),
                 counted(released, "session"),
                 self._why_skipped(),
             )

@@ -8,6 +8,7 @@ needs would wait behind all of them. A `Pacer` therefore lets the application ca
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -49,8 +50,7 @@ class ReleasePacer:
         self._dispatcher = dispatcher
         self._line = BatchLock()
         self._started = 0
-        self._mark: asyncio.Future[None] | None = None
-        self._marked_ns = 0
+        self._marks: deque[tuple[asyncio.Future[None], int]] = deque()  # each with the time at which it was set
 
     async def wait(self) -> bool:
         """Return True when one more release may be started, or False if a callback is blocking all others.
@@ -58,35 +58,39 @@ class ReleasePacer:
         While that lasts, this returns at once, because each release must get to its own timeout.
         """
         async with self._line:
-            if self._started >= self._batch_size():
+            if self._started >= release_batch_size(self._dispatcher):
                 if not await self._catches_up():
                     return False
                 self._started = 0
             self._started += 1
             return True
 
-    def _batch_size(self) -> int:
-        if self._dispatcher.threads is None:  # These callbacks must not block, so a long one holds up no other.
-            return CALLBACKS_AT_ONCE_MAX
-        took_s = self._dispatcher.last_release_s
-        if took_s is None or took_s >= RELEASE_BATCH_S:
-            return 1
-        return int(RELEASE_BATCH_S / max(took_s, RELEASE_BATCH_S / CALLBACKS_AT_ONCE_MAX))
-
     async def _catches_up(self) -> bool:
         dispatcher = self._dispatcher
-        if self._mark is None:
-            self._mark = _set_mark(dispatcher.after_releases)
-            self._marked_ns = dispatcher.clock.now_ns()
-        left_s = partial(dispatcher.left_to_start_s, self._marked_ns)
-        if not self._mark.done() and left_s() > 0:
+        batches_ahead = 0 if dispatcher.threads is None else 1  # That thread would idle while this loop is busy.
+        if len(self._marks) <= batches_ahead:
+            self._marks.append((_set_mark(dispatcher.after_releases), dispatcher.clock.now_ns()))
+        if len(self._marks) <= batches_ahead:
+            return True
+        mark, marked_ns = self._marks[0]
+        left_s = partial(dispatcher.left_to_start_s, marked_ns)
+        if not mark.done() and left_s() > 0:
             with suppress(TimeoutError):
                 async with moving_timeout(left_s):
-                    await shielded(self._mark)
-        if not self._mark.done():
-            return False
-        self._mark = None
-        return True
+                    await shielded(mark)
+        if mark.done():
+            self._marks.popleft()
+        return mark.done()
+
+
+def release_batch_size(dispatcher: dispatch.Dispatcher) -> int:
+    """Return how many releases may start together."""
+    if dispatcher.threads is None:  # These callbacks must not block, so a long one holds up no other.
+        return CALLBACKS_AT_ONCE_MAX
+    took_s = dispatcher.last_release_s
+    if took_s is None or took_s >= RELEASE_BATCH_S:
+        return 1
+    return int(RELEASE_BATCH_S / max(took_s, RELEASE_BATCH_S / CALLBACKS_AT_ONCE_MAX))
 
 
 def _set_mark(after: Callable[[Callable[[], object]], bool]) -> asyncio.Future[None]:

@@ -41,6 +41,7 @@ class Site:
         self.node, self.other_node, _ = nodes.values()
         self.released = []
         self.release_s = RELEASE_S
+        self.slow_name = None  # Its callback takes slightly too long.
         self.may_return = threading.Event()
         self.other = BlockingSessionHost(self.other_node)
         if is_worker:
@@ -55,7 +56,7 @@ class Site:
         self.handles = {name: self.host.login(name, binding=address(), value=b"first") for name in NAMES}
 
     def _on_release(self, handle):
-        self.may_return.wait(self.release_s)
+        self.may_return.wait(3.3 if handle.session_id == self.slow_name else self.release_s)
         self.released.append(handle.session_id)
         return b"last"
 
@@ -220,6 +221,32 @@ def test_sessions_are_renewed_until_their_release(is_worker, stops):
         wait_until(lambda: len(site.released) >= 70)
         assert site.other_node.get(NAMES[-1]).state is SessionState.ATTACHED
         stopping.result()
+
+
+@both_hosts
+def test_a_released_session_is_renewed_until_its_node_has_left(is_worker):
+    """No other node can take it over before that."""
+    with site_with(is_worker, keep_alive=True, ttl_ms=4_000) as site:
+        site.node.stop()
+        assert site.roam(NAMES[0]).value == b"last"
+
+
+@all_stops
+def test_a_stop_serves_each_client_until_shortly_before_its_release(is_worker, stops):
+    with site_with(is_worker) as site:
+        stopping = site.begin_stop(stops)
+        assert sum(map(bool, site.handles.values())) >= CLIENTS - 25
+        stopping.result()
+
+
+@pytest.mark.parametrize("stops", ["node", "host"])
+def test_a_callback_that_never_started_counts_as_skipped_without_a_veto(stops, caplog):
+    with site_with(is_worker=stops == "host", release_veto=False) as site:
+        site.release_s = 0
+        site.slow_name = NAMES[20]
+        getattr(site, stops).stop()
+        (line,) = [line for line in messages(caplog, logging.WARNING) if "skipped" in line]
+        assert f"skipped {CLIENTS - len(site.released)} releases" in line
 
 
 @both_hosts
