@@ -90,6 +90,7 @@ STEPS = [
     part("store-tests", "test the store and its hosts on the real clock", ignores=NOTES),
     part("cold-start", "start 32 nodes at once on one CPU", "-n 0", ignores=[*PAGES, *SIMULATOR, *CHECKERS]),
     part("aging", "age a cluster for three days on virtual time", "-n 0 -s", ignores=[*PAGES, *SIMULATOR, *CHECKERS]),
+    part("crowd", "drain, stop and kill a node with 50,000 clients", "-n 0", ignores=[*PAGES, *SIMULATOR, *CHECKERS]),
     part("gateway-tests", "test gateways and hooks on the real clock", ignores=NOTES),
     part("tool-tests", "test the commands, the page and the shipped files on the real clock"),
     part("example-tests", "test the examples on the real clock", ignores=NOTES),

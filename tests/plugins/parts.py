@@ -26,6 +26,7 @@ ON_ANY_CLOCK = {
     "pinned-seeds": [SEEDS],
     "cold-start": ["integration/test_cold_start.py"],
     "aging": ["integration/test_aging.py"],
+    "crowd": ["integration/test_crowd.py"],
     "kubernetes": ["kubernetes/"],
     "docker": ["places/test_docker.py"],
     "podman": ["places/test_image.py"],

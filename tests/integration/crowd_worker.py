@@ -1,0 +1,55 @@
+"""A worker of test_crowd.py. It reads one command from each line, and answers with its counts as JSON."""
+
+import asyncio
+import json
+import sys
+from collections import Counter
+
+import uvloop
+
+from raftstore import Binding, WorkerHost
+
+LOGINS_AT_ONCE = 200
+BINDING = Binding("t1", "udp", "198.51.100.7:1000")
+
+
+class Worker:
+    def __init__(self, socket):
+        self.counts = Counter()
+        self.handles = {}
+        self.host = WorkerHost(socket, keep_alive=True, on_arrival=self.serve, on_release=self.release)
+
+    def serve(self, handle):
+        self.handles[handle.session_id] = handle
+        self.counts["arrived"] += 1
+        self.counts["arrived with last value"] += handle.value == b"last"
+
+    def release(self, handle):
+        del self.handles[handle.session_id]
+        self.counts["released"] += 1
+        return b"last"
+
+    async def log_in(self, prefix, count):
+        names = (f"{prefix}-{number}" for number in range(int(count)))
+
+        async def one_by_one():
+            for name in names:
+                self.handles[name] = await self.host.login(name, binding=BINDING, value=b"first")
+
+        await asyncio.gather(*(one_by_one() for _ in range(LOGINS_AT_ONCE)))
+
+
+async def main(socket):
+    worker = Worker(socket)
+    async with worker.host:
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            match line.split():
+                case ["login", prefix, count]:
+                    await worker.log_in(prefix, count)
+                case ["stop"]:
+                    await worker.host.stop()
+            print(json.dumps(worker.counts), flush=True)
+
+
+if __name__ == "__main__":
+    uvloop.run(main(sys.argv[1]))
