@@ -17,6 +17,8 @@ PIECE_BYTES_MIN = 4 << 10  # Headers would waste too much of the link in smaller
 PIECES_PER_WINDOW = 4  # so that the link is not idle while a response is on its way
 UNMEASURED_BYTES = 512  # the window until the first response, which must measure a link without a queue
 NEAR_TRIP_NS = 10_000_000  # A follower with a shorter round trip is near.
+# If all round trips have been too long for this long, the route may have changed. The pacer then measures it again.
+MEASURE_AGAIN_NS = 1_000_000_000
 
 
 class Ramp(NamedTuple):
@@ -49,11 +51,14 @@ class Pacer:
         self._pieces: deque[Piece] = deque()  # bounded by the window
         self._transit_bytes = 0
         self._empty_trip_ns: int | None = None  # the round trip without a queue
+        self._slow_since_ns: int | None = None  # since when all round trips have been longer than wanted
+        self._emptied_ns = 0  # when the last piece arrived
+        self.is_measuring = False  # whether it waits for a heartbeat that has had no piece ahead of it
 
     @property
     def has_room(self) -> bool:
         """Whether another message may be sent now."""
-        return self._transit_bytes < self._window_bytes
+        return self._transit_bytes < self._window_bytes and not self.is_measuring
 
     @property
     def piece_bytes(self) -> int:
@@ -81,7 +86,21 @@ class Pacer:
         if trip_ns < self._empty_trip_ns or (piece is not None and piece.is_alone):
             self._empty_trip_ns = trip_ns
         if piece is not None:
+            self._emptied_ns = now_ns
             self._adjust(piece, trip_ns, self._empty_trip_ns + queue_max_ns)
+            self._note_trip(now_ns, is_slow=trip_ns > self._empty_trip_ns + queue_max_ns)
+        elif self.is_measuring and is_heartbeat and not self._pieces and sent_ns >= self._emptied_ns:
+            self._empty_trip_ns = trip_ns
+            self._slow_since_ns = None
+            self.is_measuring = False
+
+    def _note_trip(self, now_ns: int, *, is_slow: bool) -> None:
+        if not is_slow:
+            self._slow_since_ns = None
+        elif self._slow_since_ns is None:
+            self._slow_since_ns = now_ns
+        elif now_ns - self._slow_since_ns >= MEASURE_AGAIN_NS:
+            self.is_measuring = True
 
     def start_over(self) -> None:
         """Return to the first window, because the follower has not accepted what it was sent."""

@@ -323,9 +323,10 @@ class Replication(Elections):
         """Whether this step sends a learner entries, which carry everything that a heartbeat would.
 
         A voter needs the heartbeat too, because it responds to it without waiting for its disk. So does a learner that
-        has not acknowledged its previous entries.
+        has not acknowledged its previous entries, or whose pacer holds the next ones back.
         """
-        is_in_step = progress.state == REPLICATE and not progress.inflight
+        is_held_back = progress.is_catching_up and not progress.pacer.has_room
+        is_in_step = progress.state == REPLICATE and not progress.inflight and not is_held_back
         return progress.is_learner and is_in_step and self.journal.base_index < progress.next <= self.journal.last_index
 
     def _send_heartbeat(self, peer: str, now: int, probe: int) -> None:
@@ -338,6 +339,7 @@ class Replication(Elections):
     def _flush_appends(self, now: int) -> None:
         """Send every follower what it should get now. Each step calls this, so one message carries many entries."""
         if self.role != LEADER or not self.peer_ids:
+            self._lone_entry = (0, 0)  # The last follower may have been removed, and its deadline would stay due.
             return
         first = self._asked_first(now)
         for peer in self.peer_ids:

@@ -225,6 +225,19 @@ def test_a_new_disk_gets_its_seat_under_load(is_read):
     cluster.run_until(work, step_ms=2)
 
 
+def test_a_leader_that_removes_its_last_follower_does_not_spin_while_its_disk_is_busy():
+    cluster = founded("ab")
+    leader = cluster.elect()
+    (gone,) = leader.raft.peer_ids
+    cluster.auto_sync = False
+    leader.clock.ns = cluster.now
+    leader.raft.propose(b"a lone entry")
+    leader.step()
+    assert leader.change_map(leader.journal.map.without_member(gone)) is None
+    cluster.run_ms(20)
+    assert leader.raft.next_deadline_ns() > leader.clock.now_ns()
+
+
 def test_a_removed_member_no_longer_gets_entries():
     """It would learn of its removal before that is committed, and could not help the others elect a leader."""
     cluster = founded()

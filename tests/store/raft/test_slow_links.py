@@ -89,6 +89,18 @@ def test_a_link_that_becomes_slow_gets_no_copies_of_the_chunks_in_transit():
     assert cluster.carried[FAR] < 1_100_000
 
 
+@pytest.mark.parametrize("entry_bytes", [8_000, 20_000])
+def test_a_route_that_gets_longer_is_not_taken_for_a_slow_link(entry_bytes):
+    cluster, leader = behind(0, is_compacted=False, delay_ms=10)
+    for _ in range(3_000_000 // entry_bytes):
+        leader.raft.propose(bytes(entry_bytes))
+    cluster.run_until(lambda: leader.raft.last_applied == leader.journal.last_index, step_ms=STEP_MS)
+    cluster.connect_all()
+    cluster.run_until(lambda: cluster.carried[FAR] > 3 * entry_bytes)
+    cluster.delay_ns = 60 * MS
+    catch_up(cluster, leader, 4_000)
+
+
 def test_a_burst_of_new_entries_crosses_a_slow_link_once():
     cluster, leader = behind(0, is_compacted=False)
     cluster.connect_all()
