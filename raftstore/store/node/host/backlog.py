@@ -46,15 +46,18 @@ def run_in_slices(handles: Iterable[T], step: Callable[[T], object], then: Calla
 class Backlog(Generic[T]):
     """Calls `work(session)` for each session that is added, in order. Only one event loop uses it.
 
-    Many sessions may be in progress, but only a few begin in each iteration of the loop.
+    Many sessions may be in progress, but only a few begin in each iteration of the loop. Work that has a deadline can
+    do without that throttle.
     """
 
-    def __init__(self, work: Callable[[T], Awaitable[object]], workers_max: int | None = None) -> None:
+    def __init__(
+        self, work: Callable[[T], Awaitable[object]], workers_max: int | None = None, *, is_throttled: bool = True
+    ) -> None:
         self._work = work
         self._workers_max = workers_max
         self._waiting: OrderedDict[T, None] = OrderedDict()
         self._workers: dict[asyncio.Task[None] | None, None] = {}  # A dict keeps their order, for the simulator.
-        self._throttle = Throttle()
+        self._throttle = Throttle() if is_throttled else None
 
     @property
     def is_idle(self) -> bool:
@@ -81,7 +84,8 @@ class Backlog(Generic[T]):
     async def _run(self) -> None:
         try:
             while self._waiting:
-                await self._throttle.wait()
+                if self._throttle is not None:
+                    await self._throttle.wait()
                 if not self._waiting:
                     break
                 session, _ = self._waiting.popitem(last=False)

@@ -10,6 +10,7 @@ import asyncio
 import heapq
 from collections.abc import Callable
 
+from raftstore.store.node.host import backlog
 from raftstore.store.node.intake import throttle
 from raftstore.system.clock import Clock
 
@@ -19,9 +20,13 @@ _Timer = tuple[int, str]  # when it is due in nanoseconds, and its session
 
 
 class SessionTimers:
-    """Calls `on_due(session_id)`, earliest first, for a few in each iteration. Only one event loop uses it."""
+    """Calls `on_due(session_id)`, earliest first, for a few in each iteration. Only one event loop uses it.
 
-    def __init__(self, clock: Clock, on_due: Callable[[str], object]) -> None:
+    If `on_due` only queues its work, a whole slice of handles fires in one iteration.
+    """
+
+    def __init__(self, clock: Clock, on_due: Callable[[str], object], *, only_queues: bool = False) -> None:
+        self._only_queues = only_queues
         self._clock = clock
         self._on_due = on_due
         self._timers: dict[str, _Timer] = {}
@@ -67,7 +72,7 @@ class SessionTimers:
         self._wake_up = None
         now_ns = self._clock.now_ns()
         try:
-            for _ in range(throttle.THROTTLE_STARTS_MAX):
+            for _ in range(backlog.SLICE_HANDLES_MAX if self._only_queues else throttle.THROTTLE_STARTS_MAX):
                 if not self._heap or self._heap[0][0] > now_ns:
                     break
                 timer = heapq.heappop(self._heap)

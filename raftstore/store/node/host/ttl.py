@@ -44,8 +44,8 @@ class KeepAlive:
         self._runtime = runtime
         self._index = index
         self._writes = writes
-        self._backlog = Backlog(self._renew)
-        self._timers = SessionTimers(runtime.clock, self._backlog.add)
+        self._backlog = Backlog(self._renew, is_throttled=False)  # On a busy loop, throttled renewals come too late.
+        self._timers = SessionTimers(runtime.clock, self._backlog.add, only_queues=True)
         self._ended_by_stop: dict[str, HandleEntry] = {}
 
     def ttl_ms(self, holder: Holder, asked_ms: int | None = None) -> int | None:

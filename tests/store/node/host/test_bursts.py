@@ -1,11 +1,11 @@
 """An event that concerns all handles at once takes many short iterations of the node's loop."""
 
 import asyncio
+import time
 
 import pytest
 
 from raftstore.store.node.host.binders import TakeUp
-from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.intake import throttle
 from raftstore.store.node.serving.releases import Releases
 from raftstore.store.node.workers.window import ReleaseWindow
@@ -74,13 +74,21 @@ async def test_a_takeover_begins_few_arrivals_in_each_iteration(monkeypatch):
     assert begun.largest <= FEW
 
 
-async def test_few_renewals_begin_in_each_iteration(monkeypatch):
-    begun = Iterations()
-    begun.count_calls(monkeypatch, HandleWrites, "renew")
-    async with servers(1, keep_alive=True, ttl_ms=TTL_MS) as (server,):
-        await logins(server)
-        await until(lambda: len(begun) >= HANDLES)
-    assert begun.largest <= FEW
+async def test_renewals_keep_up_on_a_loop_with_long_iterations():
+    async with servers(1, keep_alive=True, ttl_ms=4_000) as (server,):
+        handles = []
+        for first in range(0, 3_000, 250):
+            handles += await asyncio.gather(*(server.login(f"user-{number}") for number in range(first, first + 250)))
+        until_s = time.monotonic() + 5
+
+        def work():
+            time.sleep(0.04)
+            if time.monotonic() < until_s:
+                asyncio.get_running_loop().call_soon(work)
+
+        server.node._runtime.post(work)
+        await asyncio.sleep(5)
+        assert all(handles)
 
 
 async def test_handles_that_expire_together_end_in_slices(monkeypatch):
