@@ -105,11 +105,13 @@ async def test_handles_that_expire_together_end_in_slices(monkeypatch):
 async def test_a_node_runs_more_calls_at_once_than_it_requests_hand_overs():
     may_release = asyncio.Event()
     async with servers(on_release=lambda handle: may_release.wait()) as (owner, other, _):
-        runtime, pending = owner.node._runtime, []
-        submit = runtime.submit
-        runtime.submit = lambda ticket: submit(ticket) or pending.append(len(runtime.core.proposals))
-        olds = await logins(owner)
-        logins_at_once = max(pending)
+        runtime, tickets = owner.node._runtime, []
+        runtime.submit = tickets.append  # So no login ends before all have begun.
+        logging_in = asyncio.create_task(logins(owner))
+        await until(lambda: len(tickets) == HANDLES)
+        del runtime.submit
+        owner.node._call(lambda _: [runtime.submit(ticket) for ticket in tickets])
+        olds = await logging_in
         moves = [asyncio.create_task(other.reconnect(old.session_id, counter=1)) for old in olds]
         await until(lambda: sum(not old for old in olds) >= 128)
         await other.login("unrelated")
@@ -117,4 +119,3 @@ async def test_a_node_runs_more_calls_at_once_than_it_requests_hand_overs():
         may_release.set()
         await asyncio.gather(*moves)
     assert requested == 128
-    assert logins_at_once >= HANDLES
