@@ -107,7 +107,7 @@ async def test_a_node_runs_more_calls_at_once_than_it_requests_hand_overs():
     async with servers(on_release=lambda handle: may_release.wait()) as (owner, other, _):
         runtime, tickets = owner.node._runtime, []
         runtime.submit = tickets.append  # So no login ends before all have begun.
-        logging_in = asyncio.create_task(logins(owner))
+        logging_in = logins(owner)
         await until(lambda: len(tickets) == HANDLES)
         del runtime.submit
         owner.node._call(lambda _: [runtime.submit(ticket) for ticket in tickets])
