@@ -20,7 +20,7 @@ from jepsen_like.sim.findings import FINDINGS
 from jepsen_like.sim.mutants import MUTANTS, mode_of
 from jepsen_like.sim.plan import describe, shrink
 from jepsen_like.sim.plan_extras import CLAIMS, EXTRAS, OVERLOAD
-from jepsen_like.sim.replay import TABLE, replay_all, search
+from jepsen_like.sim.replay import TABLE, replay_all, search, share_of
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 from raftstore import IS_COMPILED, __version__
@@ -273,6 +273,20 @@ class Hunt(NamedTuple):
     "--replay", "replays", is_flag=True, help="Run only the seed or schedule that is stored with each mutant."
 )
 @click.option(
+    "--shares",
+    type=click.IntRange(1, 100),
+    default=1,
+    show_default=True,
+    help="Divide the mutants into this many shares, and try only one.",
+)
+@click.option(
+    "--turn",
+    type=click.IntRange(min=0),
+    default=0,
+    show_default=True,
+    help="Any number that chooses the share, such as a count of commits.",
+)
+@click.option(
     "--search", "searches", is_flag=True, help="Search --seeds for a new seed to store with each mutant, one at a time."
 )
 def mutants(
@@ -282,6 +296,8 @@ def mutants(
     time_limit: int,
     keep: Path | None,
     replays: bool,
+    shares: int,
+    turn: int,
     searches: bool,
 ) -> None:
     """Verify that the checks detect known defects (mutants). Without NAMES, all mutants are tried.
@@ -299,7 +315,7 @@ def mutants(
     if unknown:
         click.echo(f"Unknown mutant: {', '.join(unknown)}. Choose from: {', '.join(sorted(MUTANTS))}", err=True)
         sys.exit(BAD_ARGUMENTS)
-    chosen = names or tuple(MUTANTS)
+    chosen = share_of(names or tuple(MUTANTS), turn, shares)
     if replays:
         missed = _replay(chosen, jobs)
     elif searches:

@@ -29,6 +29,11 @@ class Replay(NamedTuple):
     cpu_s: float
 
 
+def share_of(names: Sequence[str], turn: int, shares: int) -> Sequence[str]:
+    """Return one of `shares` equal parts of the names. That many consecutive turns cover all names."""
+    return names[turn % shares :: shares]
+
+
 def replay(name: str) -> Replay:
     """Run the defect's schedule or stored seed, with the defect and without it."""
     if name not in SCHEDULES and name not in FINDINGS:

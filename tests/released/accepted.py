@@ -5,13 +5,6 @@ fails the test too, so this list cannot excuse a later break. If the test report
 adding a line here.
 """
 
-_DEVELOPERS_OPTIONS = {
-    'The manual of the release says that these are "for developers, and may change or go in any release".': [
-        "command: jepsen_like > mutants > --shares",
-        "command: jepsen_like > mutants > --turn",
-    ],
-}
-
 ACCEPTED = {
     "07bbe2d": {
         "The releases contradict each other, and e376b77 wins: its `status` exits with 6 if a node is missing.": [
@@ -40,9 +33,6 @@ ACCEPTED = {
             "command: jepsen_like > test > --workload > may be sticky",
         ],
     },
-    "50df361": _DEVELOPERS_OPTIONS,
-    "ecaf262": _DEVELOPERS_OPTIONS,
-    "176ffd0": _DEVELOPERS_OPTIONS,
 }
 
 # The exit statuses that test_callers.py finds changed when a released command meets a new cluster.

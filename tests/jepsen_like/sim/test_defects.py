@@ -10,7 +10,7 @@ from jepsen_like.sim import defects
 from jepsen_like.sim.defects import attribute, edit, several
 from jepsen_like.sim.findings import FINDINGS, WORDS
 from jepsen_like.sim.mutants import MUTANTS, SUBJECTS
-from jepsen_like.sim.replay import replay
+from jepsen_like.sim.replay import replay, share_of
 from jepsen_like.sim.schedules import SCHEDULES
 from jepsen_like.sim.script import Schedule, quiet_plan
 from raftstore.store.node.serving.dispatch import Dispatcher
@@ -93,6 +93,11 @@ def test_a_defect_takes_the_arguments_of_what_it_replaces():
         attribute(Derived, "total", lambda _: lambda self: 0)(),
     ):
         pass
+
+
+def test_consecutive_turns_cover_every_defect_once():
+    names = list(MUTANTS)
+    assert sorted(name for turn in range(1_001, 1_006) for name in share_of(names, turn, 5)) == sorted(names)
 
 
 @pytest.mark.plain
