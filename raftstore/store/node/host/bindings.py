@@ -120,7 +120,7 @@ class Bindings:
         """Make a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""
         session_id, owned = record.session_id, self.runtime.owned
         owned.before_grant, owned.on_removal = self._granted, self._removed
-        owned.on_earlier_expiry = self._expiries.watch
+        owned.on_earlier_expiry = self._shortened
         self.end(session_id, REPLACED)
         vetoed = self.unreleased.supersede(session_id)
         entry = HandleEntry(session_id, holder.make_handle(to_session(record)), holder, record, ttl_ms, vetoed)
@@ -131,6 +131,11 @@ class Bindings:
         self.keep_alive.plan(entry)
         self._expiries.watch(session_id)
         return entry
+
+    def _shortened(self, session_id: str) -> None:
+        if (entry := self.index.live.get(session_id)) is not None:
+            entry.is_shortened = True
+        self._expiries.watch(session_id)
 
     def _granted(self, session_id: str) -> None:
         self.end(session_id, REPLACED)

@@ -57,6 +57,7 @@ class HandleEntry:
     state: State = State.LIVE
     logout: Logout = Logout.NONE
     is_closing: bool = False
+    is_shortened: bool = False  # whether `Node.renew` has moved the expiry earlier, and `keep_alive` not later since
     queue: WriteQueue | None = None  # created by the first write
 
     call: asyncio.Task[None] | None = None  # the release, while the state is RELEASING
@@ -67,6 +68,11 @@ class HandleEntry:
     last_value: bytes | None = None  # what its `on_release` returned
     saving: asyncio.Lock | None = None  # created with the last value
     may_be_saved: bool = False  # whether a write of the last value has had an unknown outcome
+
+    @property
+    def outlasts_window(self) -> bool:
+        """Whether its session gets a TTL that covers the reattach window, if it is detached now."""
+        return self.holder.keep_alive_ms is not None and not self.is_shortened
 
     @property
     def is_leaving(self) -> bool:

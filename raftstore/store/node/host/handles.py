@@ -152,7 +152,8 @@ class SessionHandle(BaseHandle):
     async def close(self) -> None:
         """End the handle when its connection is gone. The client can reconnect within `reattach_window_ms`.
 
-        With `keep_alive`, the session lasts for that whole window. Without it, its TTL may end it earlier.
+        With `keep_alive`, the session lasts for that whole window, unless `Node.renew` has shortened its TTL. Otherwise
+        its TTL may end it earlier.
 
         This never fails, and does nothing if the handle has already ended. If the cluster cannot record the change now,
         the node retries in the background.

@@ -102,7 +102,7 @@ def next_step(facts: Facts) -> Step:
 class _Note:
     """What the session itself does not show. A new binding starts with a new note."""
 
-    was_kept_alive: bool = False  # If so, it must outlast the reattach window.
+    outlasts_window: bool = False  # whether its TTL must cover the reattach window
     grace_until_ns: int = 0
     rests_until_ns: int = 0
     rests_for_veto: bool = False  # If so, a release ends the rest early.
@@ -146,7 +146,7 @@ class Review:
 
     def note_ended(self, entry: HandleEntry) -> None:
         """Look at the session of a handle that has just ended."""
-        self._note(entry.session_id).was_kept_alive = entry.holder.keep_alive_ms is not None
+        self._note(entry.session_id).outlasts_window = entry.outlasts_window
         self.look(entry.session_id)
 
     def look_at_all(self) -> None:
@@ -315,11 +315,21 @@ class Review:
         if note is None or record is None or session_id in self._index.live:
             self.forget(session_id)
         elif self._has_lease():
+            if self._has_lost_its_caller(record):
+                self._origins.note(session_id, is_callers=False)
             facts = self._facts(record, self._is_busy(record, note))
             step = next_step(facts)
             needs_no_commit = step is Step.OFFER and facts.is_owned  # So a lost worker's clients wait for no election.
             if needs_no_commit or self._can_act():
                 self._take(step, record, note)
+
+    def _has_lost_its_caller(self, record: SessionRecord) -> bool:
+        """Return whether nothing would give a low-level caller its binding back. It is then the host's."""
+        runtime, session_id = self._runtime, record.session_id
+        if not self._origins.is_callers(session_id) or session_id in runtime.owned:
+            return False
+        is_undecided = runtime.owned.is_giving_up(session_id) or runtime.comeback.is_late(record)
+        return not is_undecided and not runtime.server.follows_gaps()
 
     def _take(self, step: Step, record: SessionRecord, note: _Note) -> None:
         session_id = record.session_id
@@ -362,7 +372,7 @@ class Review:
         note, record = self._notes.get(session_id), self._runtime.machine.sessions.get(session_id)
         if note is None or record is None:
             return False
-        return note.was_kept_alive and self._writes.ttl_for_window_ms(record) is not None
+        return note.outlasts_window and self._writes.ttl_for_window_ms(record) is not None
 
     def _is_to_be_detached(self, session_id: str) -> bool:
         is_changing = self._runtime.owned.is_giving_up(session_id) or self._undecided.in_flight(session_id)

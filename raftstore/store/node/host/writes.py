@@ -211,7 +211,7 @@ class HandleWrites:
             if entry.queue is not None:
                 async with entry.queue.turns.take(time):
                     pass  # The earlier saves are done. Keeping the turn would block those of `on_release`.
-            if op is ops.detach and entry.holder.keep_alive_ms is not None:
+            if op is ops.detach and entry.outlasts_window:
                 await self._renew_for_window(entry, time)
             await self._write(entry, op, fields, time, find)
         except BaseException:
@@ -377,6 +377,8 @@ class HandleWrites:
                     raise
                 await self._sleep(entry, attempts, time)
                 continue
+            if op is ops.renew:
+                entry.is_shortened = False
             if not op.gives_up:
                 entry.handle.session = to_session(written)
             return

@@ -29,6 +29,29 @@ async def test_only_keep_alive_lets_the_window_outlast_the_ttl(is_worker, keep_a
         assert await reason_of_the_end(server) == reason
 
 
+@both_hosts
+@pytest.mark.parametrize("how", ["closed", "lost"])
+async def test_an_expiry_that_renew_has_shortened_is_not_extended(is_worker, how):
+    async with servers(1, settings=LONG_WINDOW, keep_alive=True, is_worker=is_worker) as (server,):
+        handle = await server.login()
+        limited = await server.node.renew("alice", expected_version=handle.session.state_version, ttl_ms=3_000)
+        if how == "closed":
+            await handle.close()
+        else:
+            server.node._call(lambda _: lose_all(server))
+        await is_in_state(server, SessionState.RECOVERING)
+        assert (await server.node.get("alice")).expires_at_ms == limited.expires_at_ms
+
+
+async def test_a_shortened_expiry_counts_no_more_once_keep_alive_has_renewed_the_session():
+    async with servers(1, settings=LONG_WINDOW, ttl_ms=4_000, keep_alive=True) as (server,):
+        handle = await server.login()
+        limited = await server.node.renew("alice", expected_version=handle.session.state_version, ttl_ms=3_000)
+        await until(lambda: handle.session.state_version > limited.state_version)
+        await handle.close()
+        assert await reason_of_the_end(server) == "REATTACH_WINDOW"
+
+
 async def test_a_client_returns_after_its_ttl_but_within_the_window():
     async with servers(1, settings=LONG_WINDOW, ttl_ms=4_000, keep_alive=True) as (server,):
         handle = await server.login()

@@ -161,14 +161,33 @@ async def test_a_host_that_comes_late_gets_the_takeovers_but_no_low_level_bindin
         assert all(node.owns(node.node_id) for node in others)
 
 
-async def test_a_low_level_binding_stays_its_callers_after_a_gap_in_the_lease():
+@both_hosts
+async def test_a_low_level_binding_arrives_after_a_gap_in_the_lease_without_on_assigned(is_worker):
+    async with servers(1, reaches_clients=True, is_worker=is_worker) as (server,):
+        bob = await server.node.create("bob", binding=address())
+        server.node._call(lambda _: lose_all(server))
+        assert (await server.arrival()).binding == bob.binding
+
+
+@both_hosts
+async def test_a_low_level_binding_that_no_callback_gets_after_a_gap_in_the_lease_is_detached(is_worker):
+    async with servers(1, is_worker=is_worker) as (server,):
+        await server.node.create("bob", binding=address())
+        server.node._call(lambda _: lose_all(server))
+        await is_in_state(server, SessionState.RECOVERING, "bob")
+
+
+async def test_a_low_level_binding_goes_to_on_assigned_after_a_gap_in_the_lease():
+    assigned = []
     async with servers(1, reaches_clients=True) as (server,):
+        server.node.on_assigned(assigned.append)
         bob = await server.node.create("bob", binding=address())
         await server.login()
         server.node._call(lambda _: lose_all(server))
         await server.arrival()
         await until_nothing_is_left(server)
         assert [handle.session_id for handle in server.arrived] == ["alice"] and await server.node.get("bob") == bob
+        assert assigned == [bob] and server.node.owns("bob")
 
 
 async def test_a_closed_session_stays_closed_although_a_save_commits_afterwards(monkeypatch):
