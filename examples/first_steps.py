@@ -22,7 +22,7 @@ async def main() -> None:
         print(f"vpn-1 serves alice: {first.is_live} ({first.reason})")
         print(f"vpn-2 serves alice: {second.is_live}")
 
-        # Each counter is accepted once in the whole cluster, so a replay of her request evicts nobody.
+        # Each counter is accepted once in the whole cluster, so a replay of her accepted request is refused.
         try:
             await vpn3.reconnect(await vpn3.get("alice"), binding=MOBILE, counter=1)
         except Rejected as refusal:

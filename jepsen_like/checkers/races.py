@@ -1,9 +1,8 @@
 """Did each race between reconnects at different nodes have one winner?
 
 A call has *lost a race* if another node's reconnect has bound the session after the call's first read.
-Such a call must neither bind the session nor end the winner's handle. Only a request that reaches the winner over a
-second late may do so, and only if one of the two has a token. No reconnect may get `OWNERSHIP_CONFLICT` without such a
-rival, a spent proof or a veto.
+Such a call must neither bind the session nor end the winner's handle. No reconnect may get `OWNERSHIP_CONFLICT` without
+such a rival, a spent proof or a veto.
 
 Besides the events that `handles.py` and `host_rules.py` explain, the nodes record these two, each with its `cluster`:
 
@@ -30,7 +29,6 @@ NAME = "races"
 BOTH_WON = "the loser of a race bound the session too"
 WINNER_EVICTED = "the loser of a race ended the winner's handle"
 NO_RIVAL = "a reconnect got OWNERSHIP_CONFLICT without a rival"
-WINDOW_NS = 1_000_000_000  # how long after its binding a winner recognizes a loser's request that has no counter
 
 
 class Story:
@@ -98,20 +96,10 @@ def _second_winners(story: Story) -> Iterator[Finding]:
     """A loser does not bind the session, so it gets no handle and its proof stays unspent."""
     for binding in story.bindings:
         calls = story.calls_behind(binding)
-        lost = [[one for one in _timely_winners(story, call) if _version(one) < _version(binding)] for call in calls]
+        lost = [[one for one in story.winners_over(call) if _version(one) < _version(binding)] for call in calls]
         if calls and all(lost):
             what = f"{_words(calls[-1])} went on to bind version {_version(binding)}"
             yield BOTH_WON, f"{what}, although {_victory(lost[-1][0], calls[-1])}"
-
-
-def _timely_winners(story: Story, call: Event) -> list[Event]:
-    """Return the bindings to which the call has lost, without those that its request has reached too late."""
-    granted = [one for one in story.events["host_hand_over"] if call in story.calls_that_asked(one)]
-    return [
-        binding
-        for binding in story.winners_over(call)
-        if not any(_is_too_late(one, binding, [call, *story.calls_behind(binding)]) for one in granted)
-    ]
 
 
 def _evictions(story: Story) -> Iterator[Finding]:
@@ -122,9 +110,8 @@ def _evictions(story: Story) -> Iterator[Finding]:
             continue
         if not calls or not all(binding in story.winners_over(call) for call in calls):
             continue
-        if not _is_too_late(hand_over, binding, [*calls, *story.calls_behind(binding)]):
-            what = f"{_words(calls[-1])} ended the winner's handle (event {hand_over['index']})"
-            yield WINNER_EVICTED, f"{what}, although {_victory(binding, calls[-1])}"
+        what = f"{_words(calls[-1])} ended the winner's handle (event {hand_over['index']})"
+        yield WINNER_EVICTED, f"{what}, although {_victory(binding, calls[-1])}"
 
 
 def _current_binding(story: Story, hand_over: Event) -> Event | None:
@@ -132,18 +119,6 @@ def _current_binding(story: Story, hand_over: Event) -> Event | None:
     before = [one for one in story.events["transition"] if _version(one) <= _version(hand_over)]
     bindings = [one for one in before if one["value"]["op"] not in ("renew", "set_value")]
     return bindings[-1] if bindings and bindings[-1]["node"] == hand_over["node"] else None
-
-
-def _is_too_late(hand_over: Event, binding: Event, racers: Sequence[Event]) -> bool:
-    """Whether a token was in the race, and the loser's request has reached the winner too late to be recognized.
-
-    Allowed by docs/embed/embed.md, "Let a client reconnect": "If either request has a token, both can still succeed,
-    one after the other. That needs a request that reaches the winner more than a second after its binding, a
-    loser that catches up from a snapshot during its call, or a node that is older than 0.8.0."
-    Only the first case is exempt here.
-    """
-    has_token = any(call["value"]["token"] is not None for call in racers)
-    return has_token and hand_over["node"] == binding["node"] and bool(hand_over["time"] > binding["time"] + WINDOW_NS)
 
 
 def _conflicts(story: Story) -> Iterator[Finding]:

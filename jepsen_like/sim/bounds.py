@@ -97,12 +97,11 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.client.worker.calls.WORKER_READS_SENT_MAX": (1,),
     "raftstore.client.worker.calls.WORKER_WAITING_MAX": (1, 4),
     "raftstore.store.node.host.unreleased.REPEATS_AT_ONCE_MAX": (1,),
-    "raftstore.store.node.intake.races.RACE_CALLERS_MAX": (1,),
+    "raftstore.store.node.workers.window.WINDOW_MIN": (1,),
     "raftstore.store.node.host.refusals.REFUSAL_LINES_MAX": (1,),
     "raftstore.store.node.host.review.DETACHES_AT_ONCE_MAX": (1,),
     "raftstore.store.node.intake.throttle.THROTTLE_STARTS_MAX": (1, 2),
     "raftstore.store.node.host.slots.HAND_OVER_SLOTS_MAX": (1, 4),
-    "raftstore.store.node.workers.window.WINDOW_MIN": (1,),
     "raftstore.store.node.workers.window.WINDOW_MAX": (1, 2),
     "raftstore.store.node.moves.bulk_moves.GATHER_ITERATIONS_MAX": (1,),
 }

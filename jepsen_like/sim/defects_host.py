@@ -23,6 +23,8 @@ from raftstore.store.node.moves import hand_over
 from raftstore.store.node.serving.releases import Releases
 from raftstore.store.ownership import transitions
 
+_COMPARES_PROOFS = "asked.spent_proofs not in (None, spent_proofs(record))"
+
 
 def _spares_the_replaced(original: Any) -> Any:
     def end(self: Any, session_id: str, reason: str) -> bool:
@@ -202,19 +204,25 @@ HOST_MUTANTS: dict[str, Defect] = {
         edit(Reconnect._check, "self._rivals.reconnects != self._rivals_before", "False"),
     ),
     "race-loser-names-its-own-counter": Defect(
-        "A request for a hand-over names the call's counter, so a loser with a higher one evicts the winner.",
+        "A request with a counter names only its own, so a loser with a higher one evicts the winner.",
         "races",
-        edit(Reconnect._check, "record.nonce + 1", "self._nonce"),
+        several(
+            edit(Reconnect._check, "record.nonce + 1", "self._nonce"),
+            edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is not None and {_COMPARES_PROOFS}"),
+        ),
     ),
     "race-winner-trusts-a-token": Defect(
         "A node that has just won a race hands the session over for a loser's token.",
         "races",
-        attribute(hand_over, "_involves_token", lambda _: lambda asked, record: False),
+        edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is None and {_COMPARES_PROOFS}"),
     ),
     "second-loser-skips-the-read": Defect(
-        "A winner tells one of two like calls at a node to read again, and the other one asks without a read.",
+        "A call does not read again after another one's request, and the owner ignores which proofs it saw.",
         "races",
-        edit(Reconnect._step, "self._rivals.requests != self._requests_before", "False"),
+        several(
+            edit(Reconnect._step, "self._rivals.requests != self._requests_before", "False"),
+            edit(hand_over._why_kept, _COMPARES_PROOFS, "False"),
+        ),
     ),
     "move-taken-for-a-rival": Defect(
         "A reconnect gets OWNERSHIP_CONFLICT because another node has saved or moved the session.",

@@ -9,12 +9,14 @@ import itertools
 import pytest
 
 from raftstore import Binding, Rejected, WorkerHost
+from raftstore.protocol.ops import NUMBER_MAX
 from tests.released import audit_files
 from tests.released.cluster import Cluster
 from tests.released.releases import WITH_WORKERS
 from tests.released.trees import PRESENT
 
 SINCE_0_6_0 = WITH_WORKERS[2:]
+SINCE_0_8_0 = WITH_WORKERS[4:]
 WIFI = Binding("t1", "udp", "198.51.100.7:51820")
 MOBILE = Binding("t2", "udp", "203.0.113.9:4500")
 UNFINISHED = b"unfinished"  # A handle with this value leaves a last value.
@@ -105,3 +107,47 @@ def test_clients_roam_both_ways(release, third, tree_of):
         cluster.stop(*cluster.ids)
         for tree in (released, PRESENT):
             audit_files.verify(cluster, tree)
+
+
+async def roam_with_each_proof(cluster):
+    """A new node says which spent proofs it saw, in a field that a released one reads as a flag."""
+    proofs = [{"token": b"first"}, {"counter": 1}, {"counter": 2}, {"counter": NUMBER_MAX - 1}, {"counter": NUMBER_MAX}]
+    async with worker_at(cluster, "vpn-1") as released, worker_at(cluster, "vpn-2") as new:
+        for session_id, hosts in (("alice", (released, new)), ("bob", (new, released))):
+            holder, asker = hosts
+            previous = await holder.login(session_id, binding=WIFI, value=b"key")
+            for proof in (*proofs, {"token": b"second"}, {"token": b"third"}):
+                handle = await asker.reconnect(await asker.get(session_id), binding=MOBILE, **proof)
+                check_moved(previous, handle, b"key")
+                with pytest.raises(Rejected, match="REPLAY_DETECTED"):
+                    await holder.reconnect(await holder.get(session_id), binding=WIFI, **proof)
+                previous, holder, asker = handle, asker, holder
+
+
+async def race_for_many(cluster):
+    async def race(session_id, owner, proofs):
+        session = (await owner.login(session_id, binding=WIFI)).session
+        calls = (host.reconnect(session, binding=MOBILE, **proof) for host, proof in zip(hosts, proofs, strict=True))
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        errors = [one for one in outcomes if isinstance(one, Exception)]
+        assert all(error.reason in ("OWNERSHIP_CONFLICT", "REPLAY_DETECTED") for error in errors)
+        assert sum(one.is_live for one in outcomes if one not in errors) == 1
+
+    async with worker_at(cluster, "vpn-1") as released, worker_at(cluster, "vpn-2") as new:
+        hosts = (released, new)
+        pairs = [({"counter": 1}, {"counter": 2}), ({"token": b"first"}, {"token": b"second"})]
+        for number, (owner, proofs, _) in enumerate(itertools.product(hosts, pairs, range(10))):
+            await race(f"racer-{number}", owner, proofs)
+
+
+@pytest.mark.parametrize("release", WITH_WORKERS)
+def test_a_released_node_and_a_new_one_accept_each_others_requests(release, tree_of):
+    released = tree_of(release)
+    with Cluster(released) as cluster:
+        cluster.begin(released)
+        cluster.stop("vpn-2")
+        cluster.start(PRESENT, "vpn-2")
+        cluster.wait_ready(*cluster.ids)
+        asyncio.run(roam_with_each_proof(cluster))
+        if release in SINCE_0_8_0:
+            asyncio.run(race_for_many(cluster))

@@ -40,6 +40,7 @@ log = logging.getLogger("raftstore.node")
 
 HAND_OVER_DEADLINE_LEVEL = 2
 HAND_OVER_EPOCH_LEVEL = 3
+SPENT_PROOFS_MIN = 2  # Lower values of `is_certain` are a flag.
 
 _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/store/codec.py explains.
     "forward": (32, "group"),  # a packed group of operations for the leader
@@ -59,7 +60,8 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/sto
     ("hand_over", HAND_OVER_DEADLINE_LEVEL): (43, "number session_id nonce deadline_ms is_certain"),
     # The epoch is 0 if any epoch will do.
     ("hand_over", HAND_OVER_EPOCH_LEVEL): (44, "number session_id nonce deadline_ms is_certain epoch"),
-    # The token is a digest, or empty.
+    # The token is a digest, or empty. Beside a proof, `is_certain` may instead be SPENT_PROOFS_MIN plus the spent
+    # proofs that the requester saw. Owners before 0.9.0 read that as true, which a proof implies anyway.
     ("hand_over", HANDLES_LEVEL): (48, "number session_id nonce deadline_ms is_certain epoch token"),
     # An empty reason means that the session was handed over.
     "hand_over_response": (41, "number reason detail retry_after_ms"),
@@ -180,19 +182,40 @@ class HandOverRequest(NamedTuple):
     is_certain: bool = False  # whether the client's packets are known to arrive only at the requesting node
     epoch: int | None = None  # the epoch under which the requesting node saw the session
     token: bytes | None = None  # the digest of the client's single-use token
+    spent_proofs: int | None = None  # `spent_proofs` of the session as a host's reconnect saw it
 
 
 class HandOverAnswer(NamedTuple):
     """An owner's response to a handover request. An empty reason means that the session was handed over.
 
-    The form of a refusal shows how far the owner got. A refusal by the owner itself has a detail, unless it is for a
-    replay. One by the machine has only a retry time, and from 0.7.0 on so has any that follows a successful release. A
-    bare reason comes from an OutcomeUnknown.
+    The message has no field for how far the owner got, so its form shows that: whether it has a detail, and whether it
+    has a retry time. Create answers only with the named constructors, which choose the form.
     """
 
     reason: str
     detail: str = ""
     retry_after_ms: int = 0  # when a retry makes sense, or 0 if it never does
+
+    @staticmethod
+    def handed_over() -> HandOverAnswer:
+        """The session has moved."""
+        return HandOverAnswer("")
+
+    @staticmethod
+    def kept(reason: str, detail: str = "", retry_after_ms: int = 0) -> HandOverAnswer:
+        """The owner has neither released nor frozen the session for this request."""
+        needs_detail = not detail and reason != Reason.REPLAY_DETECTED
+        return HandOverAnswer(reason, "the owner keeps the session" if needs_detail else detail, retry_after_ms)
+
+    @staticmethod
+    def failed(reason: str) -> HandOverAnswer:
+        """The session stays, but the owner may have released or frozen it."""
+        return HandOverAnswer(reason, "", HAND_OVER_AGAIN_MS)
+
+    @staticmethod
+    def undecided(reason: str) -> HandOverAnswer:
+        """The move may still happen."""
+        return HandOverAnswer(reason)
 
     @property
     def may_have_frozen(self) -> bool:
@@ -249,7 +272,7 @@ class PeerExchange:
         self._peers: dict[str, tuple[int, int]] = {}  # for each connected peer: its incarnation, and `_generation` then
         self._generation = 0  # how many connections have been made or lost so far
         self._asked_of: tuple[str | None, int, int] | None = None  # leader, term and generation at the last check
-        self.on_hand_over: HandOver = lambda peer_id, request, answer: answer(HandOverAnswer("NODE_STOPPING"))
+        self.on_hand_over: HandOver = lambda _peer, _request, answer: answer(HandOverAnswer.undecided("NODE_STOPPING"))
         self._hand_overs: dict[int, tuple[str, HandOverWaiter]] = {}  # the owner that was asked, and the waiter
         self._hand_over_number = 0
         self.on_take_over: Callable[[str, str], object] = lambda node_id, asked_by: None
@@ -365,20 +388,23 @@ class PeerExchange:
         `deliver` gets None if the request was sent and no response can arrive.
         """
         if owner not in self._peers:
-            deliver(HandOverAnswer("OWNER_STILL_LIVE", f"{owner} cannot be reached, and its lease has not expired"))
+            deliver(
+                HandOverAnswer.kept("OWNER_STILL_LIVE", f"{owner} cannot be reached, and its lease has not expired")
+            )
         elif len(self._hand_overs) >= HAND_OVERS_MAX:
-            deliver(HandOverAnswer("OVERLOADED", "too many sessions are being fetched", HAND_OVER_AGAIN_MS))
+            deliver(HandOverAnswer.kept("OVERLOADED", "too many sessions are being fetched", HAND_OVER_AGAIN_MS))
         else:
             self._hand_over_number += 1
             number = self._hand_over_number
             self._hand_overs[number] = owner, deliver
+            spent = request.spent_proofs
             message = {
                 "type": "hand_over",
                 "number": number,
                 "session_id": request.session_id.encode(),
                 "nonce": 0 if request.nonce is None else request.nonce + 1,
                 "deadline_ms": request.deadline_ms or 0,
-                "is_certain": int(request.is_certain),
+                "is_certain": int(request.is_certain) if spent is None else SPENT_PROOFS_MIN + spent,
                 "epoch": request.epoch or 0,
                 "token": request.token or b"",
             }
@@ -394,13 +420,15 @@ class PeerExchange:
                 reported = {"reason": reason, "detail": detail, "retry_after_ms": refusal.retry_after_ms}
                 self.send(peer_id, {"type": "hand_over_response", "number": message["number"], **reported})
 
+        is_certain = message.get("is_certain", 0)
         request = HandOverRequest(
             session_id=bytes(message["session_id"]).decode("ascii", "replace"),
             nonce=message["nonce"] - 1 if message["nonce"] else None,
             deadline_ms=message.get("deadline_ms") or None,
-            is_certain=bool(message.get("is_certain")),
+            is_certain=is_certain == 1,
             epoch=message.get("epoch") or None,
             token=message.get("token") or None,
+            spent_proofs=is_certain - SPENT_PROOFS_MIN if is_certain >= SPENT_PROOFS_MIN else None,
         )
         self.on_hand_over(peer_id, request, answer)
 

@@ -353,7 +353,7 @@ class Runtime(ServingNode):
             self.core.run_and_send_soon(lambda: answer(refusal))
 
         if len(self._handing_over) >= HAND_OVERS_MAX:
-            answer(HandOverAnswer(Reason.OVERLOADED, f"{self.node_id} is handing over too many sessions"))
+            answer(HandOverAnswer.kept(Reason.OVERLOADED, f"{self.node_id} is handing over too many sessions"))
             return
         self._handing_over.add(self._loop.create_task(work()))
 

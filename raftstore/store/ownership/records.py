@@ -122,6 +122,11 @@ def stored_fields(record: Row, begin: int = 0) -> Row:
     return record[begin:TOKENS_AT] if has_value else record[begin:VALUE_AT]
 
 
+def spent_proofs(record: SessionRecord) -> int:
+    """Return a number that grows whenever this life of the session spends a counter or a token. It begins at 0."""
+    return record.nonce + len(record.tokens or b"") // TOKEN_DIGEST_BYTES
+
+
 def why_stale(record: SessionRecord, nonce: int | None, token: bytes | None) -> Reason | None:
     """Return why the session cannot accept this proof of freshness, or None. `token` is a digest."""
     if nonce is not None and nonce <= record.nonce:

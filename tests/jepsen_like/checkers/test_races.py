@@ -56,8 +56,11 @@ AFTER_A_WINNER = {
     "a turn at the same node": ([reconnect("next", "n1", "ok", counter=2), bound(3, "next", "n1")], set()),
     "an eviction": ([WITH_A_TOKEN, hand_over(25)], {WINNER_EVICTED}),
     "an eviction after a save": ([WITH_A_TOKEN, transition(3, "n1", "set_value"), hand_over(35, 3)], {WINNER_EVICTED}),
-    "a late eviction with a token": ([WITH_A_TOKEN, hand_over(1_021)], set()),
-    "a late binding with a token": ([WITH_A_TOKEN, hand_over(1_021), bound(103, "loser", "n2")], set()),
+    "a late eviction with a token": ([WITH_A_TOKEN, hand_over(1_021)], {WINNER_EVICTED}),
+    "a late binding with a token": (
+        [WITH_A_TOKEN, hand_over(1_021), bound(103, "loser", "n2")],
+        {BOTH_WON, WINNER_EVICTED},
+    ),
     "a late eviction with counters": ([WITH_A_COUNTER, hand_over(1_021)], {WINNER_EVICTED}),
     "a conflict of a later call": ([conflict(read=2)], {NO_RIVAL}),
     "a conflict with a migration": ([conflict(read=2), transition(3, "n3", "transfer")], {NO_RIVAL}),

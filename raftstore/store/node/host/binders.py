@@ -39,7 +39,7 @@ from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.moves.claim import Claim
 from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
-from raftstore.store.ownership.records import FROZEN, RECOVERING, to_binding, why_stale
+from raftstore.store.ownership.records import FROZEN, RECOVERING, spent_proofs, to_binding, why_stale
 from raftstore.store.ownership.sweep import as_swept
 from raftstore.store.ownership.transitions import standing
 from raftstore.types import Binding, Reason, Session
@@ -448,7 +448,7 @@ class Reconnect(Binder):
         await super()._first_read()
 
     async def _step(self, record: SessionRecord | None) -> SessionRecord | None:
-        """Read again if another call has asked the owner since this one read. It may have been told to, for both."""
+        """Read again if another call has asked the owner since this one read. 0.8.0 may have told it to, for both."""
         assert record is not None
         assert self._rivals is not None
         if record.owner != self._node.node_id and self._rivals.requests != self._requests_before:
@@ -479,7 +479,8 @@ class Reconnect(Binder):
         has_rival = self._has_hidden_rival or self._rivals.reconnects != self._rivals_before
         if has_rival and not self._has_moved_here(record):
             raise _lost_race(to_session(swept))
-        if self._nonce is not None:
+        self._fetch.name_spent_proofs(spent_proofs(record))
+        if self._nonce is not None:  # for an owner before 0.9.0
             self._fetch.name_counter(record.nonce + 1)
         if self._expected_value not in (None, record.value or b""):
             detail = "the session's value is not the one that you verified; get the session, and verify it again"

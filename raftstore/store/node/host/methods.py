@@ -166,6 +166,10 @@ class HostMethods:
         retries a request needs a new proof. After 128 tokens you get TOKENS_EXHAUSTED, and the client must log in
         again.
 
+        Only an accepted request spends its proof, so the copy of a refused or lost one can still take the session. A
+        later counter voids it. A request with a token must expire, or be tied to its connection. A client that asks
+        several nodes at once must send them the same proof.
+
         If another node reconnects the session during this call, you get OWNERSHIP_CONFLICT with that node's address,
         and the proof is not spent. That may be the client's own earlier request, so let it send one more. Calls at one
         node take turns instead.

@@ -95,6 +95,13 @@ class Fetch:
         """Let further requests name this counter. An owner honors them only while it is unspent."""
         self._wanted = self._wanted._replace(nonce=counter)
 
+    def name_spent_proofs(self, spent_proofs: int) -> None:
+        """Let further requests say which spent proofs this node saw. An owner that has others refuses them.
+
+        That never makes a request void, because an owner before 0.9.0 ignores the number.
+        """
+        self._wanted = self._wanted._replace(spent_proofs=spent_proofs)
+
     async def ask(self, session: Session, left_ms: int) -> None:
         """Return when the owner has handed the session over. After a TRANSIENT rejection, read the session again."""
         core = self._runtime.core
@@ -148,7 +155,7 @@ class Fetch:
     def _check(self, answer: asyncio.Future[HandOverAnswer | None], owner: str, until_s: float) -> None:
         """Stop waiting for an answer that can no longer matter. The session's new epoch has voided the request."""
         if self.watches_arrival and self._has_arrived():
-            settle(answer, HandOverAnswer(reason=""))
+            settle(answer, HandOverAnswer.handed_over())
         elif not lease_recheck_ms(self._runtime, owner):
             settle(answer, None)
         else:

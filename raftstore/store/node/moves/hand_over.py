@@ -14,8 +14,7 @@ from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Answer, Request, Re
 from raftstore.store.node.intake.session_lists import usable
 from raftstore.store.node.moves.migration import finish_move, resume_unclaimed, unclaimed_session
 from raftstore.store.node.serving.serving_node import ServingNode
-from raftstore.store.ownership import SessionRecord
-from raftstore.store.ownership.records import why_stale
+from raftstore.store.ownership.records import spent_proofs, why_stale
 from raftstore.types import Reason
 
 # How long a request waits for its turn. The call that has the turn may be waiting for the requesting node, which then
@@ -35,47 +34,33 @@ async def hand_over(node: ServingNode, to: str, asked: HandOverRequest) -> HandO
             return await _move(node, to, asked)
         finally:
             node.turns.give_back(asked.session_id)
-    tokens_at_arrival = node.machine.sessions[asked.session_id].tokens
     try:
         async with node.turns.take(asked.session_id, HAND_OVER_TURN_MAX_S, asked.nonce):
-            refusal = _why_kept(node, to, asked) or _why_outrun(node, asked, tokens_at_arrival)
-            return refusal or await _move(node, to, asked)
+            return _why_kept(node, to, asked) or await _move(node, to, asked)
     except TimeoutError:
-        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} is currently binding or moving the session")
+        return HandOverAnswer.kept(Reason.SESSION_FROZEN, f"{node.node_id} is currently binding or moving the session")
 
 
 def _why_kept(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer | None:
     unclaimed = unclaimed_session(node, asked.session_id)
     record = unclaimed or usable(node, asked.session_id)
     if record is None or asked.epoch not in (None, record.epoch):
-        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} does not have the session, or is moving it")
+        return HandOverAnswer.kept(Reason.SESSION_FROZEN, f"{node.node_id} does not have the session, or is moving it")
     if stale := why_stale(record, asked.nonce, asked.token):
-        return HandOverAnswer(stale, TOKENS_EXHAUSTED if stale is Reason.TOKENS_EXHAUSTED else "")
+        return HandOverAnswer.kept(stale, TOKENS_EXHAUSTED if stale is Reason.TOKENS_EXHAUSTED else "")
     is_proven = asked.nonce is not None or asked.token is not None or asked.is_certain
     stays_ms = 0 if is_proven or unclaimed else node.core.stays_ms(record)
     if stays_ms:
-        return HandOverAnswer(Reason.OWNERSHIP_CONFLICT, f"the session has just moved to {node.node_id}", stays_ms)
+        return HandOverAnswer.kept(Reason.OWNERSHIP_CONFLICT, f"the session has just moved to {node.node_id}", stays_ms)
     if not node.is_node_live(to):
-        return HandOverAnswer(Reason.NODE_NOT_LIVE, f"{to} is not accepting sessions", HAND_OVER_AGAIN_MS)
+        return HandOverAnswer.kept(Reason.NODE_NOT_LIVE, f"{to} is not accepting sessions", HAND_OVER_AGAIN_MS)
     if asked.deadline_ms is not None and asked.deadline_ms < node.core.cluster_clock.now_ms():
-        return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
-    # This comes last, because a caller is told only once, and that of a late request has left.
-    if _involves_token(asked, record) and node.races.must_read_again(asked.session_id, (to, asked.nonce, asked.token)):
-        return HandOverAnswer(Reason.VERSION_MISMATCH, f"{node.node_id} has just reconnected the session")
+        return HandOverAnswer.kept(
+            Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS
+        )
+    if asked.spent_proofs not in (None, spent_proofs(record)):
+        return HandOverAnswer.kept(Reason.VERSION_MISMATCH, f"{node.node_id} has just reconnected the session")
     return None
-
-
-def _why_outrun(node: ServingNode, asked: HandOverRequest, tokens_at_arrival: bytes | None) -> HandOverAnswer | None:
-    """Refuse a reconnect's request if a token was spent while it waited, even if one that looks alike has been told."""
-    record = node.machine.sessions[asked.session_id]
-    if _involves_token(asked, record) and record.tokens != tokens_at_arrival:
-        return HandOverAnswer(Reason.VERSION_MISMATCH, f"{node.node_id} has just reconnected the session")
-    return None
-
-
-def _involves_token(asked: HandOverRequest, record: SessionRecord) -> bool:
-    """Return whether the request or its rival may have a token. Then no counter shows that it has lost a race."""
-    return asked.token is not None or (asked.nonce is not None and record.tokens is not None)
 
 
 async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverAnswer:
@@ -88,7 +73,7 @@ async def _move(node: ServingNode, to: str, asked: HandOverRequest) -> HandOverA
         try:
             await resume_unclaimed(node, requests, asked.session_id)
         except RaftstoreError as problem:
-            return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} could not resume the session: {problem}")
+            return HandOverAnswer.kept(Reason.SESSION_FROZEN, f"{node.node_id} could not resume the session: {problem}")
         if refusal := _why_kept(node, to, asked._replace(is_certain=True)):
             return refusal
     version = node.machine.sessions[asked.session_id].state_version
@@ -114,13 +99,14 @@ class _HandOver:
             if not moved.record.transferred:
                 await finish_move(self._node, self._requests, moved.record, self._freeze.timeout_ms)
         except (Rejected, Unavailable) as problem:
-            # A detail tells the requester that its client is undisturbed, or that the release has failed.
             was_held_up = self._has_rival and problem.reason is Reason.NOT_RELEASED  # by another move, so it may retry
             reason = Reason.SESSION_FROZEN if was_held_up else problem.reason
-            return HandOverAnswer(reason, "" if self._is_released else problem.detail, HAND_OVER_AGAIN_MS)
+            if self._is_released or isinstance(problem, Rejected):
+                return HandOverAnswer.failed(reason)
+            return HandOverAnswer.kept(reason, problem.detail, HAND_OVER_AGAIN_MS)
         except OutcomeUnknown as unknown:
-            return HandOverAnswer(unknown.reason)
-        return HandOverAnswer("")
+            return HandOverAnswer.undecided(unknown.reason)
+        return HandOverAnswer.handed_over()
 
     async def _propose(self, freeze: Request) -> Answer:
         """Propose the freeze, together with the transfer where that can succeed.

@@ -58,7 +58,7 @@ class ServingNode(Admission):
         self.comeback = Comeback(self, self.server, self.assigned)
         self.turns = SessionTurns()
         self.freezes = Freezes(node_id)
-        self.races = Races(node_id, clock)
+        self.races = Races(node_id)
 
     def submit(self, ticket: Ticket) -> None:
         """Propose a caller's operation, unless it would break a promise or take a client that is still being served.

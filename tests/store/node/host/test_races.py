@@ -2,13 +2,14 @@
 
 import asyncio
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, Rejected, SessionState
 from raftstore.protocol import ops
 from raftstore.store.node.host.binders import Reconnect
-from raftstore.store.node.intake import races
+from raftstore.store.node.moves.fetch import Fetch
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
@@ -105,30 +106,53 @@ async def test_a_request_that_reaches_the_owner_after_its_binding_loses(proofs):
         assert await loser.reconnect(**proofs[1]), "the loser's proof was spent"
 
 
-async def test_a_counter_shows_the_loser_however_late_its_request_is(monkeypatch):
-    monkeypatch.setattr(races, "RACE_WINDOW_MS", 1)
+@all_proofs
+async def test_a_loser_is_refused_however_late_its_request_is(proofs):
+    async with servers() as (winner, loser, _):
+        await winner.login()
+        with slow_requests(loser) as requests:
+            call = asyncio.create_task(loser.reconnect(**proofs[1]))
+            await until(lambda: requests)
+            handle = await winner.reconnect(**proofs[0])
+            await asyncio.sleep(2)
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+            await call
+        assert handle.is_live
+
+
+async def test_a_counter_shows_the_loser_to_an_owner_that_ignores_the_spent_proofs(monkeypatch):
+    monkeypatch.setattr(Fetch, "name_spent_proofs", lambda self, spent_proofs: None)
     async with servers() as (winner, loser, _):
         await winner.login()
         with slow_requests(loser) as requests:
             call = asyncio.create_task(loser.reconnect(counter=9))
             await until(lambda: requests)
             handle = await winner.reconnect(counter=1)
-            await asyncio.sleep(0.1)
         with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
             await call
         assert handle.is_live
 
 
-async def test_a_token_that_is_too_late_to_lose_still_gets_the_client_a_handle(monkeypatch):
-    monkeypatch.setattr(races, "RACE_WINDOW_MS", 1)
-    async with servers() as (winner, late, _):
-        await winner.login()
-        with slow_requests(late) as requests:
-            call = asyncio.create_task(late.reconnect(token=b"second"))
-            await until(lambda: requests)
-            handle = await winner.reconnect(token=b"first")
-            await asyncio.sleep(0.1)
-        assert (await call).is_live and handle.reason == "MOVED"
+async def test_only_a_reconnect_says_which_spent_proofs_it_saw():
+    async with servers() as (first, second, _):
+        seen = []
+        for server in (first, second):
+            exchange = server.node._runtime.core.exchange
+            exchange.on_hand_over = partial(note_request, seen, exchange.on_hand_over)
+        await first.login()
+        await second.login()
+        await first.reconnect(token=b"first")
+        await second.reconnect(counter=ops.NUMBER_MAX - 1)
+        await first.reconnect(counter=ops.NUMBER_MAX)
+        await second.reconnect(token=b"second")
+        await first.node.create("bob", binding=address())
+        await second.node.attach("bob", binding=address(), nonce=1, timeout_ms=PATIENCE_MS)
+        assert seen == [None, 0, 1, ops.NUMBER_MAX, ops.NUMBER_MAX + 1, None]
+
+
+def note_request(seen, hand_over, peer_id, request, answer):
+    seen.append(request.spent_proofs)
+    hand_over(peer_id, request, answer)
 
 
 @all_proofs
