@@ -74,6 +74,7 @@ class SessionsTable:
     freeze_timeout_ms: int = _num(10_000, 1, 3_600_000, shared=True)
     sessions_max: int = _num(2_000_000, 1, 100_000_000, shared=True)
     tombstone_keep_ms: int = _num(86_400_000, 1, 31_536_000_000, shared=True)
+    detach_after_takeover: bool = True  # whether a host without `on_arrival` detaches what its node takes over
 
 
 @dataclass(frozen=True, slots=True)

@@ -109,12 +109,13 @@ class Bindings:
             self.review.look(session_id)
 
     def _is_claimed(self, request: Request, is_awaited: bool) -> bool:
-        """Return whether a low-level callback gets this binding, although the node or the host has made it."""
+        """Return whether a low-level program gets this binding, although the node or the host has made it."""
         runtime = self.runtime
         if not request.is_upkeep:
             return not is_awaited and runtime.dispatcher.on_late_commit is not None
         has_callback = runtime.server.follows_gaps() or runtime.server.kind == "gateway"
-        return has_callback and not self.arrivals.has_takers
+        stays_attached = has_callback or not runtime.config.sessions.detach_after_takeover
+        return stays_attached and not self.arrivals.has_takers
 
     def open(self, record: SessionRecord, holder: Holder, ttl_ms: int | None = None) -> HandleEntry:
         """Make a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""

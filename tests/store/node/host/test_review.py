@@ -145,6 +145,17 @@ async def test_on_assigned_claims_the_sessions_that_are_taken_over():
             assert heirs[0].node.owns("alice")
 
 
+@both_hosts
+async def test_a_setting_leaves_the_sessions_that_are_taken_over_attached(is_worker):
+    settings = AUTO | {"sessions": {"detach_after_takeover": False, "reattach_window_ms": 4_000}}
+    async with servers(settings=settings, is_worker=is_worker) as (lost, *others):
+        await lost.node.create("alice", binding=address())
+        async with cut_off(lost, others[0]):
+            heir = await until(lambda: next((other for other in others if other.node.owns("alice")), None))
+            await until_nothing_is_left(heir)
+            assert heir.node.owns("alice")
+
+
 async def test_a_host_that_comes_late_gets_the_takeovers_but_no_low_level_binding():
     async with local_cluster(3, **AUTO) as nodes:
         lost, *others = sorted(nodes.values(), key=lambda node: node.status()["role"] == "leader")
