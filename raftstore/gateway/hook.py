@@ -54,7 +54,7 @@ from raftstore.gateway.hook_absent import AbsentClients
 from raftstore.gateway.hook_clients import VpnClients
 from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
 from raftstore.gateway.hook_refusals import Refusals
-from raftstore.gateway.hook_watch import CORRECTIONS_AT_ONCE, VPN_ADVICE, VpnWatch
+from raftstore.gateway.hook_watch import VPN_ADVICE, VpnWatch
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GATE, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
@@ -121,7 +121,9 @@ class Hook:
         self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle)
         self._program = self._make_program(program)
         self._absent = AbsentClients(store, self._sessions)
-        self._watch = VpnWatch(store, self._sessions, self._loops, self._program, self._absent, self._unsettled)
+        self._watch = VpnWatch(
+            store, self._sessions, self._loops, self._program, self._absent, self._unsettled, self._settle_absent
+        )
         self._refusals = Refusals(self._program)
         self._places = places
         self._is_reset = asyncio.Event()  # clear until the first `reset` finishes, and during one for lost sessions
@@ -216,7 +218,6 @@ class Hook:
         loops.repeat("bindings after an outage", self._bind_kept, GUARD_S)
         loops.repeat("its health", self._follow_health, GUARD_S)
         loops.repeat("moves to other gateways", self._evacuate, COMPARE_S)
-        loops.repeat("releases of absent clients", self._release_expiring, COMPARE_S)
         self._watch.start()
         self._health.start()
 
@@ -285,17 +286,16 @@ class Hook:
             await asyncio.sleep(COMPARE_S)  # The session stays. If `acquire` then fails too, the cycle repeats.
             raise
 
-    async def _release_expiring(self) -> None:
-        await _for_all(self._absent.expiring(), self._release_absent, CORRECTIONS_AT_ONCE)
-
-    async def _release_absent(self, session_id: str) -> None:
-        """Release a detached session ahead of its end, unless its client is coming back."""
+    async def _settle_absent(self, session_id: str, is_gone: bool) -> None:
+        """Release a detached session whose client is gone. Otherwise, or if that fails, attach it again."""
         async with self._sessions.lock(session_id):
             is_back = self.node.owns(session_id) or self._store.is_being_attached(session_id)
-            is_spared = session_id in self._clients.kept or self._watch.is_logging_in(session_id)
-            if session_id not in self._absent or is_back or is_spared:
+            if session_id not in self._absent or is_back or session_id in self._clients.kept:
                 return
             session = await self._sessions.get(session_id)
+            if not is_gone:
+                await self._absent.attach_again(session)
+                return
             try:
                 await self._release(session_id, session)
             except HookError:

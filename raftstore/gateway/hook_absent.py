@@ -9,9 +9,9 @@ with this node, and is remembered here until a `release` has succeeded, or the n
 at this node calls `release` in any case. Otherwise the node reports no loss, because it is not acting for the session.
 So `find_lost` looks at each of them after every new lease, before the gate follows that lease.
 
-A session that expires unreleased closes the gate for all clients, unless it is released within the lease. So that
-release is made ahead, once half of the reattach window has passed, and only as many sessions are detached as can be
-released in the other half. If the release fails, the session is attached again, and so does not expire.
+A session that expires unreleased closes the gate for all clients, unless it is released within the lease. So only a few
+are detached at a time, and their releases follow as soon as another list has shown no login (`hook_watch.py`). A
+session that is not released then is attached again, and so does not expire.
 """
 
 from __future__ import annotations
@@ -23,14 +23,13 @@ from raftstore.store.node.gateway_api import GatewayApi, LoggedLease
 from raftstore.types import Session, SessionState
 
 NO_CLIENT = "NO_CLIENT"  # the detach reason for a session whose client is not in the VPN
-ABSENT_MAX = 128  # How many sessions of a hook may be detached but not released. Further ones stay attached meanwhile.
+ABSENT_MAX = 8  # How many sessions of a hook may be detached but not released. Further ones wait for their turn.
 
 
 @dataclass(slots=True)
 class _Absence:
     epoch: int
     version: int  # the last one that was looked at
-    release_at_ns: int
 
 
 class AbsentClients:
@@ -46,12 +45,13 @@ class AbsentClients:
     def __contains__(self, session_id: str) -> bool:
         return session_id in self._absences
 
+    def room(self) -> int:
+        """Return how many more sessions may be detached now."""
+        return max(0, ABSENT_MAX - len(self.unreleased()))
+
     async def detach(self, session: Session) -> bool:
-        """Detach a session at this version, unless it is in use or too many are absent. Returns whether it did."""
-        if len(self._absences) >= ABSENT_MAX and session.session_id not in self._absences:
-            return False
-        release_at_ns = self._store.now_ns() + self._store.reattach_window_ms() * 1_000_000 // 2
-        self._absences[session.session_id] = _Absence(session.epoch, session.state_version, release_at_ns)
+        """Detach a session at this version, unless it is in use. Returns whether it did."""
+        self._absences[session.session_id] = _Absence(session.epoch, session.state_version)
         try:
             return await self._store.detach_unreleased(session, NO_CLIENT)
         finally:
@@ -59,7 +59,7 @@ class AbsentClients:
                 self._absences.pop(session.session_id, None)
 
     async def attach_again(self, session: Session | None) -> None:
-        """Keep a session from expiring, because its release has failed. The next lists may detach it again."""
+        """Keep a session from expiring, because it could not be released. The next lists may detach it again."""
         if session is not None and session.state is SessionState.RECOVERING and session.last_binding is not None:
             version, binding = session.state_version, session.last_binding
             await self._store.upkeep.reattach(session.session_id, expected_version=version, binding=binding)
@@ -68,10 +68,9 @@ class AbsentClients:
         """Forget a session whose client is certainly gone."""
         self._absences.pop(session_id, None)
 
-    def expiring(self) -> list[str]:
-        """Return the sessions that should be released now, because they will soon end."""
-        now_ns = self._store.now_ns()
-        return [session_id for session_id, absence in self._absences.items() if absence.release_at_ns <= now_ns]
+    def unreleased(self) -> list[str]:
+        """Return the sessions that wait for their release."""
+        return [session_id for session_id in self._absences if not self._node.owns(session_id)]
 
     def give_up_all(self) -> list[str]:
         """Forget all sessions, and return them. The caller must release them."""

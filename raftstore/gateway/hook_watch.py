@@ -32,7 +32,7 @@ from raftstore.gateway.hook_comparison import (
     with_known_names,
 )
 from raftstore.gateway.hook_program import HookBusyError, HookError, HookProgram, HookReasonError
-from raftstore.gateway.loops import Loops
+from raftstore.gateway.loops import COMPARE_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import GatewayApi
@@ -49,6 +49,7 @@ INCIDENT_SHOWN_S = 600.0  # how long the status names a client that the VPN shou
 INCIDENTS_SHOWN_MAX = 3  # The status names so many of these clients, the latest first. The log has all.
 TWO_CONNECTIONS = "TWO_CONNECTIONS"  # the detach reason for a session that has kept several connections
 CORRECTORS = [f"corrector {number}" for number in range(CORRECTIONS_AT_ONCE)]  # their loops' names in the log
+DEPARTURES = "the clients that have left"
 VPN_ADVICE = (
     "Check that the VPN is running, and that no other program holds its management socket. "
     "The node's log has the hook's messages"
@@ -79,8 +80,12 @@ class VpnWatch:
         program: HookProgram,
         absent: AbsentClients,
         unsettled: Callable[[], Awaitable[Set[str]]],
+        settle_absent: Callable[[str, bool], Awaitable[None]],
     ) -> None:
-        """`unsettled` returns the sessions that the hook is acquiring, releasing, or keeping through an outage."""
+        """`unsettled` returns the sessions that the hook is acquiring, releasing, or keeping through an outage.
+
+        `settle_absent` gets a session that was detached for NO_CLIENT, and whether its client is certainly gone.
+        """
         self._store = store
         self._node = store.node
         self._sessions = sessions
@@ -88,6 +93,7 @@ class VpnWatch:
         self._program = program
         self._absent = absent
         self._unsettled = unsettled
+        self._settle_absent = settle_absent
         self._arrived_s: dict[str, float] = {}  # when each session arrived whose client has not been listed since
         self._has_reason = False  # whether the last failed `check` has printed why
         self._check = HealthCheck(fall=CHECK_FALL)
@@ -98,6 +104,7 @@ class VpnWatch:
         self._survey = NOTHING
         self._listed_s = 0.0  # when the list of that survey was requested
         self._due: deque[Difference] = deque()  # according to that survey
+        self._departed: deque[Difference] = deque()  # These wait for releases, and must not hold up the others.
         self._tried_s: dict[str, float] = {}  # when the last correction began, for each name that still differs
         self._incidents: dict[str, Incident] = {}  # by name. It is replaced as a whole, because any thread reads it.
 
@@ -110,6 +117,7 @@ class VpnWatch:
             self._loops.repeat("the list of the VPN's connections", self._compare, LIST_INTERVAL_S)
             for name in CORRECTORS:
                 self._loops.repeat(name, self._correct_due, LIST_INTERVAL_S)
+            self._loops.repeat(DEPARTURES, self._clear_departed, COMPARE_S)
 
     def note_arrival(self, session_id: str) -> None:
         """Give the client of a session that has arrived time to follow."""
@@ -119,10 +127,6 @@ class VpnWatch:
     def connections_of(self, session_id: str) -> list[str]:
         """Return the connections that the last list has shown for this id, whatever they are called now."""
         return sorted(self._survey.connections.up.get(session_id, ()))
-
-    def is_logging_in(self, session_id: str) -> bool:
-        """Return whether the last list has shown a login of this id."""
-        return session_id in self._survey.connections.logging_in
 
     def status(self) -> GatewayStatus:
         """Return whether the VPN answers. Thread-safe."""
@@ -178,6 +182,7 @@ class VpnWatch:
 
     async def _compare(self) -> None:
         self._due.clear()  # The new list must confirm what is left.
+        self._departed.clear()
         listed_s = self._now_s()
         connections = with_known_names(self._survey.connections, await self._list())
         attached = await self._store.attached_here()
@@ -188,8 +193,9 @@ class VpnWatch:
         self._listed_s = listed_s
         self._tried_s = {one.name: self._tried_s[one.name] for one in differences if one.name in self._tried_s}
         # A correction that keeps failing must not hold up the others.
-        self._due.extend(sorted(differences, key=lambda one: self._tried_s.get(one.name, -math.inf)))
-        for name in CORRECTORS:
+        for difference in sorted(differences, key=lambda one: self._tried_s.get(one.name, -math.inf)):
+            (self._departed if difference.kind is Kind.DEPARTED else self._due).append(difference)
+        for name in (*CORRECTORS, DEPARTURES):
             self._loops.hurry(name)
 
     def _awaited(self, connections: Connections, listed_s: float) -> set[str]:
@@ -207,6 +213,30 @@ class VpnWatch:
         while self._due:
             await self._correct(self._due.popleft(), self._survey)
             await asyncio.sleep(0)  # Thousands may turn out to need no waiting.
+
+    async def _clear_departed(self) -> None:
+        """Detach a few sessions without clients, and release them. So this goes at the pace of the hook."""
+        await self._release_absent()
+        while self._departed and (room := self._absent.room()):
+            some = [self._departed.popleft() for _ in range(min(room, len(self._departed)))]
+            await asyncio.gather(*(self._correct(difference, self._survey) for difference in some))
+            await self._release_absent()
+
+    async def _release_absent(self) -> None:
+        """A release would abort a login, so it needs a list that is newer than the detach."""
+        if not (names := self._absent.unreleased()) or not self._node.lease_until_ns:
+            return
+        try:
+            listed = with_known_names(self._survey.connections, await self._list())
+        except HookError:
+            await self._settle(names, gone=set())
+            raise
+        await self._settle(names, gone={name for name in names if name not in listed.up} - listed.logging_in)
+
+    async def _settle(self, names: list[str], gone: Set[str]) -> None:
+        calls = (self._settle_absent(name, name in gone) for name in names)
+        for error in filter(None, await asyncio.gather(*calls, return_exceptions=True)):
+            raise error
 
     async def _correct(self, difference: Difference, survey: Survey) -> None:
         kind, name = difference

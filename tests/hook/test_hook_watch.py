@@ -1,6 +1,7 @@
 """A node compares its hook's list with its sessions, corrects what lasts, and harms nobody else."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -81,10 +82,28 @@ async def test_a_client_that_gets_its_session_just_before_its_release_stays(vpn)
     assert not vpn.inputs("release") and not warnings(vpn)
 
 
-async def test_a_session_without_a_client_is_detached(vpn):
+async def test_a_session_without_a_client_is_released_within_seconds_of_its_detach(vpn):
     vpn.lists()
     assert await why_detached(vpn) == "NO_CLIENT"
-    assert "release alice" not in vpn.calls() and not warnings(vpn)
+    await until(lambda: "release alice" in vpn.calls(), within_s=10)
+    assert (await vpn.node.get("alice")).state is SessionState.RECOVERING and not warnings(vpn)
+
+
+@pytest.mark.parametrize("line", ["login 2 alice", "up 1 alice"])
+async def test_a_client_that_is_listed_again_after_the_detach_is_not_released(vpn, monkeypatch, line):
+    detach = vpn.hook._absent.detach
+
+    async def detach_and_return(session):
+        has_detached = await detach(session)
+        vpn.lists(line)
+        return has_detached
+
+    monkeypatch.setattr(vpn.hook._absent, "detach", detach_and_return)
+    version = (await vpn.node.get("alice")).state_version
+    vpn.lists()
+    await until(lambda: vpn.hook._store.version_of("alice") >= version + 2)
+    await more_lists(vpn)
+    assert vpn.node.owns("alice") and not vpn.inputs("release")
 
 
 async def test_a_session_that_is_bound_again_while_its_detach_waits_stays(vpn, monkeypatch):
@@ -140,6 +159,8 @@ async def test_a_connection_that_has_lost_its_name_still_belongs_to_its_session(
 
 
 async def absent_at_first(vpns):
+    """The first gateway stays between the detach and the list that follows it."""
+    vpns[0].hook._watch._release_absent = AsyncMock()
     await log_in(vpns[0])
     vpns[0].lists()
     assert await why_detached(vpns[0]) == "NO_CLIENT" and not vpns[0].inputs("release")
@@ -188,32 +209,32 @@ async def test_the_gate_waits_for_the_release_of_a_lost_session_that_only_looks_
         assert "release alice" in first.calls()
 
 
-async def test_an_absent_client_is_released_ahead_of_the_end_of_its_session(tmp_path):
-    async with gateways(tmp_path, 1, script=LISTING_SCRIPT, sessions={"reattach_window_ms": 10_000}) as vpns:
-        [vpn] = await absent_at_first(vpns)
-        await until(lambda: vpn.inputs("release"))
-        assert (await vpn.node.get("alice")).state is SessionState.RECOVERING
-
-
-async def test_an_absent_client_that_cannot_be_released_closes_no_gate(tmp_path):
+@pytest.mark.parametrize("trouble", ["release-fails", "list-fails"])
+async def test_an_absent_client_that_cannot_be_released_closes_no_gate(tmp_path, trouble):
     async with gateways(tmp_path, 1, script=LISTING_SCRIPT, sessions={"reattach_window_ms": 4_000}) as vpns:
         [vpn] = await absent_at_first(vpns)
         ends_ms = (await vpn.node.get("alice")).reattach_by_ms
-        with vpn.when("release-fails"), vpn.when("list-fails"):
+        with vpn.when(trouble):
+            del vpn.hook._watch._release_absent
             await until(lambda: vpn.node._runtime.machine.clock_ms > ends_ms + 5_000)
-            assert now() < vpn.wall.deadline_ns and vpn.node.owns("alice")
+            await until(lambda: vpn.node.owns("alice"))
+            assert now() < vpn.wall.deadline_ns and "release alice" not in vpn.calls()
 
 
-async def test_only_as_many_sessions_are_detached_as_can_be_released_in_time(vpn, monkeypatch):
+async def test_a_crowd_that_has_left_is_released_a_few_at_a_time(vpn, monkeypatch):
     monkeypatch.setattr(hook_absent, "ABSENT_MAX", 2)
-    names = ["alice", "bob", "carol"]
-    for name in names[1:]:
+    names, waiting = [f"client-{number}" for number in range(7)], []
+    release = vpn.hook._release
+
+    async def count_and_release(*arguments):
+        waiting.append(len(vpn.hook._absent.unreleased()))
+        await release(*arguments)
+
+    monkeypatch.setattr(vpn.hook, "_release", count_and_release)
+    for name in names:
         await vpn.node.attach(name, binding=LAPTOP)
-    vpn.lists()
-    await more_lists(vpn, 6)
-    [left] = filter(vpn.node.owns, names)
-    await end(vpn.node, next(name for name in names if name != left))
-    await until(lambda: not vpn.node.owns(left))
+    await until(lambda: {f"release {name}" for name in names} <= set(vpn.calls()), within_s=20)
+    assert max(waiting) <= 2 and vpn.node.owns("alice")
 
 
 async def test_two_connections_are_released_if_the_hook_keeps_both(vpn):
@@ -282,7 +303,8 @@ async def test_the_two_differences_among_ten_thousand_names_are_found(vpn):
         vpn.lists("up 2 bob", *(f"up 3 {name}" for name in names))
     assert await why_detached(vpn) == "NO_CLIENT"
     await until(lambda: warnings(vpn))
-    assert {session["session_id"] for session in vpn.inputs("release")} == {"bob"}
+    await until(lambda: "release alice" in vpn.calls())
+    assert {session["session_id"] for session in vpn.inputs("release")} == {"alice", "bob"}
 
 
 async def test_ten_thousand_strays_are_released_a_few_at_a_time_and_only_while_they_are_listed(vpn, monkeypatch):

@@ -290,10 +290,6 @@ class GatewayApi:
         """Return the limits for one change to the shared table."""
         return greatest_change(self.node.cluster_map())
 
-    def reattach_window_ms(self) -> int:
-        """Return how long a detached session waits for its client."""
-        return int(self._runtime.machine.params["reattach_window_ms"])
-
     def is_member(self) -> bool:
         """Return whether the node belongs to a cluster. This is known before it has caught up."""
         return self._runtime.core.raft.cluster_id != ""
