@@ -360,6 +360,8 @@ def other_value(spec: KeySpec) -> int | str:
     """Another valid value for the key."""
     if spec.name == SHORT_LEASE:
         return 500
+    if isinstance(spec.default, bool):
+        return not spec.default
     if isinstance(spec.default, int):
         return spec.default + 1
     words = {"strategy": "sticky", "partition_policy": "terminate", "takeover": "auto", CLIENT_ADDRESSES: "omit"}
