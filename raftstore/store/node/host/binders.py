@@ -19,6 +19,7 @@ so the log cannot rule that out. A call is therefore refused only if each owner 
 
 from __future__ import annotations
 
+import asyncio
 from abc import abstractmethod
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, nullcontext
 from typing import TYPE_CHECKING, Any
@@ -28,6 +29,7 @@ from raftstore.members import why_level_too_low
 from raftstore.protocol import ops
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
+from raftstore.store.node.host import slots
 from raftstore.store.node.host.arguments import Verified
 from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import REPLACED
@@ -39,7 +41,7 @@ from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.moves.claim import Claim
 from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
-from raftstore.store.ownership.records import FROZEN, RECOVERING, spent_proofs, to_binding, why_stale
+from raftstore.store.ownership.records import FROZEN, RECOVERING, lease_length_ms, spent_proofs, to_binding, why_stale
 from raftstore.store.ownership.sweep import as_swept
 from raftstore.store.ownership.transitions import standing
 from raftstore.types import Binding, Reason, Session
@@ -48,6 +50,9 @@ if TYPE_CHECKING:
     from raftstore.store.node.host.holder import HandleHolder
 
 NEW_LOGIN = "NEW_LOGIN"  # the termination reason of a life that a login replaced
+
+# When a dead owner's lease ends, a reconnect that has waited for all of it starts this much later than a new one.
+OLD_CALL_DELAY_MS = 180
 
 
 class Binder(Claim[HandleEntry]):
@@ -441,6 +446,8 @@ class Reconnect(Binder):
         self._has_hidden_rival = False
         self._last_look: tuple[int, object] | None = None  # the snapshots installed, and the session's spent proofs
         self._requests_before = 0  # how many requests for a hand-over had ended here when its last read began
+        self._met: tuple[str, int] | None = None  # the first owner that it met, and the cluster time then
+        self._has_given_way = False
 
     async def _first_read(self) -> None:
         rivals = self._runtime.races.watch(self._session_id)
@@ -455,6 +462,31 @@ class Reconnect(Binder):
             await self._first_read()
             return None
         return await super()._step(record)
+
+    async def _in_turn(self) -> HandleEntry | None:
+        record = self._record()
+        if record is not None and (delay_ms := self._delay_for_newer_calls_ms(record)):
+            async with self._long_wait():  # It must not have the turn yet, because a hand-over would wait for that.
+                await asyncio.sleep(delay_ms / 1_000)
+        return await super()._in_turn()
+
+    def _delay_for_newer_calls_ms(self, record: SessionRecord) -> int:
+        """Return how long to wait because the owner's lease has just ended. This happens once at most.
+
+        The client may have given up on this node, and asked another. The longer a call has waited, the later it starts,
+        so the newest one wins without any message. In a storm the queues decide the order, and waiting only costs time.
+        """
+        runtime, now_ms = self._runtime, self._now_ms()
+        self._met = self._met or (record.owner, now_ms)
+        owner, met_ms = self._met
+        if self._has_given_way or self._has_begun or owner == runtime.node_id or lease_left_ms(runtime, owner):
+            return 0
+        self._has_given_way = True
+        if owner not in runtime.machine.nodes or len(self._bindings.calls_by_session) > slots.HAND_OVER_SLOTS_MAX:
+            return 0
+        ended_ms = min(now_ms, runtime.machine.nodes[owner].lease_until_ms)
+        share = min(1.0, (ended_ms - met_ms) / lease_length_ms(runtime.machine.params))
+        return max(0, min(ended_ms + round(share * OLD_CALL_DELAY_MS) - now_ms, self._left_ms() // 2))
 
     async def _ask_owner(self, session: Session) -> None:
         assert self._rivals is not None

@@ -8,6 +8,8 @@ keep the path that has lost. A call loses if another node's reconnect binds the 
 **The winner's node** may get a request for a hand-over that was already under way. That request says which spent proofs
 its sender saw, so the winner refuses it, however late it comes. The caller then reads again, and sees its rival.
 
+**After an owner's death** the newest call should win, so older ones start a little later (`../host/binders.py`).
+
 **An owner before 0.9.0** ignores that number. So a request with a counter also names the next counter, which the winner
 has then spent. For tokens, 0.8.0 tells each caller once to read again. Two calls at one node can look alike to it, so a
 call also reads again after another one's request.

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import contextmanager
 from functools import partial
+from itertools import cycle, permutations
 
 import pytest
 
@@ -90,6 +91,25 @@ async def test_exactly_one_node_takes_over_from_a_dead_owner(waiting_after_read,
         async with cut_off(owner, first):
             await until(lambda: second.node._runtime.takeovers.is_gone(owner.id))
             await race(waiting_after_read, (first, second), proofs)
+
+
+@pytest.mark.parametrize("takeover", ["manual", "auto"])
+async def test_the_newest_request_wins_when_the_lease_of_a_dead_owner_ends(takeover):
+    async def give_up_and_ask_the_other(name, first, second):
+        abandoned = asyncio.create_task(first.reconnect(name, counter=1))
+        await asyncio.sleep(1)
+        outcomes = await asyncio.gather(abandoned, second.reconnect(name, counter=2), return_exceptions=True)
+        return outcomes[1]
+
+    async with servers(settings={"timing": {}, "takeover": takeover}) as (owner, *survivors):
+        names = [f"user-{number}" for number in range(10)]
+        for name in names:
+            await owner.login(name)
+        owner.node.isolate(set(owner.node.config.node_ids))
+        orders = cycle(permutations(survivors))
+        handles = await asyncio.gather(*(give_up_and_ask_the_other(name, *next(orders)) for name in names))
+        assert [getattr(handle, "is_live", handle) for handle in handles] == [True] * len(names)
+        owner.node.isolate(set())
 
 
 @all_proofs
