@@ -75,9 +75,10 @@ async def test_a_takeover_begins_few_arrivals_in_each_iteration(monkeypatch):
 
 
 async def test_renewals_keep_up_on_a_loop_with_long_iterations():
+    """All are due at once, and have two seconds. That is 50 iterations, so a throttle would let 1,600 pass."""
     async with servers(1, keep_alive=True, ttl_ms=4_000) as (server,):
         handles = []
-        for first in range(0, 3_000, 250):
+        for first in range(0, 2_000, 250):
             handles += await asyncio.gather(*(server.login(f"user-{number}") for number in range(first, first + 250)))
         until_s = time.monotonic() + 5
 
