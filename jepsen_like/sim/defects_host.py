@@ -232,7 +232,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "takeover-forgotten": Defect(
         "A session that the node has taken over counts as a low-level caller's, and stays attached without a handle.",
         "arrivals",
-        edit(Bindings._is_claimed, "stays_attached and not", "not"),
+        edit(Bindings._is_claimed, "has_callback and not", "not"),
     ),
     "closed-binding-comes-back": Defect(
         "A node forgets that the program has closed a binding, and offers it to `on_arrival` after an outage.",

@@ -289,18 +289,19 @@ class Hook:
     async def _settle_absent(self, session_id: str, is_gone: bool) -> None:
         """Release a detached session whose client is gone. Otherwise, or if that fails, attach it again."""
         async with self._sessions.lock(session_id):
-            is_back = self.node.owns(session_id) or self._store.is_being_attached(session_id)
-            if session_id not in self._absent or is_back or session_id in self._clients.kept:
-                return
-            session = await self._sessions.get(session_id)
-            if not is_gone:
-                await self._absent.attach_again(session)
-                return
-            try:
-                await self._release(session_id, session)
-            except HookError:
-                await self._absent.attach_again(session)
-                raise
+            with self._store.turn_if_free(session_id) as is_free:  # A login must not get in before the release ends.
+                is_back = not is_free or self.node.owns(session_id)
+                if session_id not in self._absent or is_back or session_id in self._clients.kept:
+                    return
+                session = await self._sessions.get(session_id)
+                if not is_gone:
+                    await self._absent.attach_again(session)
+                    return
+                try:
+                    await self._release(session_id, session)
+                except HookError:
+                    await self._absent.attach_again(session)
+                    raise
 
     async def _reset_for_stop(self) -> None:
         """Wait for a successful `reset` that started after this call. One reset covers all waiting releases."""

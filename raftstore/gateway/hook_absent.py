@@ -23,7 +23,7 @@ from raftstore.store.node.gateway_api import GatewayApi, LoggedLease
 from raftstore.types import Session, SessionState
 
 NO_CLIENT = "NO_CLIENT"  # the detach reason for a session whose client is not in the VPN
-ABSENT_MAX = 8  # How many sessions of a hook may be detached but not released. Further ones wait for their turn.
+ABSENT_MAX = 4  # How many sessions of a hook may be detached but not released. Further ones wait for their turn.
 
 
 @dataclass(slots=True)

@@ -234,8 +234,16 @@ class VpnWatch:
         await self._settle(names, gone={name for name in names if name not in listed.up} - listed.logging_in)
 
     async def _settle(self, names: list[str], gone: Set[str]) -> None:
-        calls = (self._settle_absent(name, name in gone) for name in names)
-        for error in filter(None, await asyncio.gather(*calls, return_exceptions=True)):
+        """Go one by one, because a VPN may answer one caller at a time, and the release for a move must not wait."""
+        error: RaftstoreError | None = None
+        for name in names:
+            if error is not None:  # The hook may hang, so this one is attached again, and goes first the next time.
+                self._tried_s.pop(name, None)
+            try:
+                await self._settle_absent(name, name in gone and error is None)
+            except RaftstoreError as problem:
+                error = error or problem
+        if error is not None:
             raise error
 
     async def _correct(self, difference: Difference, survey: Survey) -> None:

@@ -221,20 +221,54 @@ async def test_an_absent_client_that_cannot_be_released_closes_no_gate(tmp_path,
             assert now() < vpn.wall.deadline_ns and "release alice" not in vpn.calls()
 
 
+async def test_a_client_that_returns_gets_no_release_after_its_attach(vpn):
+    await vpn.node.attach("bob", binding=LAPTOP)
+    with vpn.when("release-waits"):
+        vpn.lists()
+        (first,) = await until(lambda: [call for call in vpn.calls("begin") if call.startswith("release")])
+        logins = {
+            name: asyncio.create_task(vpn.node.attach(name, binding=PHONE, timeout_ms=30_000))
+            for name in ("alice", "bob")
+        }
+        vpn.lists("up 1 alice", "up 2 bob")
+        await more_lists(vpn, 1)
+        assert not logins[first.removeprefix("release ")].done()
+    await asyncio.gather(*logins.values())
+    await more_lists(vpn)
+    assert len(vpn.inputs("release")) == 1 and vpn.node.owns("alice") and vpn.node.owns("bob")
+
+
+async def test_one_departed_client_that_cannot_be_released_holds_up_no_other(vpn, monkeypatch):
+    release = vpn.hook._release
+
+    async def fail_for_alice(session_id, session):
+        if session_id == "alice":
+            raise hook_program.HookError("made up")
+        await release(session_id, session)
+
+    monkeypatch.setattr(vpn.hook, "_release", fail_for_alice)
+    with vpn.when("list-fails"):
+        await vpn.node.attach("bob", binding=LAPTOP)
+        vpn.lists()
+    await until(lambda: "release bob" in vpn.calls(), within_s=20)
+
+
 async def test_a_crowd_that_has_left_is_released_a_few_at_a_time(vpn, monkeypatch):
     monkeypatch.setattr(hook_absent, "ABSENT_MAX", 2)
-    names, waiting = [f"client-{number}" for number in range(7)], []
+    names, waiting, running = [f"client-{number}" for number in range(7)], [], asyncio.Lock()
     release = vpn.hook._release
 
     async def count_and_release(*arguments):
         waiting.append(len(vpn.hook._absent.unreleased()))
-        await release(*arguments)
+        assert not running.locked(), "a move would wait behind several releases"
+        async with running:
+            await release(*arguments)
 
     monkeypatch.setattr(vpn.hook, "_release", count_and_release)
     for name in names:
         await vpn.node.attach(name, binding=LAPTOP)
     await until(lambda: {f"release {name}" for name in names} <= set(vpn.calls()), within_s=20)
-    assert max(waiting) <= 2 and vpn.node.owns("alice")
+    assert len(waiting) == len(names) and max(waiting) <= 2 and vpn.node.owns("alice")
 
 
 async def test_two_connections_are_released_if_the_hook_keeps_both(vpn):

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, KeysView
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import NamedTuple
 
@@ -376,6 +377,10 @@ class GatewayApi:
         """Bring a session here as `Node.attach` does, even if it has only just arrived at its current owner."""
         timeout_ms = self.node.config.timing.op_timeout_ms
         await Attachment(self.upkeep, session_id, binding, None, is_certain=True).run(timeout_ms)
+
+    def turn_if_free(self, session_id: str) -> AbstractContextManager[Collection[str]]:
+        """Return a context in which an `attach` of the session waits. Its value is empty if one is already running."""
+        return self._runtime.turns.take_free((session_id,))
 
     async def detach_unreleased(self, session: Session, reason: str) -> bool:
         """Detach a session at this version without calling `on_release`. Returns False if it is in use.

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial
 
+from raftstore.protocol import ops
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.proposals import Request
 from raftstore.store.core.replica import LATE_COMMIT
@@ -100,6 +101,8 @@ class Bindings:
         session_id = record.session_id
         is_callers = request.is_callers or self._is_claimed(request, is_awaited)
         self.origins.note(session_id, is_callers=is_callers)
+        if not is_callers and request.is_upkeep and request.op in (ops.failover, ops.failover_in_bulk):
+            self.origins.note_takeover(session_id)
         if not self.is_used:
             return
         self.index.closed.remove(session_id)
@@ -109,13 +112,12 @@ class Bindings:
             self.review.look(session_id)
 
     def _is_claimed(self, request: Request, is_awaited: bool) -> bool:
-        """Return whether a low-level program gets this binding, although the node or the host has made it."""
+        """Return whether a low-level callback gets this binding, although the node or the host has made it."""
         runtime = self.runtime
         if not request.is_upkeep:
             return not is_awaited and runtime.dispatcher.on_late_commit is not None
         has_callback = runtime.server.follows_gaps() or runtime.server.kind == "gateway"
-        stays_attached = has_callback or not runtime.config.sessions.detach_after_takeover
-        return stays_attached and not self.arrivals.has_takers
+        return has_callback and not self.arrivals.has_takers
 
     def open(self, record: SessionRecord, holder: Holder, ttl_ms: int | None = None) -> HandleEntry:
         """Make a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""

@@ -324,8 +324,10 @@ class Review:
                 self._take(step, record, note)
 
     def _has_lost_its_caller(self, record: SessionRecord) -> bool:
-        """Return whether nothing would give a low-level caller its binding back. It is then the host's."""
+        """Return whether a binding that was left to a low-level caller is the host's from now on."""
         runtime, session_id = self._runtime, record.session_id
+        if self._arrivals.has_takers and self._origins.is_left_after_takeover(session_id):
+            return True
         if not self._origins.is_callers(session_id) or session_id in runtime.owned:
             return False
         is_undecided = runtime.owned.is_giving_up(session_id) or runtime.comeback.is_late(record)

@@ -156,6 +156,18 @@ async def test_a_setting_leaves_the_sessions_that_are_taken_over_attached(is_wor
             assert heir.node.owns("alice")
 
 
+async def test_a_taken_over_session_that_the_setting_has_left_attached_arrives_at_a_later_worker():
+    settings = AUTO | {"sessions": {"detach_after_takeover": False}}
+    async with servers(settings=settings, is_worker=True) as (lost, *others):
+        await lost.login()
+        async with cut_off(lost, others[0]):
+            heir = await until(lambda: next((other for other in others if other.node.owns("alice")), None))
+            await until_nothing_is_left(heir)
+            late = Server(heir.node, is_worker=True, reaches_clients=True)
+            async with late.host:
+                assert (await late.arrival()).session_id == "alice"
+
+
 async def test_a_host_that_comes_late_gets_the_takeovers_but_no_low_level_binding():
     async with local_cluster(3, **AUTO) as nodes:
         lost, *others = sorted(nodes.values(), key=lambda node: node.status()["role"] == "leader")
