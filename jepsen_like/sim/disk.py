@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import posixpath
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from random import Random
 from typing import Any
@@ -27,7 +27,7 @@ from jepsen_like.sim.memory_disk import (
     apply_torn,
 )
 from jepsen_like.sim.virtual_time import Scheduler, SimLoop
-from raftstore.store.storage.worker import MARK_AFTER_S, BaseStorageWorker, Job
+from raftstore.store.storage.worker import MARK_AFTER_S, BaseStorageWorker, Job, Post
 
 WAKE_NS = 15_000  # how long a sleeping thread takes to wake up
 PAUSE_NS = 500_000  # between two steps of a snapshot
@@ -255,8 +255,10 @@ class SimWorker(BaseStorageWorker):
     Their writes become durable, and are reported, after the disk's delay rather than when the event runs.
     """
 
-    def __init__(self, scheduler: Scheduler, loop: SimLoop, disk: SimDisk, store: Any, **options: Any) -> None:
-        super().__init__(store, **options)
+    def __init__(
+        self, scheduler: Scheduler, loop: SimLoop, disk: SimDisk, store: Any, *, post: Post, **options: Any
+    ) -> None:
+        super().__init__(store, post=lambda report: post(partial(self._deliver, report)), **options)
         self._scheduler = scheduler
         self._loop = loop
         self._disk = disk
@@ -280,6 +282,11 @@ class SimWorker(BaseStorageWorker):
         if jobs and self.failure is None and self._store.failure is None:
             self._perform(jobs)
         return True
+
+    def _deliver(self, report: Callable[[], None]) -> None:
+        """Pass on a thread's report, unless the process has lost its disk, which abandoned the work in progress."""
+        if not self._loop.life.is_cut_off:
+            report()
 
     # --- the log thread --------------------------------------------------------------------------------------
     def _put(self, item: tuple[int, Job, int]) -> None:

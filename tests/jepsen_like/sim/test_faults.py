@@ -112,3 +112,23 @@ def test_a_previous_process_reaches_neither_its_disk_nor_its_peers() -> None:
     Simulation(world).run()
     assert world.violations == []
     assert seen == [True]
+
+
+def test_a_previous_process_does_not_hear_of_a_sync_that_it_left_unfinished() -> None:
+    """The disk abandons that sync, so a power loss may still undo the write."""
+    world = World(plan_with(3))
+    machine = world.machine_list[0]
+    newly_durable: list[int] = []
+
+    def leave() -> None:
+        former = machine.leave_behind()
+        jobs = former.runtime.persistence._worker
+        durable = jobs.durable
+        assert durable < jobs.submitted
+        world.later(3_000 * MS, lambda: newly_durable.append(jobs.durable - durable))
+        world.start(machine)
+
+    world.later(4_000 * MS, machine.disk.hang, 6_000 * MS)
+    world.later(5_000 * MS, leave)
+    Simulation(world).run()
+    assert newly_durable == [0]
