@@ -29,6 +29,7 @@ from raftstore.store.ownership.transitions import standing
 
 OFFER_MAX_NS = 1_000 * MS
 SETTLED_MAX_NS = 10_000 * MS  # After the faults, an attached session has a handle or is detached within this time.
+AFTER_TAKEOVER_MAX_NS = 11_500 * MS  # ten seconds on the slowest clock, a round of the review, and a commit
 
 
 class NodeArrivals:
@@ -129,15 +130,25 @@ class ArrivalWatch:
         self._world.later(POLL_NS, self._poll)
 
     def require_all_settled(self, members: Sequence[Process]) -> None:
-        """Check that no session stays attached without a handle. The faults have stopped, so nothing excuses that."""
+        """Check that no session stays attached without a handle, now that the faults have stopped."""
         scheduler = self._world.scheduler
         until = scheduler.now + SETTLED_MAX_NS
         unserved = self._unserved(members)
-        while unserved and scheduler.now < until:
-            scheduler.run_until(scheduler.now + POLL_NS)
-            unserved &= self._unserved(members)
-        for session_id, process in sorted(unserved):
-            self._world.violation("arrivals", f"{session_id} stays attached at {process} without a handle")
+        while unserved:
+            for session_id, process in sorted(unserved):
+                if scheduler.now >= until and not self._was_just_taken_over(session_id):
+                    self._world.violation("arrivals", f"{session_id} stays attached at {process} without a handle")
+                    unserved.remove((session_id, process))
+            if unserved:
+                scheduler.run_until(scheduler.now + POLL_NS)
+                unserved &= self._unserved(members)
+
+    def _was_just_taken_over(self, session_id: str) -> bool:
+        # Allowed by docs/embed/embed.md, "The reattach window": "The window begins about ten seconds after the
+        # takeover, and the TTL is not extended."
+        since = self._world.scheduler.now - AFTER_TAKEOVER_MAX_NS
+        recent = (event for event in self._world.history if event["time"] > since and event.get("key") == session_id)
+        return any(event["f"] == "transition" and event["value"]["event"] == "OwnerChanged" for event in recent)
 
     def _unserved(self, members: Sequence[Process]) -> set[tuple[str, str]]:
         return {

@@ -75,7 +75,6 @@ def takeover_without_a_client(run: ScriptedRun) -> None:
     run.world.kill(stage.owner.machine)
     sessions = stage.other.core.replica.machine.sessions
     run.until("the session is taken over", lambda: sessions[stage.client.key].owner != stage.owner.node_id)
-    run.wait(LEASE_MS)  # The node itself leaves the client ten seconds to come back.
     stage.load.require_all_settled(run.others())
 
 

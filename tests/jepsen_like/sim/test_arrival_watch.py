@@ -10,6 +10,7 @@ from jepsen_like.sim.arrival_watch import OFFER_MAX_NS
 from jepsen_like.sim.defects import attribute, patched
 from jepsen_like.sim.plan import HostSettings
 from jepsen_like.sim.run import Options, run_plan
+from jepsen_like.sim.schedules_hosts import TAKEOVERS, takeover_without_a_client
 from jepsen_like.sim.schedules_workers import LEASE_MS, WORKERS, Stage
 from jepsen_like.sim.script import Schedule, Usual
 from jepsen_like.sim.virtual_time import MS
@@ -114,6 +115,14 @@ def test_a_session_without_a_handle_must_be_detached_in_the_end_if_nobody_takes_
 
     assert "arrivals" not in checks(nullcontext)
     assert "arrivals" in checks(attribute(review.Review, "_review", lambda _: lambda self, session_id: None))
+
+
+def test_a_session_that_was_just_taken_over_has_its_grace_period_and_no_more():
+    def checks(defect):
+        return [check for check, _ in found_by(takeover_without_a_client, defect, TAKEOVERS)]
+
+    assert checks(nullcontext) == []
+    assert "arrivals" in checks(attribute(review, "TAKEOVER_GRACE_MS", lambda _: 13_000))
 
 
 def test_an_arrival_in_progress_excuses_no_other_session():
