@@ -17,7 +17,8 @@ log = logging.getLogger("raftstore.node")
 REFUSAL_LINES_MAX = 60  # How many replays and conflicts a node logs per period. It then reports how many it left out.
 REFUSAL_PERIOD_S = 60
 
-_LOGGED = (Reason.REPLAY_DETECTED, Reason.OWNERSHIP_CONFLICT, Reason.SESSION_EXISTS)
+# Not SESSION_EXISTS, because that is how a login with `replace=False` looks for a free id.
+_LOGGED = (Reason.REPLAY_DETECTED, Reason.OWNERSHIP_CONFLICT)
 
 
 class RefusalLog:

@@ -20,17 +20,27 @@ async def test_the_line_names_the_session_and_the_client(caplog, is_worker):
         await server.reconnect(counter=1)
         events, thief = server.node._runtime.machine.event_seq, address()
         assert await refusal_of(server.reconnect(counter=1, binding=thief)) is Reason.REPLAY_DETECTED
-        assert await refusal_of(server.login(replace=False, binding=thief)) is Reason.SESSION_EXISTS
-        start = f"vpn-1 refused session alice to the client at '{thief.remote}'"
-        assert lines_in(caplog) == [f"{start}: REPLAY_DETECTED", f"{start}: SESSION_EXISTS"]
+        assert lines_in(caplog) == [f"vpn-1 refused session alice to the client at '{thief.remote}': REPLAY_DETECTED"]
         assert server.node._runtime.machine.event_seq == events
 
 
 async def test_the_line_has_no_address_if_the_audit_trail_omits_them(caplog):
     async with servers(1, settings={"audit": {"client_addresses": "omit"}}) as (server,):
         await server.login()
-        await refusal_of(server.login(replace=False))
-        assert lines_in(caplog) == ["vpn-1 refused session alice to a client: SESSION_EXISTS"]
+        await server.reconnect(counter=1)
+        await refusal_of(server.reconnect(counter=1))
+        assert lines_in(caplog) == ["vpn-1 refused session alice to a client: REPLAY_DETECTED"]
+
+
+@both_hosts
+async def test_logins_that_find_their_id_in_use_leave_room_for_a_replay(caplog, monkeypatch, is_worker):
+    monkeypatch.setattr("raftstore.store.node.host.refusals.REFUSAL_LINES_MAX", 1)
+    async with servers(1, is_worker=is_worker) as (server,):
+        await server.login()
+        await server.reconnect(counter=1)
+        assert await refusal_of(server.login(replace=False)) is Reason.SESSION_EXISTS
+        await refusal_of(server.reconnect(counter=1))
+        assert [line.split()[-1] for line in lines_in(caplog)] == ["REPLAY_DETECTED"]
 
 
 async def test_a_flood_is_counted_instead_of_logged(caplog, monkeypatch):
@@ -38,11 +48,12 @@ async def test_a_flood_is_counted_instead_of_logged(caplog, monkeypatch):
     monkeypatch.setattr("raftstore.store.node.host.refusals.REFUSAL_PERIOD_S", 5)
     async with servers(1) as (server,):
         await server.login()
+        await server.reconnect(counter=1)
         for _ in range(10):
-            await refusal_of(server.login(replace=False))
+            await refusal_of(server.reconnect(counter=1))
         await until(lambda: "refused 7 more requests" in caplog.text)
         assert len(lines_in(caplog)) == 3
-        await refusal_of(server.login(replace=False))
+        await refusal_of(server.reconnect(counter=1))
         assert len(lines_in(caplog)) == 4
 
 
