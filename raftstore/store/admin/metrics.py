@@ -61,18 +61,22 @@ _PEER_GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("lag", "raftstore_peer_lag_entries", "Log entries that the peer does not have yet (leader only)", 1),
     ("last_contact_ms", "raftstore_peer_last_contact_seconds", "Time since the last message from the peer", 0.001),
 )
-# A counter's key consists of its name and its label values, such as "ops:create:committed". These are the label names.
+# The key of a counter or a histogram is its name and its label values, such as "ops:create:committed". These are the
+# label names.
 _LABELS: Mapping[str, tuple[str, ...]] = {
     "ops": ("op", "outcome"),
     "refused": ("reason",),
     "event": ("kind",),
     "link": ("event",),
+    "handles_ended": ("reason",),
+    "host_call_seconds": ("call", "outcome"),
 }
 _COUNTERS: Mapping[str, str] = {
     "ops": "Completed operations of this node, by op and outcome",
     "refused": "Operations that this node refused without proposing them, by reason",
     "event": "Security events, by kind",
     "link": "Peer connection events, by event",
+    "handles_ended": "Handles that have ended, by reason. A program's own reasons count as `other`",
     "fenced_sessions": "Sessions that this node was forced to stop serving",
     "workers_lost": "Number of times a worker process lost its sessions because it died or missed its deadline",
     "batches": "Log entries with operations that this node has proposed as the leader",
@@ -85,6 +89,7 @@ _COUNTERS: Mapping[str, str] = {
 _HISTOGRAMS: Mapping[str, str] = {
     "op_latency_seconds": "Time from submitting an operation to its result",
     "log_sync_seconds": "Time from appending log entries until they are on disk",
+    "host_call_seconds": "Time that `login`, `get`, `reconnect` and `end` take on hosts, by call and outcome",
 }
 
 
@@ -186,15 +191,17 @@ def _counters(counters: Mapping[str, float]) -> Iterator[Metric]:
     yield from families.values()
 
 
-def _histogram(name: str, value: HistogramStatus) -> Metric:
-    """Build a histogram from {"le": bounds, "counts": counts, "sum": sum}.
-
-    There is one count per bound, plus one for all values above the last bound. The name ends with the unit.
-    """
-    bounds = [*map(repr, value["le"]), "+Inf"]
-    buckets = list(zip(bounds, accumulate(value["counts"]), strict=True))
-    text = _HISTOGRAMS.get(name, f"Distribution of {name.replace('_', ' ')}")
-    return HistogramMetricFamily(f"raftstore_{name}", text, buckets=buckets, sum_value=value["sum"])
+def _histograms(histograms: Mapping[str, HistogramStatus]) -> Iterator[Metric]:
+    """Each value has one count per bound, plus one for all values above the last bound. Names end with the unit."""
+    families: dict[str, HistogramMetricFamily] = {}
+    for key, value in sorted(histograms.items()):
+        name, *labels = key.split(":")
+        if name not in families:
+            text = _HISTOGRAMS.get(name, f"Distribution of {name.replace('_', ' ')}")
+            families[name] = HistogramMetricFamily(f"raftstore_{name}", text, labels=_LABELS.get(name, ()))
+        bounds = [*map(repr, value["le"]), "+Inf"]
+        families[name].add_metric(labels, list(zip(bounds, accumulate(value["counts"]), strict=True)), value["sum"])
+    yield from families.values()
 
 
 class ApiMetrics(Collector):
@@ -231,8 +238,7 @@ class ApiMetrics(Collector):
         yield from gateway_metrics(status)
         yield from _counters(status["counters"])
         yield _event_times(status.get("last_event_ms", {}))
-        for name, value in sorted(status["histograms"].items()):
-            yield _histogram(name, value)
+        yield from _histograms(status["histograms"])
         yield from old_metrics(status)
 
     def page(self) -> bytes:

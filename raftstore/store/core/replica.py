@@ -60,7 +60,6 @@ LATE_BINDINGS_MAX = 65_536  # Beyond this, the oldest one is never detached. No 
 TRIES_AT_ONCE_MAX = 256
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
-_BUCKETS_NS = [int(s * 1e9) for s in BUCKETS_S]
 
 
 class Observer(Protocol):
@@ -533,20 +532,26 @@ def _last_fence_ms(machine: StateMachine) -> int:
 class Histogram:
     """A histogram of durations, in the form that `status()["histograms"]` shows."""
 
-    __slots__ = ("_counts", "_sum_ns")
+    __slots__ = ("_bounds_ns", "_bounds_s", "_counts", "_sum_ns")
 
-    def __init__(self) -> None:
-        self._counts = [0] * (len(BUCKETS_S) + 1)
+    def __init__(self, bounds_s: tuple[float, ...] = BUCKETS_S) -> None:
+        self._bounds_s = bounds_s
+        self._bounds_ns = [int(bound_s * 1e9) for bound_s in bounds_s]
+        self._counts = [0] * (len(bounds_s) + 1)
         self._sum_ns = 0
 
     def observe_ns(self, duration_ns: int) -> None:
         """Count one duration in nanoseconds."""
-        self._counts[bisect_left(_BUCKETS_NS, duration_ns)] += 1
+        self._counts[bisect_left(self._bounds_ns, duration_ns)] += 1
         self._sum_ns += duration_ns
+
+    def observe_instant(self, times: int) -> None:
+        """Count this many durations that were too short to measure."""
+        self._counts[0] += times
 
     def as_dict(self) -> HistogramStatus:
         """Return the upper bounds of the buckets in seconds, the count of each bucket, and the sum in seconds.
 
         The last bucket has no upper bound, so there is one more count than bounds.
         """
-        return {"le": list(BUCKETS_S), "counts": list(self._counts), "sum": self._sum_ns / 1e9}
+        return {"le": list(self._bounds_s), "counts": list(self._counts), "sum": self._sum_ns / 1e9}

@@ -123,6 +123,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "histograms": {
             "op_latency_seconds": core.replica.commit_latency.as_dict(),
             "log_sync_seconds": runtime.persistence.sync_latency.as_dict(),
+            **runtime.bindings.statistics.histograms(),
         },
         "certificate_end_ms": None if certificates is None else _unix_ms(certificates.checked.end),
         "certificate_renew_ms": None if certificates is None else _unix_ms(certificates.checked.renew_at),
@@ -244,6 +245,7 @@ def _counters(runtime: Runtime) -> dict[str, int]:
         "audit_backlog": runtime.audit.backlog,
         "audit_durable_number": runtime.audit.durable_number,
         "workers_lost": runtime.bindings.workers_lost,
+        **runtime.bindings.statistics.counters(),
         "messages_dropped": core.outbox.dropped,
         "snapshots_installed": core.raft.snapshots_installed,
         **runtime.persistence.counters(),

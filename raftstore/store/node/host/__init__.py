@@ -16,6 +16,7 @@
 | `review.py` | Decides about each session that is here without a handle. **Nothing else does.** |
 | `origins.py`, `arrivals.py` | Which bindings it must leave to low-level callers, and which holder gets an offer. |
 | `refusals.py` | Logs replays and conflicts. |
+| `statistics.py` | Times the calls, and counts why handles end. |
 | `unreleased.py` | Calls `on_release` for each handle that has ended, and saves its last value. |
 | `writes.py` | The writes that a handle makes to its session: save, close and logout. |
 | `write_queue.py` | Keeps a handle's writes in order, and merges the saves that wait. |

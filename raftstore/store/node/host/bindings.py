@@ -20,6 +20,7 @@ from raftstore.store.node.host.refusals import RefusalLog
 from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.sleepers import Sleepers
 from raftstore.store.node.host.slots import Slots
+from raftstore.store.node.host.statistics import HostStatistics
 from raftstore.store.node.host.ttl import Expiries, KeepAlive
 from raftstore.store.node.host.undecided import UndecidedWrites
 from raftstore.store.node.host.unreleased import Release, Unreleased
@@ -54,6 +55,7 @@ class Bindings:
         self.arrivals.on_first_taker = self.review.look_at_all
         self.writes.on_dropped = self.unreleased.on_settled = self.review.look
         self.refusals = RefusalLog(runtime)
+        self.statistics = HostStatistics(runtime.clock)
         self._host: Holder | None = None
         self.slots = Slots.for_calls()
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots.for_hand_overs)
@@ -214,6 +216,7 @@ class Bindings:
     def _retire(self, entry: HandleEntry) -> None:
         session_id = entry.session_id
         if self.index.live.get(session_id) is entry:
+            self.statistics.count_end(entry.handle.reason)
             self.keep_alive.note_ended(entry)
             self._expiries.cancel(session_id)
             self.unreleased.add(entry)

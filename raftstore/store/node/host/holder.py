@@ -55,6 +55,7 @@ class HandleHolder(ABC):
         self.requests = node._requests  # They identify the holder in the audit trail.
         self._runtime = node._runtime
         self.bindings = bindings
+        self._statistics = bindings.statistics
         self._ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
         self.keep_alive_ms = self._ttl_ms if keep_alive else None
         self._calls = 0  # logins and reconnects in progress
@@ -126,16 +127,26 @@ class HandleHolder(ABC):
         REPLACE.validate(replace)
         time = self._time(timeout_ms)
         make_login = partial(Login if replace else FirstLogin, self, *fields, value)
-        return await self._bind(NewLogin(self, request, time, make_login, not replace), session_id, binding, time)
+        with self._statistics.timed("login"):
+            return await self._bind(NewLogin(self, request, time, make_login, not replace), session_id, binding, time)
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the session if it has not ended."""
         time = self._time(timeout_ms)
         ops.SESSION_ID.validate(session_id)
-        session = self._peek(session_id) or await time.read(self._get(session_id, time))
-        if session.state is SessionState.TERMINATED:
-            raise Rejected(Reason.SESSION_TERMINATED, session)
-        return session
+        try:
+            session = self._peek(session_id)
+        except (Rejected, Unavailable) as refusal:
+            self._statistics.record("get", refusal, duration_ns=0)
+            raise
+        if session is not None and session.state is not SessionState.TERMINATED:
+            self._statistics.count_instant_get()
+            return session
+        with self._statistics.timed("get"):
+            session = session or await time.read(self._get(session_id, time))
+            if session.state is SessionState.TERMINATED:
+                raise Rejected(Reason.SESSION_TERMINATED, session)
+            return session
 
     def _time(self, timeout_ms: int | None) -> CallTime:
         return CallTime(self.node, timeout_ms, self.bindings.writes.default_timeout_ms)
@@ -180,7 +191,8 @@ class HandleHolder(ABC):
         self.requests.make(ops.reconnect, (session_id, 0, binding, counter, digest, ttl_ms, value))
         request = HandOverRequest(session_id, counter, token=digest)
         binder = Reconnect(self, request, verified, binding, ttl_ms, value)
-        return await self._bind(binder, session_id, binding, time)
+        with self._statistics.timed("reconnect"):
+            return await self._bind(binder, session_id, binding, time)
 
     async def _bind(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
         await refuse_inside_release(self._runtime.dispatcher, session_id)
