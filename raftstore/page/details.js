@@ -38,8 +38,10 @@ function showInternals({ session, nodes, history }) {
 }
 
 // Explains the session with the id that was typed, or else the only one that the search has found.
-function explainFound() {
+async function explainFound() {
   const find = $("find").value.trim();
+  if (shownFind !== find) await search(); // Enter often comes before the search has answered.
+  if (find !== $("find").value.trim()) return;
   const found = shownClients?.rows ?? visible;
   if (find) explain(found.length === 1 && shownFind === find ? found[0].id : find);
 }

@@ -128,8 +128,7 @@ async function ask() {
 
 // The list of clients is searched at once, and the lanes follow with the next poll.
 function search() {
-  if (shownClients) select({ skip: 0 });
-  else ask();
+  return shownClients ? select({ skip: 0 }) : ask();
 }
 
 $("search").addEventListener("submit", (event) => { event.preventDefault(); explainFound(); });

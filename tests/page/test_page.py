@@ -318,3 +318,16 @@ def test_times_carry_their_zone(address: str, page: Browser) -> None:
     page.until("document.getElementById('clock').textContent")
     for place in ("clock", "past", "corner"):
         assert page.ask(f"document.getElementById('{place}').textContent").endswith("GMT+9")
+
+
+def test_enter_right_after_part_of_an_id_explains_its_one_match(
+    cluster: FakeCluster, address: str, page: Browser
+) -> None:
+    """The search has not answered yet at that moment."""
+    for name in ("alice-phone", "bob-phone"):
+        put(cluster, name, "vpn-1")
+    page.open(address)
+    page.until("document.querySelectorAll('#names button').length === 2")
+    page.ask("$('find').value = 'alice'; $('find').dispatchEvent(new Event('input')); $('search').requestSubmit()")
+    page.until("!$('session').hidden")
+    assert page.text("#session-heading") == "alice-phone"
