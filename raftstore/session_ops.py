@@ -231,6 +231,10 @@ class SessionOps(ABC):
 
         Only the owner may do this, unless `operator` is true. `reason` is a single word that is recorded in the audit
         trail.
+
+        This returns once the end is committed. It does not wait until the user is off the network: a worker or another
+        node may still serve the session for a moment, and an owner that is cut off may do so until its lease expires.
+        To wait for that, use `end`, which also works if the owner is dead.
         """
         return await self._do(ops.terminate, (session_id, expected_version, reason, operator), timeout_ms)
 

@@ -5,7 +5,7 @@ ones. Times that end in `_ms` are milliseconds.
 """
 
 # No `from __future__ import annotations` here, because it hides `NotRequired` from `__optional_keys__`.
-from typing import Literal, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 Role = Literal["leader", "follower", "candidate", "learner", "new"]
 OutcomeKind = Literal["unknown", "committed", "unavailable", "rejected"]
@@ -297,6 +297,45 @@ class Outcome(TypedDict):
     reason: str | None  #: The reason code, unless the operation was committed.
     session: SessionJson | None  #: The session as the operation left or found it.
     log_index: int | None  #: The log index of the operation, if it has reached the log.
+
+
+_Gap = TypedDict(  # "from" is a keyword, so the class syntax cannot be used.
+    "_Gap",
+    {
+        "from": Annotated[int, ("description", "The first missing event. Only present in a gap.")],
+        "to": Annotated[int, ("description", "The last missing event. Only present in a gap.")],
+    },
+    total=False,
+)
+
+
+class AuditEvent(_Gap):
+    """One event of the audit trail. Owner, epoch and version are as of after the event.
+
+    An "AuditGap" has only `number`, `event`, and the first and last missing number as `from` and `to`.
+    """
+
+    number: int  #: The sequence number, counted from 1 at bootstrap. A gap has the number of its last event.
+    event: str  #: What happened, such as "OwnerChanged". "AuditGap" represents events that this node lacks.
+    index: NotRequired[int]  #: The index of the log entry that caused the event.
+    at_ms: NotRequired[int]  #: When it happened, in cluster time.
+    wall_ms: NotRequired[int]  #: When it happened according to the leader's clock, as Unix time.
+    time: NotRequired[str]  #: The same time in ISO 8601. Only present if the event was read from a file.
+    session_id: NotRequired[str | None]  #: The affected session.
+    node: NotRequired[str | None]  #: The node that made the request.
+    op: NotRequired[str | None]  #: The requested operation.
+    incarnation: NotRequired[str]  #: Identifies that node's process. With `node` and `seq` it forms the operation id.
+    seq: NotRequired[int]  #: The sequence number of the operation within that process.
+    from_state: NotRequired[str | None]  #: The state of the session before the event.
+    to_state: NotRequired[str | None]  #: The state of the session after the event.
+    owner: NotRequired[str | None]  #: The node that owns the session.
+    epoch: NotRequired[int | None]  #: The epoch of the session.
+    state_version: NotRequired[int | None]  #: The version of the session.
+    reason: NotRequired[str | None]  #: A code for why it happened, or why it was refused.
+    detail: NotRequired[str | None]  #: Human-readable details.
+    asked_by: NotRequired[str | None]  #: On whose behalf the node asked, or None if it acted on its own.
+    remote: NotRequired[str | None]  #: The client's address after the event. Requires protocol level 2.
+    head: NotRequired[str]  #: The chain head after it. Only on a log entry's last event, when read from a file.
 
 
 class FailoverResult(TypedDict):

@@ -106,6 +106,10 @@ class Reason(StrEnum):
     # The session does not have the `expected_epoch` of an `attach`. Its owner has changed, or its id has been reused.
     # Send the client the current epoch, so that it can sign its request again.
     EPOCH_MISMATCH = "EPOCH_MISMATCH"
+    # A reader of audit events passed the id of another cluster. After a restore the cluster has a new id, and event
+    # numbers can repeat. Reconcile your records with its sessions, and start a new cursor. With the sticky strategy,
+    # each node has its own id and needs its own cursor.
+    CLUSTER_MISMATCH = "CLUSTER_MISMATCH"
     # This is the reason of an `OutcomeUnknown` after a timeout.
     DEADLINE_PASSED = "DEADLINE_PASSED"
     # No longer used. Kept for programs that refer to it.

@@ -94,7 +94,7 @@ class StatusReference(Generated):
         for one in sorted(types, key=lambda one: one.name != "Status"):
             yield from (f".. py:class:: {status.__name__}.{one.name}", "")
             yield from (f"   {line}" for line in (ast.get_docstring(one) or "").splitlines())
-            for base in {ast.unparse(base) for base in one.bases} - {"TypedDict"}:
+            for base in {ast.unparse(base) for base in one.bases} & {other.name for other in types}:
                 yield f"   It also has the keys of :class:`~{status.__name__}.{base}`."
             yield ""
             keys = {ast.unparse(key.target): key.annotation for key in one.body if isinstance(key, ast.AnnAssign)}

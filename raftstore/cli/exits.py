@@ -201,6 +201,8 @@ def _rejected(problem: Rejected) -> Failure:
     explanation = [now, where, advice]
     if problem.reason is Reason.NODE_NOT_LIVE:  # A procedure may have noted which node it is.
         explanation = getattr(problem, "__notes__", explanation)
+    elif conflicts:  # A command may have noted better advice.
+        explanation = [now, where, *getattr(problem, "__notes__", [advice])]
     return Failure(_sentences(f"rejected: {why}", *explanation), REJECTED, problem.as_dict())
 
 

@@ -8,13 +8,34 @@ from collections.abc import Iterable, Iterator
 from raftstore.cli.output import print_progress
 from raftstore.protocol.gateway_names import ADDRESS, ASLEEP, DIALLED, NOWHERE, UNANSWERED
 from raftstore.status import Status
-from raftstore.types import Session
+from raftstore.types import Session, SessionState
 
 
 def warn_if_stale(status: Status, what: str) -> None:
     """Warn if the node with this status cannot keep its replica up to date. `what` was read from that replica."""
     if not status["quorum"]:
         print_progress(f"{status['node']} has no majority, so {what} may be stale. `raftstore status` says why.")
+
+
+def gone_owners(status: Status, sessions: Iterable[Session]) -> list[str]:
+    """Return the owners of these sessions that have no lease. Ended sessions need none.
+
+    A node without a majority names nobody, because it does not see the others renew their leases.
+    """
+    if not status["quorum"]:
+        return []
+    owners = {session.owner for session in sessions if session.state is not SessionState.TERMINATED}
+    leases = [lease for lease in status.get("nodes", []) if lease["node"] in owners]
+    return [lease["node"] for lease in leases if not lease.get("may_act_ms", lease["live"])]
+
+
+def warn_of_gone_owners(owners: Iterable[str]) -> None:
+    """Warn of these owners, because their sessions look just like those that are served."""
+    for owner in owners:
+        print_progress(
+            f"The owner {owner} is gone: it has no lease, so it may not serve its sessions. "
+            "`raftstore status` says how to take them over."
+        )
 
 
 def explain_placeholders(sessions: Iterable[Session]) -> None:

@@ -10,17 +10,18 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 import click
+from click.core import ParameterSource
 from rich.table import Table
 
 from raftstore.cli.exits import USAGE, Failure
-from raftstore.cli.notes import explain_placeholders, warn_if_stale
+from raftstore.cli.notes import explain_placeholders, gone_owners, warn_if_stale, warn_of_gone_owners
 from raftstore.cli.output import (
     SESSION_HEADINGS,
+    fitted_table,
     print_progress,
     session_pairs,
     session_row,
     show,
-    table_of,
     table_of_one,
 )
 from raftstore.cli.target import STDIN, Option, Target, api_command
@@ -39,6 +40,7 @@ from raftstore.types import POLICIES, Binding, Reason, SessionState
 T = TypeVar("T")
 
 TTL_MAX = "sessions.ttl_max_ms"
+PAGE_MAX = 1_000  # the most sessions that a node lists in one response
 
 
 @click.group()
@@ -145,14 +147,18 @@ def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[
         @functools.wraps(described)
         def run(target: Target, **arguments: Any) -> None:
             async def change(client: Client) -> tuple[Placed, int]:
-                now_ms = (await client.status())["cluster_time_ms"]  # A later failure could hide the outcome.
+                status = await client.status()  # A later failure could hide the outcome.
                 try:
                     found = await client.op(described.__name__, timeout_ms=target.timeout_ms, **arguments)
                 except InvalidArgument as refusal:
                     if refusal.field == "ttl_ms" and arguments["ttl_ms"] is not None:
                         await _explain_ttl(client, arguments["ttl_ms"], refusal)
                     raise
-                return found, max(now_ms, found.session.created_at_ms)
+                except Rejected as refusal:
+                    if "operator" in arguments and not target.config.is_sticky:
+                        _advise_operator(refusal, status)
+                    raise
+                return found, max(status["cluster_time_ms"], found.session.created_at_ms)
 
             if at_owner and (target.config.is_sticky or not arguments.get("operator")):
                 _show(target, *_ask_owner(target, arguments["session_id"], change, avoid=arguments.get("to")))
@@ -187,9 +193,20 @@ async def _explain_ttl(client: Client, ttl_ms: int, refusal: InvalidArgument) ->
         raise Failure(text, USAGE, body) from None
 
 
-def _show(target: Target, found: Placed, now_ms: int) -> None:
+def _advise_operator(refusal: Rejected, status: Status) -> None:
+    """If the refusal is that another node owns the session, add advice that also works when that node is dead."""
+    owner = refusal.owner
+    if refusal.reason is not Reason.OWNERSHIP_CONFLICT or owner is None:
+        return
+    if is_lost_to_majority(owner, [status]):
+        refusal.add_note(f"The cluster cannot reach {owner}. Add --operator to terminate the session without it")
+    else:
+        refusal.add_note(f"Ask that node with --node {owner}, or add --operator to terminate the session without it")
+
+
+def _show(target: Target, found: Placed, now_ms: int, **more: object) -> None:
     pairs = [*session_pairs(found.session, now_ms), ("preferred owner", found.preferred_owner)]
-    show(target.output, {"session": found.as_dict()}, table_of_one(pairs))
+    show(target.output, {"session": found.as_dict(), **more}, table_of_one(pairs))
     if target.output != "json":
         explain_placeholders([found.session])
 
@@ -199,31 +216,54 @@ def _show(target: Target, found: Placed, now_ms: int) -> None:
 @click.option(
     "--state", type=click.Choice(SessionState, case_sensitive=False), help="List only the sessions in this state."
 )
-@click.option("--limit", type=click.IntRange(1, 1000), default=100, help="List at most this many.")
+@click.option("--prefix", metavar="TEXT", help="List only the ids that begin with this, such as bob/.")
+@click.option("--limit", type=click.IntRange(1, PAGE_MAX), default=100, help="List at most this many.")
 @click.option("--after", metavar="ID", help="Start after this id, to get the next page.")
+@click.option("--all", "wants_all", is_flag=True, help="List every page, instead of stopping at --limit.")
 @api_command
-def list_(target: Target, owner: str | None, state: SessionState | None, limit: int, after: str | None) -> None:
+def list_(target: Target, limit: int, after: str | None, wants_all: bool, **filters: Any) -> None:
     """List sessions, sorted by id.
 
     The list comes from one node's replica, which may be slightly stale. If that node has no majority, the list may be
-    much older, and the command says so on stderr. It includes terminated sessions.
+    much older, and the command says so on stderr. It also says there if an owner is gone. The list includes terminated
+    sessions.
 
     With WireGuard gateways, each enabled client has a session, connected or not. @address is the virtual IP.
     """
+    if wants_all and click.get_current_context().get_parameter_source("limit") is ParameterSource.COMMANDLINE:
+        raise click.UsageError("--all lists every session, so leave out either --all or --limit.")
 
     async def look(client: Client) -> tuple[Status, list[Placed]]:
         status = await client.status()
-        return status, await client.list_placed(owner=owner, state=state, limit=limit, after=after)
+        if wants_all:
+            return status, await _all_pages(client, after, filters)
+        return status, await client.list_placed(limit=limit, after=after, **filters)
 
     status, found = target.ask(look)
-    more = found[-1].session.session_id if len(found) == limit else None
-    table = table_of(SESSION_HEADINGS, (session_row(placed.session) for placed in found))
-    show(target.output, {"sessions": [placed.as_dict() for placed in found], "next": more}, table)
-    if target.output != "json":
-        explain_placeholders(placed.session for placed in found)
+    sessions = [placed.session for placed in found]
+    more = sessions[-1].session_id if len(found) == limit and not wants_all else None
+    gone = gone_owners(status, sessions)
+    if target.output == "json":
+        show("json", {"sessions": [placed.as_dict() for placed in found], "next": more, "gone_owners": gone})
+    else:
+        show(target.output, None, *fitted_table(SESSION_HEADINGS, [session_row(one) for one in sessions]))
+        explain_placeholders(sessions)
     warn_if_stale(status, "these rows")
+    warn_of_gone_owners(gone)
+    if not found and (filters["prefix"] or "").endswith("*"):
+        print_progress("--prefix takes no wildcards. Leave out the *.")
     if more is not None and target.output != "json":
-        click.echo(f"There may be more sessions. To see them, add --after {quoted(more)}", err=True)
+        click.echo(f"There may be more sessions. To see them, use --all, or add --after {quoted(more)}", err=True)
+
+
+async def _all_pages(client: Client, after: str | None, filters: dict[str, Any]) -> list[Placed]:
+    found: list[Placed] = []
+    while True:
+        page = await client.list_placed(limit=PAGE_MAX, after=after, **filters)
+        found += page
+        if len(page) < PAGE_MAX:
+            return found
+        after = page[-1].session.session_id
 
 
 @session.command()
@@ -231,17 +271,20 @@ def list_(target: Target, owner: str | None, state: SessionState | None, limit: 
 @click.option("--local", is_flag=True, help="Read the node's replica, which may be stale but needs no majority.")
 @api_command
 def get(target: Target, session_id: str, local: bool) -> None:
-    """Show the current state of a session."""
+    """Show the current state of a session. If its owner is gone, the command says so on stderr."""
 
-    async def look(client: Client) -> tuple[Placed, int]:
+    async def look(client: Client) -> tuple[Placed, Status]:
         consistency = "local" if local else "linearizable"
         if local:  # This comes first, because "not found" may be stale too.
             warn_if_stale(await client.status(), "its answer")
         found = await client.look(session_id, consistency=consistency, timeout_ms=target.timeout_ms)
-        return found, (await client.status())["cluster_time_ms"]
+        return found, await client.status()
 
     needs_owner = target.config.is_sticky and not local  # The session exists on no other sticky node.
-    _show(target, *(_ask_owner(target, session_id, look) if needs_owner else target.ask(look)))
+    found, status = _ask_owner(target, session_id, look) if needs_owner else target.ask(look)
+    gone = gone_owners(status, [found.session])
+    _show(target, found, status["cluster_time_ms"], gone_owners=gone)
+    warn_of_gone_owners(gone)
 
 
 @_operation(
@@ -351,7 +394,11 @@ def failover() -> None:
     at_owner=True,
 )
 def terminate() -> None:
-    """Terminate the session. `session create ID` can revive it, given its version."""
+    """Terminate the session. `session create ID` can revive it, given its version.
+
+    This does not wait until the user is off the network. The owner may serve the session for a moment longer, or until
+    its lease expires if it is cut off. `session end` waits for that. If the owner is dead, add --operator.
+    """
 
 
 @session.command()

@@ -15,9 +15,9 @@ import re
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from types import MappingProxyType
-from typing import Any, Self, cast
+from typing import Any, Self, cast, overload
 from urllib.parse import quote
 
 import aiohttp
@@ -40,6 +40,7 @@ from raftstore.compat import client as compat
 from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
+from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
 from raftstore.protocol.ops import (
     SESSION_ID,
     Field,
@@ -51,8 +52,10 @@ from raftstore.protocol.ops import (
     not_bytes,
     revive_with_value,
 )
+from raftstore.protocol.prefixes import PREFIX, start_of_page
 from raftstore.session_ops import PROMISE_MS, SESSION_OPS, SessionOps
 from raftstore.status import (
+    AuditEvent,
     DrainAnswer,
     Explanation,
     FailoverAnswer,
@@ -233,12 +236,14 @@ class Client(SessionOps):
         state: SessionState | str | None = None,
         limit: int = 100,
         after: str | None = None,
+        *,
+        prefix: str | None = None,
     ) -> list[Session]:
         """A page of at most `limit` sessions, sorted by id.
 
-        For the next page, pass the last id as `after`.
+        For the next page, pass the last id as `after`. With `prefix`, you get only the ids that begin with it.
         """
-        found = await self.list_placed(owner=owner, state=state, limit=limit, after=after)
+        found = await self.list_placed(owner=owner, state=state, limit=limit, after=after, prefix=prefix)
         return [placed.session for placed in found]
 
     async def list_placed(
@@ -247,10 +252,25 @@ class Client(SessionOps):
         state: SessionState | str | None = None,
         limit: int = 100,
         after: str | None = None,
+        *,
+        prefix: str | None = None,
     ) -> list[Placed]:
         """Like `list_sessions`, but with each session's preferred node."""
         state = state.name if isinstance(state, SessionState) else state
         query = {"owner": owner, "state": state, "limit": limit, "after": after}
+        if prefix is None or prefix == "":
+            return await self._page(query)
+        PREFIX.validate(prefix)
+        try:
+            return await self._page(query | {"prefix": prefix})
+        except InvalidArgument as problem:
+            if problem.field != "prefix":
+                raise
+        # The node runs an earlier release. One request is still enough, because the matching ids are adjacent.
+        found = await self._page(query | {"after": start_of_page(after, prefix)})
+        return [placed for placed in found if placed.session.session_id.startswith(prefix)]
+
+    async def _page(self, query: _Query) -> list[Placed]:
         body = await self._json("GET", "/v1/sessions", query=query)
         try:
             return [placed_from(item) for item in body["sessions"]]
@@ -363,8 +383,28 @@ class Client(SessionOps):
         """Cut the node off from these other nodes. Works only if the node was started with `--debug-faults`."""
         return cast(IsolateAnswer, await self._json("POST", "/v1/debug/isolate", {"peers": list(peers)}))
 
-    async def events(self, after: int = 0, *, follow: bool = True) -> AsyncIterator[dict[str, Any]]:
+    async def cluster_id(self) -> str:
+        """The id of the node's cluster, to store with a cursor for `events`. See `Node.cluster_id`."""
+        found = (await self.status()).get("cluster_id")
+        if found is None and (cluster_map := await self.cluster_map()):  # The status of an earlier release lacks it.
+            found = cluster_map.cluster_id
+        if not found:
+            raise no_cluster_yet(self._who)
+        return found
+
+    @overload
+    def events(
+        self, after: int = 0, *, follow: bool = True, cluster_id: None = None
+    ) -> AsyncIterator[dict[str, Any]]: ...
+    @overload
+    def events(self, after: int = 0, *, follow: bool = True, cluster_id: str) -> AsyncIterator[AuditEvent]: ...
+    async def events(
+        self, after: int = 0, *, follow: bool = True, cluster_id: str | None = None
+    ) -> AsyncIterator[Mapping[str, Any]]:
         """The audit events after number `after`. With `follow`, keep waiting for new ones.
+
+        With `cluster_id`, this raises Rejected with CLUSTER_MISMATCH if the node belongs to another cluster, also when
+        it reconnects. `Node.events` explains why that matters, and what an "AuditGap" is.
 
         Without `follow`, this raises NoAnswer if the stream ends before the node's newest event. Nodes up to 0.7.0 do
         not report that, so for them compare the last `number` with `event_seq` in an earlier `status`.
@@ -372,10 +412,12 @@ class Client(SessionOps):
         A quiet trail looks like a dead connection, so a follower reconnects after each silence, and continues after its
         last event. It raises NoAnswer if that fails, and ends when the node shuts down.
         """
+        if cluster_id is not None:
+            checked_cluster_id("cluster_id", cluster_id)
         tries_left: int | None = None  # until the first stream is open
         while True:
             try:
-                async with self._stream("/v1/audit", {"after": str(after), "follow": "1" if follow else "0"}) as stream:
+                async with self._audit_stream(after, follow, cluster_id) as stream:
                     tries_left = REOPEN_TRIES
                     with suppress(TimeoutError) if follow else nullcontext():
                         while line := await stream.line():
@@ -390,6 +432,21 @@ class Client(SessionOps):
                 if not tries_left:
                     raise NoAnswer(self.endpoint, f"cannot resume: {problem}", may_have_happened=False) from None
                 await asyncio.sleep(REOPEN_PAUSE_S)
+
+    @asynccontextmanager
+    async def _audit_stream(self, after: int, follow: bool, cluster_id: str | None) -> AsyncIterator[Stream]:
+        """An open stream of audit events, which come from this cluster if one is given."""
+        query = {"after": str(after), "follow": "1" if follow else "0"}
+        async with AsyncExitStack() as stack:
+            try:
+                stream = await stack.enter_async_context(self._stream("/v1/audit", {**query, "cluster_id": cluster_id}))
+            except InvalidArgument as problem:
+                if cluster_id is None or problem.field != "cluster_id":
+                    raise
+                # The node runs an earlier release. Ask for its id second, or a restore in between would go unnoticed.
+                stream = await stack.enter_async_context(self._stream("/v1/audit", query))
+                require_cluster(cluster_id, await self.cluster_id(), self._who)
+            yield stream
 
     async def audit_files(self) -> dict[str, int]:
         """The names of the node's audit files and their sizes. Archived files end in ".gz"."""

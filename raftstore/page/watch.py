@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import re
 import time
 from collections import deque
 from contextlib import aclosing, suppress
@@ -30,6 +29,8 @@ from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
 from raftstore.page.origins import OriginSearch
 from raftstore.page.search import Search
 from raftstore.protocol.gateway_names import ADDRESS
+from raftstore.protocol.ops import is_id
+from raftstore.protocol.prefixes import id_before
 from raftstore.status import Status
 from raftstore.types import Session, SessionState
 from raftstore.wireguard.clients.entry import Host
@@ -197,7 +198,7 @@ class ClusterWatch:
             return
         selections: list[dict[str, Any]] = [{"owner": find}]
         if find not in self._nodes():
-            after = _id_before(find)
+            after = id_before(find) if is_id(find) else None
             awaited = [node for node in self._missing() if (lease := lease_of(best, node)) and lease["sessions"]]
             selections = [{"after": after}, *({"owner": node, "after": after} for node in sorted(awaited))]
         asked = list(answers(self._views)) if is_sticky(best) else [best["node"]]  # Sticky nodes see only their own.
@@ -284,15 +285,6 @@ class ClusterWatch:
             return self._clients is not None and self._clients.matches(story.session_id, search)
 
         return list(filter(matches, self._trail.stories(listed)))
-
-
-def _id_before(beginning: str) -> str | None:
-    """Return an id just before those with this prefix, or None if no id can have it."""
-    if not re.fullmatch("[!-~]+", beginning):
-        return None
-    if beginning[-1] == "!":  # the first character that ids may have
-        return beginning[:-1] or None
-    return f"{beginning[:-1]}{chr(ord(beginning[-1]) - 1)}~"
 
 
 async def _living(client: Client, selection: dict[str, Any]) -> list[Session]:

@@ -170,6 +170,53 @@ def test_lists_are_filtered_and_paged(cluster: FakeCluster) -> None:
     assert "--after s1" in cluster.run("session", "list", "--limit", "2").stderr
 
 
+@pytest.mark.parametrize("count", [0, 4, 5])
+def test_all_lists_every_page_of_a_prefix(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    monkeypatch.setattr("raftstore.cli.session.PAGE_MAX", 2)
+    ids = [f"bob/{number}" for number in range(count)]
+    for session_id in ("alice/0", *ids, "bobby/0"):
+        cluster.run("session", "create", session_id)
+    listed = cluster.json("session", "list", "--prefix", "bob/", "--all")
+    assert ([s["session_id"] for s in listed["sessions"]], listed["next"]) == (ids, None)
+    rest = cluster.run("session", "list", "--prefix", "bob/", "--all", "--after", "bob/0")
+    assert ([line.split()[0] for line in rest.stdout.splitlines()], rest.stderr) == (["SESSION", *ids[1:]], "")
+
+
+def test_a_wildcard_in_a_prefix_is_pointed_out(cluster: FakeCluster) -> None:
+    cluster.run("session", "create", "bob/0")
+    assert "takes no wildcards" in cluster.run("session", "list", "--prefix", "bob/*").stderr
+
+
+@pytest.mark.parametrize("words", ["get s", "list"])
+@pytest.mark.parametrize(
+    ("owner", "state", "has_majority", "gone"),
+    [
+        ("vpn-3", SessionState.ATTACHED, True, ["vpn-3"]),
+        ("vpn-2", SessionState.ATTACHED, True, []),
+        ("vpn-3", SessionState.TERMINATED, True, []),
+        ("vpn-3", SessionState.ATTACHED, False, []),
+    ],
+)
+def test_a_gone_owner_is_named(
+    cluster: FakeCluster, words: str, owner: str, state: SessionState, has_majority: bool, gone: list[str]
+) -> None:
+    cluster.run("session", "create", "s")
+    node = cluster.nodes["vpn-1"]
+    node.sessions["s"] = node.sessions["s"]._replace(owner=owner, state=state)
+    node.extra_status = {"quorum": has_majority}
+    command = ("session", *words.split(), "--node", "vpn-1")
+    assert re.findall(r"The owner (\S+) is gone", cluster.run(*command).stderr) == gone
+    assert cluster.json(*command)["gone_owners"] == gone
+
+
+@pytest.mark.parametrize(("owner", "answers"), [("vpn-2", True), ("vpn-3", False)])
+def test_terminate_gives_advice_that_works_with_a_dead_owner(cluster: FakeCluster, owner: str, answers: bool) -> None:
+    cluster.nodes["vpn-1"].failure = Rejected(Reason.OWNERSHIP_CONFLICT, owner=owner)
+    refused = cluster.run("session", "terminate", "s", "-e", "1", "--node", "vpn-1")
+    assert (refused.exit_code, "--operator" in refused.stderr) == (4, True)
+    assert (f"--node {owner}" in refused.stderr) == answers
+
+
 def test_explain_shows_the_owner_since_when_and_why_a_reattach_would_fail(cluster: FakeCluster) -> None:
     """Shows the owner, the log index since which it has owned the session, and why a reattach here would be refused."""
     cluster.run("session", "create", "s")
@@ -271,6 +318,8 @@ USAGE = [
     (["session", "create", "s", "-b", "t", "udp", "é"], "binding.remote: must be"),
     (["session", "migrate", "s", "-e", "1", "--to", "vpn-1"], "to: is this node itself"),
     (["session", "list", "--state", "GONE"], "is not one of"),
+    (["session", "list", "--all", "--limit", "5"], "either --all or --limit"),
+    (["session", "list", "--prefix", "Bob Smith"], "such as 'Bob_Smith'"),
     (["session", "get", "s", "--timeout", "0"], "must be at least 1 ms"),
     (["session", "get", "s", "-n", "vpn-9"], "there is no node 'vpn-9'. Use one of: vpn-1, vpn-2, vpn-3"),
     (["session", "steal", "s"], "No such command"),

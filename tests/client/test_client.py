@@ -17,9 +17,10 @@ from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.session_ops import PROMISE_MS
 from raftstore.store.admin import cluster as cluster_routes
+from raftstore.store.admin.audit_stream import AuditStream
 from raftstore.testing.waiting import until
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
-from tests.support.fake_node import FakeNode
+from tests.support.fake_node import FakeNode, first_map
 from tests.support.serving import serving
 
 BINDING = Binding("t1", "udp", "198.51.100.7:51820")
@@ -217,6 +218,23 @@ async def test_events_are_iterated(tmp_path: Path) -> None:
         node.failure = None
         with pytest.raises(InvalidArgument):
             await anext(client.events(-1))
+
+
+@pytest.mark.parametrize("knows_the_argument", [True, False])
+async def test_a_follower_notices_another_cluster_when_it_reconnects(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, knows_the_argument: bool
+) -> None:
+    """The old connection just falls silent, as it does when the node's machine is replaced."""
+    if not knows_the_argument:
+        monkeypatch.delitem(AuditStream.stream.takes, "cluster_id")
+    async with connected(tmp_path) as (client, node):
+        node.maps.append(first_map())
+        node.add_event()
+        events = client.events(cluster_id=await client.cluster_id())
+        assert (await anext(events))["number"] == 1
+        node.maps.append(first_map()._replace(cluster_id="d2" * 16))
+        with pytest.raises(Rejected, match="CLUSTER_MISMATCH"):
+            await anext(events)
 
 
 async def test_a_missing_node_is_unreachable(tmp_path: Path) -> None:

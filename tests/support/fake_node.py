@@ -151,9 +151,11 @@ class FakeNode(SessionOps):
         state: SessionState | None = None,
         limit: int = 100,
         after: str | None = None,
+        prefix: str | None = None,
     ) -> list[Session]:
         await self._op("list", "", {})
         found = [s for _, s in sorted(self.sessions.items()) if after is None or s.session_id > after]
+        found = [s for s in found if s.session_id.startswith(prefix or "")]
         return [s for s in found if owner in (None, s.owner) and state in (None, s.state)][:limit]
 
     async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> dict[str, Any]:
@@ -277,7 +279,10 @@ class FakeNode(SessionOps):
     def outcome(self, op_id: OpId) -> dict[str, Any] | None:
         return self.outcomes.get(op_id)
 
-    async def events(self, after: int = 0) -> AsyncIterator[dict[str, Any]]:
+    def cluster_id(self) -> str:
+        return (self.cluster_map() or first_map()).cluster_id
+
+    async def events(self, after: int = 0, *, cluster_id: str | None = None) -> AsyncIterator[dict[str, Any]]:
         self.readers += 1
         try:
             number = after

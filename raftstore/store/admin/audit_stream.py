@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from raftstore.errors import Unavailable
+from raftstore.members.cluster_ids import require_cluster
+from raftstore.status import AuditEvent
 from raftstore.store.admin import bodies, values
 from raftstore.store.admin.callers import ApiConnection
 from raftstore.store.admin.roles import caller_of
@@ -51,17 +53,26 @@ class AuditStream(Handlers):
         "GET",
         "/v1/audit",
         READ,
-        ApiAnswer(200, "A stream with one JSON object per line.", media_type=JSON_LINES, line=bodies.AuditEvent),
+        ApiAnswer(200, "A stream with one JSON object per line.", media_type=JSON_LINES, line=AuditEvent),
         description="Without `follow`, the node aborts the connection if it cannot send its newest event. It also "
         "disconnects a caller that stops reading. A caller can resume from the last `number` it received.",
         takes={
             "after": Argument(number_text(0), "Only return events with a greater `number`.", default=0),
             "follow": Argument(values.FLAG_TEXT, "Whether to keep streaming new events.", default=False),
+            "cluster_id": Argument(
+                values.CLUSTER_ID_TEXT,
+                "The cluster that `after` came from, as in the status. Event numbers can repeat after a restore.",
+            ),
         },
+        errors=(ApiAnswer(409, "This is another cluster. The reason is CLUSTER_MISMATCH.", bodies.RejectedAnswer),),
         is_stream=True,
     )
-    async def stream(self, request: web.Request, after: int, follow: bool) -> web.StreamResponse:
+    async def stream(
+        self, request: web.Request, after: int, follow: bool, cluster_id: str | None = None
+    ) -> web.StreamResponse:
         """Read audit events."""
+        if cluster_id is not None:  # `Node.events` would check it only after the status line has been sent.
+            require_cluster(cluster_id, self._node.cluster_id(), self._node.node_id)
         reader = caller_of(request)
         user = reader.user.name
         of_one = sum(other.user.name == user for other in self._readers)

@@ -88,44 +88,6 @@ class MapAnswer(TypedDict):
 
 # -- the audit trail ---------------------------------------------------------------------------------------------------
 
-_Gap = TypedDict(  # "from" is a keyword, so the class syntax cannot be used.
-    "_Gap",
-    {
-        "from": Annotated[int, ("description", "The first missing event. Only present in a gap.")],
-        "to": Annotated[int, ("description", "The last missing event. Only present in a gap.")],
-    },
-    total=False,
-)
-
-
-class _Numbered(TypedDict):
-    number: int  #: The sequence number, counted from 1 at bootstrap. A gap has the number of its last event.
-    event: str  #: What happened, such as "OwnerChanged". "AuditGap" represents events that this node lacks.
-
-
-class AuditEvent(_Numbered, _Gap, total=False):
-    """One line of the audit stream. Owner, epoch and version are as of after the event. A gap omits most keys."""
-
-    index: int  #: The index of the log entry that caused the event.
-    at_ms: int  #: When it happened, in cluster time.
-    wall_ms: int  #: When it happened according to the leader's clock, as Unix time.
-    time: str  #: The same time in ISO 8601. Only present if the event was read from a file.
-    session_id: str | None  #: The affected session.
-    node: str | None  #: The node that made the request.
-    op: str | None  #: The requested operation.
-    incarnation: str  #: Identifies that node's process. With `node` and `seq` it forms the operation id.
-    seq: int  #: The sequence number of the operation within that process.
-    from_state: str | None  #: The state of the session before the event.
-    to_state: str | None  #: The state of the session after the event.
-    owner: str | None  #: The node that owns the session.
-    epoch: int | None  #: The epoch of the session.
-    state_version: int | None  #: The version of the session.
-    reason: str | None  #: A code for why it happened, or why it was refused.
-    detail: str | None  #: Human-readable details.
-    asked_by: str | None  #: On whose behalf the node made the request, or None if it acted on its own.
-    remote: str | None  #: The client's address after the event. Requires protocol level 2.
-    head: str  #: The chain head after the event. Only on the last event of a log entry, when read from a file.
-
 
 class AuditFilesJson(TypedDict):
     """The audit files of a node, including archived ones."""

@@ -133,6 +133,7 @@ class _Selection(TypedDict, total=False):
     owner: str
     state: SessionState
     after: str
+    prefix: str
 
 
 class _ReadOptions(TypedDict, total=False):
@@ -165,6 +166,7 @@ class SessionHandlers(Handlers):
             "state": Argument(values.STATE_TEXT, "Only the sessions in this state. Lower case works too."),
             "limit": Argument(number_text(1, LIST_LIMIT_MAX), "The maximum page size.", default=100),
             "after": Argument(values.ID_TEXT, "The `next` of the previous page."),
+            "prefix": Argument(values.ID_TEXT, "Only the sessions whose id begins with this."),
         },
     )
     async def list_sessions(self, request: web.Request, limit: int, **options: Unpack[_Selection]) -> web.Response:

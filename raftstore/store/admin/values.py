@@ -16,6 +16,7 @@ from urllib.parse import unquote
 from raftstore.config import NODE_ID as NODE_ID_FORM
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_from_dict
+from raftstore.members.cluster_ids import CLUSTER_ID_FORM, checked_cluster_id
 from raftstore.protocol import ops
 from raftstore.session_ops import CONSISTENCY
 from raftstore.store.admin.bodies import ClusterMapJson
@@ -175,6 +176,7 @@ def _flag_text(name: str, value: str) -> bool:
 
 
 ID_TEXT = ValueKind(_id_text, _schema_of(ops.SESSION_ID))
+CLUSTER_ID_TEXT = ValueKind(checked_cluster_id, _matching(CLUSTER_ID_FORM))
 FLAG_TEXT = ValueKind(_flag_text, {"type": "boolean"})
 STATE_TEXT = ValueKind(lambda _name, value: state_of(value.upper()), _schema_of(STATE))
 ANY_TEXT = ValueKind(lambda _name, value: value, {"type": "string"})

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
-from typing import Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
-from raftstore.store.audit.lines import Line
+from raftstore.status import AuditEvent
 from raftstore.store.node.node import START_TIMEOUT_MS, Node
 from raftstore.store.node.serving.callback_threads import CallbackThreads
 from raftstore.system.threads import LoopThread
@@ -147,9 +147,13 @@ class BlockingNode:
         same._node = self._node.asked_by(name)
         return same
 
-    def events(self, after: int = 0) -> Iterator[Line]:
+    @overload
+    def events(self, after: int = 0, *, cluster_id: None = None) -> Iterator[dict[str, Any]]: ...
+    @overload
+    def events(self, after: int = 0, *, cluster_id: str) -> Iterator[AuditEvent]: ...
+    def events(self, after: int = 0, *, cluster_id: str | None = None) -> Iterator[Mapping[str, Any]]:
         """Iterate over the audit events after number `after`, blocking for new ones. See `Node.events`."""
-        events = self._node.events(after)
+        events: AsyncIterator[Mapping[str, Any]] = self._node.events(after, cluster_id=cluster_id)
         while True:
             yield self._run(_next(events, {}))
 
@@ -197,6 +201,7 @@ class BlockingNode:
     ready = _same(Node.ready)
     settled = _same(Node.settled)
     alive = _same(Node.alive)
+    cluster_id = _same(Node.cluster_id)
     audit_end = _same(Node.audit_end)
     successors = _same(Node.successors)
     isolate = _same(Node.isolate)

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from uvloop import new_event_loop
 
@@ -21,11 +21,20 @@ from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.members import ClusterMap, plain_settings
+from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
 from raftstore.protocol import ops
 from raftstore.routing import Placement
 from raftstore.session_ops import CONSISTENCY, PROMISE_MS, PROMISED_FOR
-from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Ownership, Status
-from raftstore.store.audit.lines import Line
+from raftstore.status import (
+    AuditEvent,
+    DrainProgress,
+    Explanation,
+    FailoverResult,
+    GatewayStatus,
+    Outcome,
+    Ownership,
+    Status,
+)
 from raftstore.store.converted import is_converted
 from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.store.node import cluster_changes, status
@@ -478,15 +487,19 @@ class Node(Caller):
         state: SessionState | str | None = None,
         limit: int = 100,
         after: str | None = None,
+        prefix: str | None = None,
     ) -> list[Session]:
         """Return a page of sessions from this node's replica, ordered by id.
 
         A page has at most `limit` sessions (1 to 1000). To get the next page, pass the last id as `after`. A page with
         fewer than `limit` sessions is the last one. Use `owner` and `state` to filter.
 
+        With `prefix`, you get only the ids that begin with it, and the node does not scan the others. To list the
+        sessions of one account, include the separator, because "bob" also matches "bobby/0" and "bob/" does not.
+
         Raises Unavailable with OVERLOADED if too many listings are in progress.
         """
-        return await self._bridge.run(self._opened().listings.page(owner, state, limit, after))
+        return await self._bridge.run(self._opened().listings.page(owner, state, limit, after, prefix))
 
     def status(self) -> Status:
         """Return this node's view of itself and the cluster, as plain JSON types."""
@@ -526,8 +539,32 @@ class Node(Caller):
         """Check whether this process is alive, regardless of the cluster. Returns the same format as `ready`."""
         return self._call(status.alive)
 
-    async def events(self, after: int = 0) -> AsyncIterator[Line]:
-        """Yield the audit events after number `after`, and wait for new ones. Raises Unavailable after a stop."""
+    def cluster_id(self) -> str:
+        """Return the id of this node's cluster, to store with a cursor for `events`. A restore makes a new one.
+
+        With the "sticky" strategy, each node has its own. Raises Unavailable until the node has joined a cluster.
+        """
+        if found := self._opened().core.raft.cluster_id:
+            return found
+        raise no_cluster_yet(self.node_id)
+
+    # Released programs treat an event as a `dict`, which a type checker does not allow for a `TypedDict`.
+    @overload
+    def events(self, after: int = 0, *, cluster_id: None = None) -> AsyncIterator[dict[str, Any]]: ...
+    @overload
+    def events(self, after: int = 0, *, cluster_id: str) -> AsyncIterator[AuditEvent]: ...
+    async def events(self, after: int = 0, *, cluster_id: str | None = None) -> AsyncIterator[Mapping[str, Any]]:
+        """Yield the audit events after number `after`, and wait for new ones. Raises Unavailable after a stop.
+
+        Event numbers can repeat after a restore. If you store a number to continue from, store `cluster_id()` with it,
+        and pass both. In any other cluster the call then raises Rejected with CLUSTER_MISMATCH. With `cluster_id`, type
+        checkers also know each event as an `AuditEvent`.
+
+        One event named "AuditGap" stands for the events that this node lacks, for example because it caught up from a
+        snapshot. It has only the keys `event`, `from`, `to` and `number`. Another node may have those events.
+        """
+        if cluster_id is not None:  # Once is enough, because a node must be restarted to join another cluster.
+            require_cluster(checked_cluster_id("cluster_id", cluster_id), self.cluster_id(), self.node_id)
         while True:
             runtime = self._opened()
             batch = await self._bridge.run(runtime.events_stream.next(after, runtime.core.replica, runtime.audit))

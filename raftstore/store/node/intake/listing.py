@@ -13,10 +13,11 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable
-from itertools import islice
+from itertools import islice, takewhile
 
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.protocol.ops import Choice
+from raftstore.protocol.prefixes import start_of_page
 from raftstore.store.audit.lines import Line
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.core.replica import Replica
@@ -59,9 +60,14 @@ class Listings:
         self._ordering = asyncio.Lock()  # one caller sorts the ids for everyone
 
     async def page(
-        self, owner: str | None, state: SessionState | str | None, limit: int, after: str | None
+        self,
+        owner: str | None,
+        state: SessionState | str | None,
+        limit: int,
+        after: str | None,
+        prefix: str | None = None,
     ) -> list[Session]:
-        """Return the first `limit` sessions after the id `after` that have this owner and state, ordered by id.
+        """Return the first `limit` sessions after the id `after` that have this owner, state and prefix, ordered by id.
 
         A page with fewer sessions is the last one. If you request page after page, passing the last id of the previous
         page, you get every session that exists throughout exactly once. A session that is created or removed in the
@@ -70,16 +76,19 @@ class Listings:
         if type(limit) is not int or not 1 <= limit <= LIST_LIMIT_MAX:
             raise InvalidArgument("limit", f"must be an integer from 1 to {LIST_LIMIT_MAX}")
         wanted = state_of(state)
+        after = start_of_page(after, prefix)
         if self._under_way >= LISTINGS_MAX:
             problem = f"{LISTINGS_MAX} session listings are in progress on this node; try again later"
             raise Unavailable(Reason.OVERLOADED, problem)
         self._under_way += 1
         try:
-            return await self._page(owner, wanted, limit, after or "")
+            return await self._page(owner, wanted, limit, after or "", prefix or "")
         finally:
             self._under_way -= 1
 
-    async def _page(self, owner: str | None, state: SessionState | None, limit: int, after: str) -> list[Session]:
+    async def _page(
+        self, owner: str | None, state: SessionState | None, limit: int, after: str, prefix: str
+    ) -> list[Session]:
         machine = self._machine()  # The page keeps using this one, even if a snapshot replaces it.
         sessions = machine.sessions
         async with self._ordering:
@@ -88,7 +97,7 @@ class Listings:
         found: list[Session] = []
         while len(found) < limit:
             await self._turns.next()
-            ids = tuple(islice(order.beyond(after), IDS_AT_ONCE))
+            ids = tuple(takewhile(lambda one: one.startswith(prefix), islice(order.beyond(after), IDS_AT_ONCE)))
             if not ids:
                 break
             enough = min(limit, len(found) + RECORDS_AT_ONCE)
