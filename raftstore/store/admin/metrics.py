@@ -204,6 +204,32 @@ def _histograms(histograms: Mapping[str, HistogramStatus]) -> Iterator[Metric]:
     yield from families.values()
 
 
+def status_metrics(status: Status) -> Iterator[Metric]:
+    """Yield the metrics of a node's status.
+
+    A value that is missing from the status is omitted, because reporting 0 could trigger a false alert.
+    """
+    yield from _gauges(status)
+    yield from _identity(status)
+    yield one_of("raftstore_role", "1 for the node's current role", "role", ROLES, status.get("role"))
+    yield from _leases(status)
+    yield from _worker_group(status)
+    yield from _duplicates(status)
+    yield from _full_tables(status)
+    yield from _peers(status["peers"])
+    yield from gateway_metrics(status)
+    yield from _counters(status["counters"])
+    yield _event_times(status.get("last_event_ms", {}))
+    yield from _histograms(status["histograms"])
+    yield from old_metrics(status)
+
+
+def up_metric(is_up: bool) -> Metric:
+    """Return the counterpart of Prometheus's `up` for a node whose program responds to scrapes without it."""
+    text = "1 if the node is running and responds, otherwise 0. Only `NodeCollector` reports this"
+    return GaugeMetricFamily("raftstore_up", text, value=float(is_up))
+
+
 class ApiMetrics(Collector):
     """The metrics of one node: its status, and the API's own counters.
 
@@ -222,24 +248,8 @@ class ApiMetrics(Collector):
         self.strangers = counter("raftstore_api_strangers", "Connection problems before any request", ["event"])
 
     def collect(self) -> Iterator[Metric]:
-        """Read the status once, and turn it into metrics.
-
-        A value that is missing from the status is omitted, because reporting 0 could trigger a false alert.
-        """
-        status = self._status()
-        yield from _gauges(status)
-        yield from _identity(status)
-        yield one_of("raftstore_role", "1 for the node's current role", "role", ROLES, status.get("role"))
-        yield from _leases(status)
-        yield from _worker_group(status)
-        yield from _duplicates(status)
-        yield from _full_tables(status)
-        yield from _peers(status["peers"])
-        yield from gateway_metrics(status)
-        yield from _counters(status["counters"])
-        yield _event_times(status.get("last_event_ms", {}))
-        yield from _histograms(status["histograms"])
-        yield from old_metrics(status)
+        """Read the status once, and turn it into metrics."""
+        return status_metrics(self._status())
 
     def page(self) -> bytes:
         """Return the text that Prometheus scrapes."""
@@ -268,4 +278,4 @@ def describe_metrics() -> list[Metric]:
         "counters": dict.fromkeys((*_LEVELS, *_COUNTERS), 0),
         "histograms": {name: {"le": [], "counts": [0], "sum": 0} for name in _HISTOGRAMS},
     }
-    return list(ApiMetrics(lambda: cast(Status, status))._registry.collect())
+    return [up_metric(True), *ApiMetrics(lambda: cast(Status, status))._registry.collect()]
