@@ -142,8 +142,8 @@ def test_the_alerts_name_exactly_the_causes_of_the_verdict():
 
 def test_every_metric_in_the_rules_exists():
     """A rule with a misspelled metric would never fire."""
-    suffixes = {"counter": "_total", "histogram": "_bucket"}
-    known = {metric.name + suffixes.get(metric.type, "") for metric in describe_metrics()}
+    suffixes = {"counter": ["_total"], "histogram": ["_bucket", "_count"]}
+    known = {metric.name + suffix for metric in describe_metrics() for suffix in suffixes.get(metric.type, [""])}
     assert len(METRICS_IN_RULES) > 20
     assert METRICS_IN_RULES - known == {"up"}
 

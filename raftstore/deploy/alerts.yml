@@ -4,13 +4,16 @@
 # until the morning: the cluster serves, but may not survive the next failure. Routine maintenance never pages. `cause`
 # is the name that `raftstore status -o json` uses for the same problem.
 #
-# A cluster is the nodes of one job that have the same `cluster` in their cluster.conf.
+# A cluster is the nodes of one job that have the same `cluster` in their cluster.conf. Each target has one node.
 groups:
   - name: raftstore
     rules:
       - record: raftstore:node
         # `raftstore:node and on (job, instance) ...` selects the nodes that meet a condition, with their clusters.
         expr: 'group by (job, instance, cluster) (raftstore_node_info)'
+      - record: raftstore:down
+        # A program with its own metrics still responds to scrapes while its node has stopped or is blocked.
+        expr: 'up == 0 or raftstore_up == 0'
       - record: raftstore:earlier_release
         # Such a node reports nothing about its gateway, which may well be serving.
         expr: >-
@@ -91,7 +94,7 @@ groups:
       # --- Clients are cut off ----------------------------------------------------------------------------------------
       - alert: RaftstoreNoNodeAnswers
         expr: >-
-          group by (job, cluster) (last_over_time(raftstore_node_info[1d]) and on (job, instance) up == 0)
+          group by (job, cluster) (last_over_time(raftstore_node_info[1d]) and on (job, instance) raftstore:down)
           unless on (job, cluster) raftstore:node
         for: 15s
         labels: { severity: page, cause: no_node_answers }
@@ -195,7 +198,7 @@ groups:
       - alert: RaftstoreStickyNodeLost
         # A sticky node has no peers. A drained one had no sessions when it stopped.
         expr: >-
-          up == 0 and on (job, instance) last_over_time(raftstore_sessions_owned[1d]) > 0
+          raftstore:down and on (job, instance) last_over_time(raftstore_sessions_owned[1d]) > 0
           unless on (job, instance) last_over_time(raftstore_peer_connected[1d])
         for: 30s
         labels: { severity: page }
@@ -345,7 +348,7 @@ groups:
           description: 'The cluster can tolerate one failure fewer. If sessions are waiting, `raftstore status` says what to run.'
       - alert: RaftstoreSilent
         # A node's other series disappear with it. Its job shows that the target was a node.
-        expr: 'up == 0 and on (job) last_over_time(raftstore_node_info[1d])'
+        expr: 'raftstore:down and on (job) last_over_time(raftstore_node_info[1d])'
         for: 30s
         labels: { severity: ticket, cause: node_away }
         annotations:
@@ -445,6 +448,13 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has lost all its workers'
           description: 'It serves no clients. The logs of the node and of its workers say why.'
+      - alert: RaftstoreWorkerLost
+        # The node keeps its lease, so these sessions do not count as fenced. A graceful stop is not a loss.
+        expr: 'increase(raftstore_workers_lost_total[15m]) > 0'
+        labels: { severity: ticket }
+        annotations:
+          summary: 'A worker of {{ $labels.instance }} has lost its sessions'
+          description: 'It died or missed its deadline, so its clients were interrupted. The log of the node names the process.'
       - alert: RaftstorePeerLags
         expr: 'deriv(raftstore_peer_lag_entries[1m]) > 0 and raftstore_peer_lag_entries > 1000'
         for: 1m
@@ -459,26 +469,43 @@ groups:
           summary: 'The leader keeps changing'
           description: 'Check the network and the CPUs.'
       - alert: RaftstoreCallersRefused
-        expr: 'rate(raftstore_refused_total[5m]) > 1'
+        # A login with `replace=False` expects SESSION_EXISTS.
+        # A host's `get` is not an operation, so it has its own count.
+        expr: >-
+          sum without (call, outcome) (
+            rate(raftstore_refused_total{reason!="SESSION_EXISTS"}[5m])
+            or label_replace(
+              rate(raftstore_host_call_seconds_count{call="get", outcome=~"NO_QUORUM|LEASE_LOST|OVERLOADED"}[5m]),
+              "reason", "$1", "outcome", "(.+)"
+            )
+          ) > 1
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} refuses callers: {{ $labels.reason }}'
           description: '"Reasons and events" in the manual explains each reason.'
       - alert: RaftstoreOperationsTooLate
-        expr: 'sum by (job, instance) (rate(raftstore_ops_total{outcome=~"DEADLINE_PASSED|REQUEST_EXPIRED"}[5m])) > 0.1'
+        # A host's call can also time out between operations, for example while another node hands the session over.
+        expr: >-
+          sum by (job, instance) (rate(raftstore_ops_total{outcome=~"DEADLINE_PASSED|REQUEST_EXPIRED"}[5m])) > 0.1
+          or sum by (job, instance) (rate(raftstore_host_call_seconds_count{outcome="unknown"}[5m])) > 0.1
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: 'Operations on {{ $labels.instance }} miss their deadlines'
           description: 'The cluster is slow, or this node is cut off.'
       - alert: RaftstoreReplay
-        expr: 'rate(raftstore_ops_total{outcome="REPLAY_DETECTED"}[5m]) > 0.1'
+        # `reconnect` and `attach` refuse a replay before they propose anything. That of `reattach` reaches the log.
+        expr: >-
+          sum without (op, outcome, reason) (
+            rate(raftstore_refused_total{reason="REPLAY_DETECTED"}[5m])
+            or rate(raftstore_ops_total{outcome="REPLAY_DETECTED"}[5m])
+          ) > 0.1
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'Old reattach requests are being replayed at {{ $labels.instance }}'
-          description: 'The cluster refuses them. The audit trail names the sessions.'
+          summary: 'Old requests to reconnect are being replayed at {{ $labels.instance }}'
+          description: 'They are refused. The log of the node names the sessions of hosts and workers, and the audit trail those of `reattach`.'
       - alert: RaftstoreStrangers
         expr: 'rate(raftstore_link_total{event=~"UNAUTHENTICATED_PEER|HELLO_REFUSED.*"}[5m]) > 0.01'
         for: 5m
@@ -521,6 +548,14 @@ groups:
         annotations:
           summary: 'Operations on {{ $labels.instance }} are slow'
           description: 'This threshold is a tenth of op_timeout_ms. Compare it with the disk sync latency.'
+      - alert: RaftstoreSlowCalls
+        # Hosts queue their calls, so overload shows here and not in pending operations. One failover is over too soon.
+        expr: 'histogram_quantile(0.99, sum without (outcome) (rate(raftstore_host_call_seconds_bucket[5m]))) > 2'
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: 'Clients of {{ $labels.instance }} wait long for {{ $labels.call }}'
+          description: 'This threshold is op_timeout_ms. Check the load on the node, and how long on_release takes on each node.'
       - alert: RaftstoreSlowSyncs
         expr: 'histogram_quantile(0.99, rate(raftstore_log_sync_seconds_bucket[5m])) > 0.1'
         for: 5m

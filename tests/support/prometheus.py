@@ -28,9 +28,13 @@ def _labels(names, values):
 
 
 class Recording:
-    """The series of one job. Its time starts at 0, and advances by `interval_s` with each scrape."""
+    """The series of one job. Its time starts at 0, and advances by `interval_s` with each scrape.
 
-    def __init__(self, directory, interval_s=EVALUATION_S):
+    It keeps the metrics that the rules read, and those in `also`.
+    """
+
+    def __init__(self, directory, interval_s=EVALUATION_S, also=()):
+        self._metrics = {*METRICS_IN_RULES, *also}
         self._file = directory / "rules_test.json"
         self._interval_s = interval_s
         self._evaluation_s = max(interval_s, EVALUATION_S)
@@ -47,7 +51,7 @@ class Recording:
             for line in [f"up {int(page is not None)}", *(page or "").splitlines()]:
                 series, _, value = line.rpartition(" ")
                 name, _, labels = series.removesuffix("}").partition("{")
-                if name in METRICS_IN_RULES:
+                if name in self._metrics:
                     samples[f'{name}{{job="raftstore",instance="{instance}",{labels}}}'] = f"{float(value):f}"
         self._scrapes.append(samples)
 
@@ -60,12 +64,19 @@ class Recording:
 
         `only` selects alerts by their labels, and `since_s` omits those that had resolved by then.
         """
-        until_s = self.now_s - self.now_s % self._evaluation_s
-        fired = f'last_over_time(ALERTS{{alertstate="firing",{only}}}[{until_s - since_s}s])'
+        fired = f'last_over_time(ALERTS{{alertstate="firing",{only}}}[{self._evaluated_s - since_s}s])'
+        self.assert_selects(fired, wanted, by=by)
+
+    @property
+    def _evaluated_s(self):
+        return self.now_s - self.now_s % self._evaluation_s
+
+    def assert_selects(self, query, wanted, *, by):
+        """Check the series that a query returns now, each as the values of the labels `by` with spaces between them."""
         question = {
-            "expr": f"group by ({by}) ({fired})",
-            "eval_time": f"{until_s}s",
-            "exp_samples": [{"labels": _labels(by, alert), "value": 1} for alert in wanted],
+            "expr": f"group by ({by}) ({query})",
+            "eval_time": f"{self._evaluated_s}s",
+            "exp_samples": [{"labels": _labels(by, one), "value": 1} for one in wanted],
         }
         names = dict.fromkeys(name for samples in self._scrapes for name in samples)
         series = [{"series": name, "values": self._values(name)} for name in names]
