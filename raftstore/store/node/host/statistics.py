@@ -46,10 +46,11 @@ class HostStatistics:
         self._lock = threading.Lock()  # for `_calls`
         self._calls: defaultdict[tuple[str, str], Histogram] = defaultdict(partial(Histogram, CALL_BUCKETS_S))
         self._ends: Counter[str] = Counter()
-        # Counts a `get` that succeeded without waiting. That takes a few microseconds, so a clock or a lock would slow
-        # it noticeably. `next` is atomic.
-        self.count_instant_get = count().__next__
-        self._next_instant_get = 0  # the first number that `histograms` has not seen
+        # A `get` that does not wait takes a few microseconds, so a clock or a lock would slow it noticeably. It only
+        # takes a number for its outcome, which is atomic.
+        self.instant_gets = {str(outcome): count().__next__ for outcome in ("ok", *Reason)}
+        self.count_instant_get = self.instant_gets["ok"]
+        self._numbers_seen: Counter[str] = Counter()  # by outcome, how many `histograms` has accounted for
 
     def timed(self, call: CallName) -> TimedCall:
         """Return a context that records the duration and the outcome of its block."""
@@ -71,11 +72,12 @@ class HostStatistics:
 
     def histograms(self) -> dict[str, HistogramStatus]:
         """Return the entries for `Status.histograms`."""
-        number = self.count_instant_get()  # The only way to read the count is to take a number, which is not a call.
-        instant_gets, self._next_instant_get = number - self._next_instant_get, number + 1
         with self._lock:
-            if instant_gets:
-                self._calls["get", "ok"].observe_instant(instant_gets)
+            for outcome, take_number in self.instant_gets.items():
+                number = take_number()  # This is the only way to read the count, and does not stand for a call.
+                if calls_since := number - self._numbers_seen[outcome]:
+                    self._calls["get", outcome].observe_instant(calls_since)
+                self._numbers_seen[outcome] = number + 1
             calls = sorted(self._calls.items())
             return {f"host_call_seconds:{call}:{outcome}": one.as_dict() for (call, outcome), one in calls}
 
@@ -92,14 +94,14 @@ class TimedCall:
     def __enter__(self) -> None:
         self._started_ns = self._statistics.now_ns()
 
-    def __exit__(self, _kind: object, problem: BaseException | None, _traceback: object) -> None:
+    def __exit__(self, kind: object, problem: BaseException | None, _traceback: object) -> None:
         # The garbage collector closes an abandoned coroutine at any time, even while this thread holds the lock.
-        if not isinstance(problem, GeneratorExit):
+        if kind is not GeneratorExit:
             self._statistics.record(self._call, problem, self._statistics.now_ns() - self._started_ns)
 
 
 def _outcome_of(problem: BaseException) -> str:
-    if isinstance(problem, Rejected | Unavailable):
+    if isinstance(problem, (Rejected, Unavailable)):
         return str(problem.reason)
     if isinstance(problem, OutcomeUnknown):
         return "unknown"
