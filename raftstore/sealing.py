@@ -13,6 +13,8 @@ The cipher is ChaCha20-Poly1305 (RFC 8439), with the context as associated data.
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
@@ -31,6 +33,10 @@ class SealError(RaftstoreError):
     """The bytes cannot be opened. They were sealed with a different key, purpose or context, or were modified."""
 
 
+class _NoValueError(SealError, InvalidArgument):
+    """`open` got None, the value of a session that has none. Released programs catch this as InvalidArgument."""
+
+
 class Seal:
     """Encrypts secrets, such as the key of a session, so that only machines with `key` can read them.
 
@@ -41,6 +47,9 @@ class Seal:
     bytes can be opened only while the key and the purpose stay the same. Each call to `seal` uses a random nonce, so
     rotate the key before four billion calls. A `Seal` is thread-safe.
 
+    `also_opens` lists other keys that `open` tries after `key`. Nothing is sealed with them. To rotate the key, first
+    add the new one there on every node. Then swap the two, seal the stored values again, and drop the old key.
+
     ::
 
         seal = Seal(Path("sealing.key").read_bytes(), "session keys")
@@ -50,12 +59,13 @@ class Seal:
 
     OVERHEAD_BYTES: Final = NONCE_BYTES + TAG_BYTES  #: Sealed bytes are this much longer than the plaintext.
 
-    def __init__(self, key: bytes, purpose: bytes | str = "raftstore seal 1") -> None:
-        key = _checked("key", key)
-        if len(key) < KEY_BYTES:
-            raise InvalidArgument("key", f"must be at least {KEY_BYTES} random bytes, but has {len(key)} bytes")
-        derivation = HKDF(SHA256(), length=KEY_BYTES, salt=None, info=_encoded("purpose", purpose))
-        self._cipher = ChaCha20Poly1305(derivation.derive(key))
+    def __init__(
+        self, key: bytes, purpose: bytes | str = "raftstore seal 1", *, also_opens: Iterable[bytes] = ()
+    ) -> None:
+        self._cipher = _cipher_of("key", key, purpose)
+        if isinstance(also_opens, bytes | bytearray | memoryview | str) or not isinstance(also_opens, Iterable):
+            raise InvalidArgument("also_opens", f"must be a list of keys, not {type(also_opens).__name__}")
+        self._others = [_cipher_of(f"also_opens[{place}]", other, purpose) for place, other in enumerate(also_opens)]
 
     def seal(self, plain: bytes, context: bytes | str) -> bytes:
         """Return `plain` encrypted and authenticated. The result differs with each call.
@@ -67,22 +77,35 @@ class Seal:
         nonce = secrets.token_bytes(NONCE_BYTES)
         return nonce + self._cipher.encrypt(nonce, _checked("plain", plain), _encoded("context", context))
 
-    def open(self, sealed: bytes, context: bytes | str) -> bytes:
+    def open(self, sealed: bytes | None, context: bytes | str) -> bytes:
         """Return the plaintext that was sealed with this context. Raises SealError for any other input.
+
+        That includes None, so you can pass `session.value` as it is. The error for None is also an InvalidArgument.
 
         This does not prove freshness: anything that was ever sealed with this context can be opened.
         """
+        if sealed is None:
+            raise _NoValueError("sealed", "must be bytes, not NoneType")
         sealed = _checked("sealed", sealed)
         associated = _encoded("context", context)
         if len(sealed) < self.OVERHEAD_BYTES:
             raise SealError(f"these {len(sealed)} bytes were not sealed, because a seal adds {self.OVERHEAD_BYTES}")
-        try:
-            return self._cipher.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], associated)
-        except InvalidTag:
-            raise SealError(
-                "the bytes were sealed with a different key, purpose or context, or were modified; "
-                "check that all nodes have the same key"
-            ) from None
+        for cipher in (self._cipher, *self._others):  # The format does not say which key was used.
+            with suppress(InvalidTag):
+                return cipher.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], associated)
+        raise SealError(
+            "the bytes were sealed with a different key, purpose or context, or were modified; "
+            "check that all nodes have the same key"
+        )
+
+
+def _cipher_of(name: str, key: object, purpose: object) -> ChaCha20Poly1305:
+    """Return the cipher for the key in the argument `name`, or raise InvalidArgument."""
+    key = _checked(name, key)
+    if len(key) < KEY_BYTES:
+        raise InvalidArgument(name, f"must be at least {KEY_BYTES} random bytes, but has {len(key)} bytes")
+    derivation = HKDF(SHA256(), length=KEY_BYTES, salt=None, info=_encoded("purpose", purpose))
+    return ChaCha20Poly1305(derivation.derive(key))
 
 
 def _checked(name: str, value: object) -> bytes:

@@ -52,6 +52,27 @@ def test_purposes_that_differ_only_at_their_end_are_different():
         Seal(KEY, purpose + "2").open(Seal(KEY, purpose + "1").seal(SECRET, "alice"), "alice")
 
 
+def test_other_keys_open_but_never_seal():
+    others = [bytes(32), bytes([1]) * 32]
+    seal = Seal(KEY, "vpn", also_opens=iter(others))
+    for key in (KEY, *others):
+        assert seal.open(Seal(key, "vpn").seal(SECRET, "alice"), "alice") == SECRET
+    assert Seal(KEY, "vpn").open(seal.seal(SECRET, "alice"), "alice") == SECRET
+
+
+@pytest.mark.parametrize(
+    ("key", "purpose", "context"), [(KEY + b"x", "vpn", "alice"), (KEY, "tickets", "alice"), (KEY, "vpn", "bob")]
+)
+def test_other_keys_open_no_more_than_they_did_alone(key, purpose, context):
+    with pytest.raises(SealError):
+        Seal(bytes(32), "vpn", also_opens=[KEY]).open(Seal(key, purpose).seal(SECRET, context), "alice")
+
+
+def test_a_missing_value_is_a_seal_error():
+    with pytest.raises(SealError):
+        Seal(KEY).open(None, "alice")
+
+
 def test_changed_or_truncated_bytes_do_not_open():
     seal = Seal(KEY)
     sealed = seal.seal(SECRET, "alice")
@@ -67,6 +88,10 @@ def test_changed_or_truncated_bytes_do_not_open():
     [
         (lambda: Seal(KEY[:31]), "key: must be at least 32 random bytes, but has 31 bytes"),
         (lambda: Seal(KEY.hex()), "key: must be bytes, not str"),
+        (lambda: Seal(KEY, also_opens=KEY), "also_opens: must be a list of keys, not bytes"),
+        (lambda: Seal(KEY, also_opens=None), "also_opens: must be a list of keys, not NoneType"),
+        (lambda: Seal(KEY, also_opens=[KEY.hex()]), "also_opens[0]: must be bytes, not str"),
+        (lambda: Seal(KEY, also_opens=[KEY, b""]), "also_opens[1]: must be at least 32 random bytes, but has 0 bytes"),
         (lambda: Seal(KEY, None), "purpose: must be bytes, not NoneType"),
         (lambda: Seal(KEY).seal("secret", "alice"), "plain: must be bytes, not str"),
         (lambda: Seal(KEY).seal(SECRET, "\udc80"), "context: must be encodable as UTF-8"),
