@@ -21,8 +21,8 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, nullcontext
-from typing import TYPE_CHECKING, Any
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.members import why_level_too_low
@@ -33,12 +33,11 @@ from raftstore.store.node.host import slots
 from raftstore.store.node.host.arguments import Verified
 from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import REPLACED
+from raftstore.store.node.host.patient_call import PatientCall
 from raftstore.store.node.host.review import Step
-from raftstore.store.node.host.slots import Rank, Slot, may_queue_ms
-from raftstore.store.node.host.writes import extends, is_same_binding, is_transient
+from raftstore.store.node.host.writes import extends, is_same_binding
 from raftstore.store.node.intake.races import Rivals
 from raftstore.store.node.intake.upkeep import why_not_taken
-from raftstore.store.node.moves.claim import Claim
 from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import FROZEN, RECOVERING, lease_length_ms, spent_proofs, to_binding, why_stale
@@ -55,25 +54,15 @@ NEW_LOGIN = "NEW_LOGIN"  # the termination reason of a life that a login replace
 OLD_CALL_DELAY_MS = 180
 
 
-class Binder(Claim[HandleEntry]):
-    """One call that produces a handle. It waits out elections and the leases of lost owners until it times out."""
+class Binder(PatientCall[HandleEntry]):
+    """One call that produces a handle."""
 
     def __init__(self, holder: HandleHolder, request: HandOverRequest) -> None:
-        super().__init__(holder.node, request)
-        self._fetch.watches_arrival = True  # It has the session's turn, and a far longer timeout than `attach`.
+        super().__init__(holder.node, holder.bindings, request, holder.queue_for)
         self._holder = holder
-        self._bindings = holder.bindings
-        self._nonce = request.nonce
         self._asked_ttl_ms: int | None = None
-        self._slot = Slot(self._bindings.slots)
-        self._reserve_ms = 0  # With less time left, a hand-over would probably only disconnect the client.
-        self._owners_refusal: Rejected | None = None
         self._is_abandoned = False
         self._entry: HandleEntry | None = None
-
-    @abstractmethod
-    def _check(self, record: SessionRecord | None) -> None:
-        """Raise a rejection if no later read could change it."""
 
     @abstractmethod
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
@@ -86,119 +75,14 @@ class Binder(Claim[HandleEntry]):
             self._bindings.writes.drop(self._entry)
 
     async def _claim(self) -> HandleEntry:
-        attempts, left_ms = 0, self._left_ms()
-        self._reserve_ms = left_ms - may_queue_ms(left_ms)
-        while (entry := await self._attempt()) is None:
-            assert self._obstacle is not None
-            self._obstacle.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
-            if not self._fetch.must_read_again:
-                await self._sleep(attempts)
-            self._fetch.must_read_again = False
-            if self._is_late():
-                raise self._obstacle
-            attempts += 1
-        self._entry = entry
+        self._entry = await super()._claim()
         if self._is_abandoned:
             self.abandon()
-        return entry
+        return self._entry
 
-    async def _attempt(self) -> HandleEntry | None:
-        """Open the handle, or return None if `_obstacle` currently prevents that."""
-        previous, self._obstacle = self._obstacle, None
-        try:
-            await self._take_slot()
-            await self._first_read()
-            return await self._in_turn()
-        except Unavailable as refusal:
-            if not is_transient(self._runtime, refusal):
-                raise
-            self._obstacle = previous if previous is not None and self._is_out_of_time() else refusal
-            return None
-        finally:
-            self._slot.give_back()
-
-    def _may_have_begun(self) -> bool:
-        return self._has_begun or self._fetch.is_in_doubt
-
-    async def _take_slot(self) -> None:
-        await self._holder.queue_for(self._slot, self._left_ms(), Rank.BIND)
-
-    def _long_wait(self) -> AbstractAsyncContextManager[None]:
-        """Return the context for a wait that another node or program can prolong."""
-        return self._slot.lent(self._left_ms)
-
-    async def _ask_owner(self, session: Session) -> None:
-        """Ask the owner for a hand-over, within the limit for that owner.
-
-        A hand-over is work for the owner, whose lease must not wait behind thousands of them.
-        """
-        at_owner = Slot(self._bindings.slots_by_owner[session.owner])
-        async with self._long_wait():
-            try:
-                await self._holder.queue_for(at_owner, self._left_ms(), Rank.BIND)
-                if not lease_left_ms(self._runtime, session.owner):
-                    raise Rejected(Reason.OWNER_STILL_LIVE, session, detail="its owner was lost while the call waited")
-                if self._owners_refusal is not None and self._left_ms() < self._reserve_ms:
-                    raise self._owners_refusal
-                await super()._ask_owner(session)
-            except Rejected as refusal:
-                self._owners_refusal = refusal
-                raise
-            finally:
-                at_owner.give_back()
-
-    async def _sleep(self, attempts: int) -> None:
-        sleepers = self._bindings.sleepers
-        await sleepers.sleep(self._session_id, sleepers.blocker_of(self._record()), attempts, self._left_ms())
-
-    async def _read(self, left_ms: int) -> SessionRecord | None:
-        """Return the session after a linearizable read.
-
-        This runs on the node's loop, so it needs `get` only where that has its own reasons to refuse.
-        """
-        if self._runtime.config.is_sticky or not self._runtime.core.replica.is_joined:
-            return await super()._read(left_ms)
-        await self._node._ready_to_read("linearizable", left_ms)
-        return self._record()
-
-    async def _first_read(self) -> None:
-        self._check(await self._read(self._left_ms()))
-
-    async def _in_turn(self) -> HandleEntry | None:
-        turns = self._runtime.turns
-        if turns.take_if_free(self._session_id):
-            try:
-                return await self._bind()
-            finally:
-                turns.give_back(self._session_id)
-        async with AsyncExitStack() as stack:
-            try:
-                async with self._long_wait():
-                    await stack.enter_async_context(turns.take(self._session_id, self._left_ms() / 1_000, self._nonce))
-            except TimeoutError:
-                detail = f"{self._node.node_id} is still binding or moving the session for another call"
-                self._obstacle = Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
-                return None
-            return await self._bind()
-
-    async def _bind(self) -> HandleEntry | None:
-        bound = await self._steps()
+    async def _proceed(self) -> HandleEntry | None:
+        bound = await self._steps(self._step)
         return None if bound is None else await self._handle_of(bound)
-
-    async def _steps(self) -> SessionRecord | None:
-        while True:
-            record = self._record()
-            self._check(record)
-            try:
-                if bound := await self._step(record):
-                    return bound
-            except Rejected as refusal:
-                was_slower = refusal.reason is Reason.OWNERSHIP_CONFLICT and refusal is self._on_record
-                if not is_transient(self._runtime, refusal) and not (was_slower and self._record() != record):
-                    raise
-                self._obstacle = _taken_first(refusal) if was_slower else refusal
-                self._obstacle.retry_after_ms = self._retry_after_ms(record)
-                return None
 
     async def _step(self, record: SessionRecord | None) -> SessionRecord | None:
         if refusal := self._why_level_too_low():
@@ -209,17 +93,11 @@ class Binder(Claim[HandleEntry]):
         if record is None or record.state == TERMINATED or record.owner == self._node.node_id:
             return await self._step_here(record)
         self._check_takes_sessions()
-        if bound := await self._fetch_or_take_over(record):
-            return bound
-        self._has_begun = True
-        taken = self._record()
-        if taken is None or taken.epoch == record.epoch:  # This replica may not have applied the owner's hand-over yet.
-            await self._read(self._left_ms())
-        return None
+        return await self._fetch_or_take_over(record)
 
     async def _fetch_or_take_over(self, record: SessionRecord) -> SessionRecord | None:
         """Get the session from another node. Returns its record if that has also bound it."""
-        await self._take(to_session(record), None)
+        await self._bring_here(record)
         return None
 
     def _why_level_too_low(self) -> Unavailable | None:
@@ -236,14 +114,6 @@ class Binder(Claim[HandleEntry]):
             session = None if record is None or record.state == TERMINATED else to_session(record)
             detail = f"{me.node_id} is being drained; try another node"
             raise Rejected(Reason.NODE_DRAINING, session, detail=detail, session_id=self._session_id)
-
-    def _request(self, op: ops.Operation, *fields: Any) -> Request:
-        return self._holder.requests.make(op, (self._session_id, *fields), self._left_ms())
-
-    async def _commit(self, request: Request) -> SessionRecord:
-        record = await self._propose(self._bindings.writes.commit(request))
-        self._has_begun = True
-        return record
 
     async def _bind_after(self, first: Request, binding: Request) -> SessionRecord | None:
         """Commit a step that binds nothing together with the binding. Returns None if only the first took effect."""
@@ -301,11 +171,6 @@ class Binder(Claim[HandleEntry]):
 
     def _may_open(self) -> bool:
         return not self._bindings.undecided.may_commit(self._session_id)
-
-
-def _taken_first(conflict: Rejected) -> Rejected:
-    """Return the obstacle for a call whose failover came second. That alone does not lose a race."""
-    return Rejected(Reason.OWNER_STILL_LIVE, conflict.session, detail="another node has just taken the session over")
 
 
 class Login(Binder):

@@ -1,0 +1,180 @@
+"""What a host's calls of several steps share: they queue for a slot, read, take the session's turn, and try again."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftstore.errors import Rejected, Unavailable
+from raftstore.protocol import ops
+from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.core.proposals import Request
+from raftstore.store.node.host.slots import Rank, Slot, may_queue_ms
+from raftstore.store.node.host.writes import is_transient
+from raftstore.store.node.moves.caller import Caller
+from raftstore.store.node.moves.claim import Claim
+from raftstore.store.node.moves.fetch import lease_left_ms
+from raftstore.store.ownership import SessionRecord, to_session
+from raftstore.types import Reason, Session
+
+if TYPE_CHECKING:
+    from raftstore.store.node.host.bindings import Bindings
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+QueueFor = Callable[[Slot, int, Rank], Awaitable[None]]  # waits for a slot, as `Slot.take` does
+
+
+class PatientCall(Claim[T]):
+    """One call on the node's event loop. It waits out elections and the leases of lost owners until it times out."""
+
+    def __init__(self, node: Caller, bindings: Bindings, request: HandOverRequest, queue_for: QueueFor) -> None:
+        super().__init__(node, request)
+        self._fetch.watches_arrival = True  # It has the session's turn, and a far longer timeout than `attach`.
+        self._bindings = bindings
+        self._queue_for = queue_for
+        self._nonce = request.nonce
+        self._slot = Slot(bindings.slots)
+        self._reserve_ms = 0  # With less time left, a hand-over would probably only disconnect the client.
+        self._owners_refusal: Rejected | None = None
+
+    @abstractmethod
+    def _check(self, record: SessionRecord | None) -> None:
+        """Raise a rejection if no later read could change it."""
+
+    @abstractmethod
+    async def _proceed(self) -> T | None:
+        """Take the steps that need the session's turn. Returns the result, or None if there is an `_obstacle`."""
+
+    async def _claim(self) -> T:
+        attempts, left_ms = 0, self._left_ms()
+        self._reserve_ms = left_ms - may_queue_ms(left_ms)
+        while (result := await self._attempt()) is None:
+            assert self._obstacle is not None
+            self._obstacle.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
+            if not self._fetch.must_read_again:
+                await self._sleep(attempts)
+            self._fetch.must_read_again = False
+            if self._is_late():
+                raise self._obstacle
+            attempts += 1
+        return result
+
+    async def _attempt(self) -> T | None:
+        """Finish the call, or return None if `_obstacle` currently prevents that."""
+        previous, self._obstacle = self._obstacle, None
+        try:
+            await self._take_slot()
+            await self._first_read()
+            return await self._in_turn()
+        except Unavailable as refusal:
+            if not is_transient(self._runtime, refusal):
+                raise
+            self._obstacle = previous if previous is not None and self._is_out_of_time() else refusal
+            return None
+        finally:
+            self._slot.give_back()
+
+    def _may_have_begun(self) -> bool:
+        return self._has_begun or self._fetch.is_in_doubt
+
+    async def _take_slot(self) -> None:
+        await self._queue_for(self._slot, self._left_ms(), Rank.BIND)
+
+    def _long_wait(self) -> AbstractAsyncContextManager[None]:
+        """Return the context for a wait that another node or program can prolong."""
+        return self._slot.lent(self._left_ms)
+
+    async def _ask_owner(self, session: Session) -> None:
+        """Ask the owner for a hand-over, within the limit for that owner.
+
+        A hand-over is work for the owner, whose lease must not wait behind thousands of them.
+        """
+        at_owner = Slot(self._bindings.slots_by_owner[session.owner])
+        async with self._long_wait():
+            try:
+                await self._queue_for(at_owner, self._left_ms(), Rank.BIND)
+                if not lease_left_ms(self._runtime, session.owner):
+                    raise Rejected(Reason.OWNER_STILL_LIVE, session, detail="its owner was lost while the call waited")
+                if self._owners_refusal is not None and self._left_ms() < self._reserve_ms:
+                    raise self._owners_refusal
+                await super()._ask_owner(session)
+            except Rejected as refusal:
+                self._owners_refusal = refusal
+                raise
+            finally:
+                at_owner.give_back()
+
+    async def _sleep(self, attempts: int) -> None:
+        sleepers = self._bindings.sleepers
+        await sleepers.sleep(self._session_id, sleepers.blocker_of(self._record()), attempts, self._left_ms())
+
+    async def _read(self, left_ms: int) -> SessionRecord | None:
+        """Return the session after a linearizable read.
+
+        This runs on the node's loop, so it needs `get` only where that has its own reasons to refuse.
+        """
+        if self._runtime.config.is_sticky or not self._runtime.core.replica.is_joined:
+            return await super()._read(left_ms)
+        await self._node._ready_to_read("linearizable", left_ms)
+        return self._record()
+
+    async def _first_read(self) -> None:
+        self._check(await self._read(self._left_ms()))
+
+    async def _in_turn(self) -> T | None:
+        turns = self._runtime.turns
+        if turns.take_if_free(self._session_id):
+            try:
+                return await self._proceed()
+            finally:
+                turns.give_back(self._session_id)
+        async with AsyncExitStack() as stack:
+            try:
+                async with self._long_wait():
+                    await stack.enter_async_context(turns.take(self._session_id, self._left_ms() / 1_000, self._nonce))
+            except TimeoutError:
+                detail = f"{self._node.node_id} is still binding or moving the session for another call"
+                self._obstacle = Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
+                return None
+            return await self._proceed()
+
+    async def _steps(self, step: Callable[[SessionRecord | None], Awaitable[R | None]]) -> R | None:
+        """Repeat `step` with the current record until it has a result. Returns None if there is an `_obstacle`."""
+        while True:
+            record = self._record()
+            self._check(record)
+            try:
+                if (result := await step(record)) is not None:
+                    return result
+            except Rejected as refusal:
+                was_slower = refusal.reason is Reason.OWNERSHIP_CONFLICT and refusal is self._on_record
+                if not is_transient(self._runtime, refusal) and not (was_slower and self._record() != record):
+                    raise
+                self._obstacle = _taken_first(refusal) if was_slower else refusal
+                self._obstacle.retry_after_ms = self._retry_after_ms(record)
+                return None
+
+    async def _bring_here(self, record: SessionRecord) -> None:
+        """Get the session from another node without binding it, and wait until this replica shows that."""
+        await self._take(to_session(record), None)
+        self._has_begun = True
+        taken = self._record()
+        if taken is None or taken.epoch == record.epoch:  # This replica may not have applied the owner's hand-over yet.
+            await self._read(self._left_ms())
+
+    def _request(self, op: ops.Operation, *fields: Any) -> Request:
+        return self._node._requests.make(op, (self._session_id, *fields), self._left_ms())
+
+    async def _commit(self, request: Request) -> SessionRecord:
+        record = await self._propose(self._bindings.writes.commit(request))
+        self._has_begun = True
+        return record
+
+
+def _taken_first(conflict: Rejected) -> Rejected:
+    """Return the obstacle for a call whose failover came second. That alone does not lose a race."""
+    return Rejected(Reason.OWNER_STILL_LIVE, conflict.session, detail="another node has just taken the session over")
