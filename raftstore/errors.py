@@ -89,7 +89,7 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
     error message also includes the session, its owner and its version.
 
     `preferred_owner` is set only when a client of the HTTP API raises this error. It is the best node on which to
-    create the session.
+    create the session. `ask_instead` is set only by `end`, and names a node that can do what this one cannot.
     """
 
     def __init__(
@@ -103,6 +103,7 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         retry_after_ms: int | None = None,
         session_id: str | None = None,
         owner_address: str | None = None,
+        ask_instead: str | None = None,
     ) -> None:
         super().__init__(
             _with_session_details(f"{reason}: {detail}" if detail else str(reason), session, session_id, owner)
@@ -115,6 +116,7 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         self.detail = detail
         self.preferred_owner = preferred_owner
         self.retry_after_ms = retry_after_ms
+        self.ask_instead = ask_instead
 
     def as_dict(self) -> dict[str, object]:
         """Return the error as plain JSON types, as the HTTP API sends it.
@@ -127,6 +129,7 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
             "owner_address": self.owner_address,
             "detail": self.detail,
             "retry_after_ms": self.retry_after_ms,
+            "ask_instead": self.ask_instead,
         }
         if self.session is None:
             given |= {"session_id": self.session_id, "preferred_owner": self.preferred_owner}

@@ -24,7 +24,8 @@ from raftstore.cli.output import (
     show,
     table_of_one,
 )
-from raftstore.cli.target import STDIN, Option, Target, api_command
+from raftstore.cli.session_end import run_end
+from raftstore.cli.target import STDIN, Option, Target, api_command, slow_command
 from raftstore.client import Client, Forbidden, Placed
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
@@ -47,7 +48,7 @@ PAGE_MAX = 1_000  # the most sessions that a node lists in one response
 def session() -> None:
     """Inspect, create, move and terminate sessions.
 
-    Every change names the version that it expects. If the session has changed in the meantime, the cluster rejects the
+    Most changes name the version that they expect. If the session has changed in the meantime, the cluster rejects the
     request, so you never overwrite a change that you have not seen.
 
     Operations that only the owner can perform are sent to the owner, unless you name a node with --node.
@@ -399,6 +400,26 @@ def terminate() -> None:
     This does not wait until the user is off the network. The owner may serve the session for a moment longer, or until
     its lease expires if it is cut off. `session end` waits for that. If the owner is dead, add --operator.
     """
+
+
+@session.command()
+@click.argument("session_ids", metavar="ID...", nargs=-1, required=True)
+@_reason_option("POLICY")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="End it even if its owner fails to release it. A hook that cannot release a client closes its gate for all.",
+)
+@slow_command
+def end(target: Target, session_ids: tuple[str, ...], reason: str, force: bool) -> None:
+    """End sessions, and wait until nobody serves them.
+
+    This needs no version, and you can repeat it. If an owner is dead, paused or cut off, it takes up to a lease. If a
+    node cannot do it, the command asks another. Only exit status 0 means that all the clients are off the network.
+
+    Disable the account first, or its client can log in again. For a WireGuard client, use `wireguard disable`.
+    """
+    run_end(target, session_ids, reason, force)
 
 
 @session.command()

@@ -41,6 +41,7 @@ from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
+from raftstore.protocol.ending import FORCE, REASON, too_old_for_end
 from raftstore.protocol.ops import (
     SESSION_ID,
     Field,
@@ -170,6 +171,23 @@ class Client(SessionOps):
             body["value"] = b64encode(cast(bytes, body["value"])).decode()
         path = "/v1/sessions" if session_id is None and name == "create" else _of(session_id, f"/{name}")
         return self._placed(await self._json("POST", path, body))
+
+    async def end(
+        self, session_id: str, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
+    ) -> bool:
+        """End the session, and return when nobody serves it. See `Node.end`. Only an operator may pass `force`.
+
+        This can take a lease and the time of `on_release`, so the client's `timeout_s` should allow for both.
+        """
+        _check(REASON, reason)
+        _check(FORCE, force)
+        body: dict[str, object] = {"reason": reason, "force": force, "timeout_ms": timeout_ms}
+        try:
+            return bool((await self._json("POST", _of(session_id, "/end"), body))["found"])
+        except InvalidArgument as problem:
+            if problem.field != "path":
+                raise
+            raise too_old_for_end(self.endpoint) from None
 
     async def look(
         self, session_id: str, consistency: str = "linearizable", *, timeout_ms: int | None = None

@@ -194,6 +194,7 @@ def _rejected(body: Mapping[str, Any]) -> Rejected:
         retry_after_ms=_number(body["retry_after_ms"]) if "retry_after_ms" in body else None,
         owner_address=_text(body["owner_address"]) if "owner_address" in body else None,
         session_id=_text(body["session_id"]) if "session_id" in body else None,
+        ask_instead=node_from(body.get("ask_instead")),
     )
 
 

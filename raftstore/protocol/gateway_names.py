@@ -7,6 +7,7 @@ address.
 from raftstore.types import Binding
 
 ADDRESS = "@address"  # the session of the virtual IP in `floating` mode. No client can have this name.
+CLIENTS = "wireguard/"  # With this prefix, the shared table has an entry for the session of each WireGuard client.
 NOWHERE = Binding("gateway", "udp", "none")  # the binding of a client that has not been seen yet
 ASLEEP = "gateway-hears-nothing"  # replaces "gateway" in the binding of a client that has gone silent
 DIALLED = "udp-dialled"  # replaces "udp" if the gateway sends to the address but has had no reply

@@ -158,6 +158,12 @@ class FakeNode(SessionOps):
         found = [s for s in found if s.session_id.startswith(prefix or "")]
         return [s for s in found if owner in (None, s.owner) and state in (None, s.state)][:limit]
 
+    async def end(
+        self, session_id: str, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
+    ) -> bool:
+        await self._op("end", session_id, {"reason": reason, "force": force, "timeout_ms": timeout_ms})
+        return session_id in self.sessions
+
     async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> dict[str, Any]:
         await self._op("drain", "", {"end_in_ms": end_in_ms, "force": force})
         self.drained = True

@@ -89,8 +89,8 @@ class Call:
 class WaitingCalls:
     """The logins, reconnects and reads that have not been sent. `in_flight` counts the calls that have.
 
-    Reads go last, because a reconnect starts with one, and work that has begun should finish first. Any thread may call
-    `is_full`. The rest is for the connection's loop.
+    An `end` counts as a login. Reads go last, because a reconnect starts with one, and work that has begun should
+    finish first. Any thread may call `is_full`. The rest is for the connection's loop.
     """
 
     def __init__(self, in_flight: CallCount) -> None:
@@ -118,7 +118,7 @@ class WaitingCalls:
             return False
         if op == "get":
             return not self._binds and in_flight.of("get") < WORKER_READS_SENT_MAX
-        return in_flight.of("login") + in_flight.of("reconnect") < WORKER_BINDS_SENT_MAX
+        return in_flight.of("login") + in_flight.of("reconnect") + in_flight.of("end") < WORKER_BINDS_SENT_MAX
 
     def add(self, call: Call, now_ns: int) -> None:
         """Put a call at the end of its line."""

@@ -182,7 +182,7 @@ class Connection:
         """
         if call.handle is not None or call.is_urgent:
             return False
-        return call.request["op"] in BINDS or not self._held.is_being_released(call.session_id)
+        return call.request["op"] != "get" or not self._held.is_being_released(call.session_id)
 
     def _hold(self, call: Call, *, is_connected: bool) -> None:
         if self.waiting.is_full(call.request["op"]):

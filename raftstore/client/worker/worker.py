@@ -23,6 +23,7 @@ from raftstore.client.worker.link import NodeLink
 from raftstore.client.worker.stop import Stop
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
+from raftstore.protocol.ending import REASON, too_old_for_end
 from raftstore.store.node.host.arguments import (
     BINDING,
     MAYBE_VALUE,
@@ -250,6 +251,22 @@ class WorkerClient:
             request["expected_value"] = encoded(expected_value)
         self._enter()
         return await self._bind(Call(request, session_id))
+
+    async def end(self, session_id: str, reason: str, timeout_ms: int | None) -> bool:
+        """End the session's current life, and return whether it had one."""
+        ops.SESSION_ID.validate(session_id)
+        REASON.validate(reason)
+        _TIMEOUT_MS.validate(timeout_ms)
+        self._enter()
+        await refuse_inside_release(self.dispatcher, session_id)
+        request = {"op": "end", "session_id": session_id, "reason": reason, "timeout_ms": timeout_ms}
+        try:
+            answer = await self._awaiting_release(Call(request, session_id))
+        except InvalidArgument as mistake:
+            if mistake.field != "op":
+                raise
+            raise too_old_for_end(self._endpoint) from None
+        return bool(answer["found"])
 
     async def _bind(self, call: Call) -> Any:
         await refuse_inside_release(self.dispatcher, call.session_id)

@@ -24,6 +24,12 @@ class SessionAnswer(TypedDict):
     session: SessionJson  #: The session as it was read, or exactly as the operation left it.
 
 
+class EndAnswer(TypedDict):
+    """No node serves the session any more."""
+
+    found: bool  #: Whether there was a session that had not ended yet.
+
+
 class SessionPage(TypedDict):
     """A page of sessions, ordered by id."""
 
@@ -130,6 +136,7 @@ class RejectedAnswer(TypedDict):
     owner_address: NotRequired[str]  #: Where clients reach the owner, if the cluster map has its public address.
     detail: NotRequired[str]  #: A human-readable explanation.
     retry_after_ms: NotRequired[int]  #: How long to wait before retrying. Only `attach` sets it.
+    ask_instead: NotRequired[str]  #: A node that can do what this one cannot. Only `end` sets it.
     session_id: NotRequired[str]  #: The requested session id. Only present if `session` is None.
     preferred_owner: NotRequired[str]  #: The best node to create the session on. Only if `session` is None.
 

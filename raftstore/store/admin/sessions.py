@@ -17,6 +17,7 @@ from aiohttp import web
 
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.protocol import ops
+from raftstore.protocol.ending import FORCE, REASON
 from raftstore.session_ops import PROMISE_MAX_MS, PROMISE_MS, SESSION_OPS, SessionOps
 from raftstore.status import Explanation, Outcome, Ownership, SessionJson
 from raftstore.store.admin import bodies, values
@@ -139,6 +140,12 @@ class _Selection(TypedDict, total=False):
 class _ReadOptions(TypedDict, total=False):
     consistency: str
     timeout_ms: int
+
+
+class _EndOptions(TypedDict, total=False):
+    reason: str
+    force: bool
+    timeout_ms: int | None
 
 
 class SessionHandlers(Handlers):
@@ -284,6 +291,33 @@ class SessionHandlers(Handlers):
     async def new(self, request: web.Request, **arguments: object) -> web.Response:
         """Create a session with an id that the node generates."""
         return await self.carry_out("create", request, None, arguments)
+
+    @route(
+        "endSession",
+        "POST",
+        f"{_ONE}/end",
+        GATEWAY,
+        ApiAnswer(200, "No node serves the session any more.", bodies.EndAnswer),
+        description="Works at any node, and needs no version. If the owner is lost, it takes up to a lease.",
+        in_path=_SESSION_ID,
+        takes={
+            "reason": Argument(checked(REASON), _MEANINGS["reason"], default="POLICY"),
+            "force": Argument(
+                checked(FORCE), "Whether to override a failed release. Requires the role `operator`.", default=False
+            ),
+            "timeout_ms": Argument(
+                checked(ops.Number("timeout_ms", 1, TIMEOUT_MS_MAX)),
+                "How long it may take. Defaults to a lease and twice `timing.op_timeout_ms`, doubled with `force`.",
+                nullable=True,
+            ),
+        },
+        errors=(REJECTED, UNKNOWN),
+    )
+    async def end(self, request: web.Request, session_id: str, **options: Unpack[_EndOptions]) -> web.Response:
+        """End a session, and wait until nobody serves it."""
+        if options.get("force"):
+            check_role(request, self._node.node_id, OPERATOR)
+        return answer(bodies.EndAnswer(found=await asked(self._node, request).end(session_id, **options)))
 
     async def carry_out(
         self, name: str, request: web.Request, session_id: str | None, arguments: Mapping[str, object]

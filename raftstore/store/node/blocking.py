@@ -181,6 +181,7 @@ class BlockingNode:
     table = _same(Node.table)
     read_table = _waits(Node.read_table)
     change_table = _waits(Node.change_table)
+    end = _waits(Node.end)
     drain = _waits(Node.drain)
     undrain = _waits(Node.undrain)
     failover_all = _waits(Node.failover_all)

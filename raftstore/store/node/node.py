@@ -42,6 +42,7 @@ from raftstore.store.node.disk.backup import Backup
 from raftstore.store.node.environment import PRODUCTION, Environment
 from raftstore.store.node.health_port import HealthPort
 from raftstore.store.node.host.callbacks import refuse_inside_release
+from raftstore.store.node.host.ending import end_session
 from raftstore.store.node.intake.bridge import INBOX_MAX, Bridge
 from raftstore.store.node.intake.session_lists import get_session, peek_session
 from raftstore.store.node.moves.attach import Attachment, AttachOptions
@@ -330,6 +331,17 @@ class Node(Caller):
         if request.gives_up and runtime.promises.would_break(request):
             return self._give_up(runtime, request)
         return self._propose(runtime, request)
+
+    async def end(
+        self, session_id: str, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
+    ) -> bool:
+        """End the session on whichever node it is, and return when nobody serves it. See `SessionHost.end`.
+
+        With `force`, a failed release at another node does not keep the session. The call terminates it anyway, and
+        waits until that owner's lease of the moment has expired, so the default timeout doubles. Traffic that checks
+        neither a handle nor `owns` may go on. A hook that still cannot release the client closes its gate for all.
+        """
+        return await end_session(self, self._runtime.bindings, session_id, reason, timeout_ms, force=force)
 
     async def _migrate(
         self, runtime: Runtime, session_id: str, version: int, to: str, timeout_ms: int | None

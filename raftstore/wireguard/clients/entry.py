@@ -12,10 +12,11 @@ import orjson
 
 from raftstore.errors import InvalidArgument
 from raftstore.members import LEVEL_MIN
+from raftstore.protocol import gateway_names
 from raftstore.system.programs import CommandError
 from raftstore.system.shell import shell_command
 
-CLIENTS = "wireguard/"  # key prefix of client entries in the shared table
+CLIENTS = gateway_names.CLIENTS  # key prefix of client entries in the shared table
 DISABLED = "wireguard-off/"  # A disabled client's entry moves under this prefix, which no gateway reads.
 LABELS = "wireguard-label/"  # A changed label is stored here, because changing the entry interrupts the tunnel.
 FULL_ENTRY_LEVEL = 2  # A gateway that speaks only protocol level 1 reads just the first three fields.

@@ -32,7 +32,7 @@ ROUTES = [route for _, routes in openapi.GROUPS.values() for route in routes]
 # Generated clients have functions with these names.
 OPERATION_IDS = """
     attachSession bootstrapCluster changeMap changeMapping changeTable connectWorker createSession detachSession
-    drainNode explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping
+    drainNode endSession explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping
     getMetrics getOpenApi
     getOutcome getReadiness getSession getSettled getSnapshot getStatus
     isolateNode listAuditFiles listSessions migrateSession

@@ -8,8 +8,10 @@
 | `callbacks.py` | Paces `on_arrival` and `on_release`, and refuses calls that would wait for their own callback. |
 | `recent_connects.py` | When each client last connected, for reads that a worker has held. |
 | `timeouts.py` | Ends a call on time even if the node's loop does not run. |
+| `patient_call.py` | How a call queues, reads, takes its session's turn, and tries again. |
 | `binders.py` | Login, reconnect, and taking up an arrived session. **Explains why a replay evicts no one.** |
 | `new_login.py` | The login of an id that this replica does not know, which needs no read. |
+| `ending.py` | Ends a session from any node. **Explains why no handle is live afterwards.** |
 | `handles.py` | The handle. **Explains why a session has one live handle.** |
 | `bindings.py` | Opens and ends the handles of a node. It holds the parts below. |
 | `entries.py`, `states.py` | What the node knows about each handle, and the table of the states in which it ends. |

@@ -61,6 +61,7 @@ class Bindings:
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots.for_hand_overs)
         self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
         self.claims_by_session: Counter[str] = Counter()  # Those with `replace=False` must not crowd out the owner's.
+        self.ends = 0  # calls of `end` in progress. A client's own calls must not crowd them out.
         self.recent_connects = RecentConnects(runtime.clock)
         self.workers: dict[Holder, None] = {}  # those that are connected, or whose deadline may not have passed
         self.workers_connected = 0

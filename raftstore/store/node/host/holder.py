@@ -23,6 +23,7 @@ from raftstore.store.node.host.arguments import (
 from raftstore.store.node.host.binders import FirstLogin, Login, NothingToTakeUp, Reconnect, TakeUp
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import refuse_inside_release
+from raftstore.store.node.host.ending import end_session
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.host.new_login import NewLogin
 from raftstore.store.node.host.slots import Rank, Slot
@@ -44,7 +45,7 @@ Call = NewLogin | Reconnect
 
 
 class HandleHolder(ABC):
-    """Any event loop may await `login`, `get` and `reconnect`. All other methods run on the node's loop."""
+    """Any event loop may await `login`, `get`, `reconnect` and `end`. All other methods run on the node's loop."""
 
     is_remote = False  # whether its handles are served by another process
 
@@ -193,6 +194,10 @@ class HandleHolder(ABC):
         binder = Reconnect(self, request, verified, binding, ttl_ms, value)
         with self._statistics.timed("reconnect"):
             return await self._bind(binder, session_id, binding, time)
+
+    async def end(self, session_id: str, reason: str, timeout_ms: int | None) -> bool:
+        """End the session's current life, and return whether it had one."""
+        return await end_session(self.node, self.bindings, session_id, reason, timeout_ms, queue_for=self.queue_for)
 
     async def _bind(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
         await refuse_inside_release(self._runtime.dispatcher, session_id)

@@ -47,6 +47,9 @@ class Calls(Protocol):
     ) -> Any:
         """Continue the life that the caller has verified, and return the new handle."""
 
+    async def end(self, session_id: str, reason: str, timeout_ms: int | None) -> bool:
+        """End the session's current life, and return whether it had one."""
+
 
 class HostMethods:
     """The methods of `SessionHost` and `WorkerHost`."""
@@ -189,6 +192,22 @@ class HostMethods:
         )
         return handle
 
+    async def end(self, session_id: str, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
+        """End the session on whichever node it is, and return when none of its handles is live or can become live.
+
+        That also holds if its owner is dead, paused or cut off, and the call then takes up to a lease. The result says
+        whether there was a session. For one that has already ended, the call still waits until its last owner has
+        stopped. It never ends a later life than the one that it finds, so disable the account first.
+
+        `reason` is one word for the audit trail. A handle at this node gets it as its reason. One at another node may
+        show MOVED, because the session is fetched first.
+
+        An error never means that the client is gone, so call again. If `on_release` fails, the owner keeps the session,
+        and this raises Unavailable with NOT_RELEASED. A node that cannot fetch the session, for example because it is
+        being drained, raises Rejected with another node in `ask_instead`. The timeout is that of `login`.
+        """
+        return await self._host.end(session_id, reason, timeout_ms)
+
 
 class BlockingHostMethods(ABC):
     """The methods of `BlockingSessionHost` and `BlockingWorkerHost`."""
@@ -272,3 +291,7 @@ class BlockingHostMethods(ABC):
             )
         )
         return handle
+
+    def end(self, session_id: str, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
+        """End the session, and return when none of its handles is live. See `SessionHost.end`."""
+        return self._run(self._host.end(session_id, reason, timeout_ms))

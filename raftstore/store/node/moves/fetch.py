@@ -81,6 +81,7 @@ class Fetch:
         self._is_in_doubt = False  # whether an owner may have frozen the session without confirming it
         self.watches_arrival = False  # whether it stops waiting for an answer once the session is here
         self.must_read_again = False  # whether the last answer said only that the session has just changed
+        self.was_vetoed = False  # whether the last answer said that the owner's program has not released the session
         self._open: list[HandOverRequest] = []  # requests that an owner may still act on
         self._tally = runtime.freezes.watch(wanted.session_id)
         self._freezes_before = self._tally.freezes
@@ -113,6 +114,7 @@ class Fetch:
         epoch = session.epoch if level >= HAND_OVER_EPOCH_LEVEL else None
         request = self._wanted._replace(deadline_ms=deadline_ms, epoch=epoch)
         answer = await self._answer_to(request, session.owner, left_ms)
+        self.was_vetoed = answer is not None and answer.reason == Reason.NOT_RELEASED
         if answer is not None and not answer.reason:
             return
         if answer is None or answer.is_undecided:

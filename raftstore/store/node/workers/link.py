@@ -44,6 +44,7 @@ _FIELDS = {
         "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms", "replace"),
         "get": ("session_id", "timeout_ms"),
         "reconnect": (*Verified._fields, "binding", "counter", "token", "value", "ttl_ms", "timeout_ms"),
+        "end": ("session_id", "reason", "timeout_ms"),
         "save": ("handle", "value", "timeout_ms"),
         "close": ("handle",),
         "logout": ("handle", "timeout_ms"),
@@ -84,6 +85,7 @@ class WorkerLink(Lines):
             "login": self._login,
             "get": self._get,
             "reconnect": self._reconnect,
+            "end": self._end,
             "save": self._save,
             "close": self._close,
             "logout": self._logout,
@@ -257,6 +259,10 @@ class WorkerLink(Lines):
         options = (decoded(request, "value"), get("ttl_ms"), get("timeout_ms"))
         handle = await self._worker.reconnect(verified, _binding_of(request), counter, token, *options)
         return self._worker.hand_out(handle)
+
+    async def _end(self, request: Message) -> Message:
+        reason = "POLICY" if request.get("reason") is None else request["reason"]
+        return {"found": await self._worker.end(_required(request, "session_id"), reason, request.get("timeout_ms"))}
 
     async def _save(self, request: Message) -> Message:
         value = decoded(request, "value")

@@ -1,0 +1,294 @@
+"""`end`: terminates a session, and returns only when nobody can serve it any more. Hosts and `Node` share this.
+
+It takes a login's steps, and so adds no way to own a session. It fetches the session, keeps its turn so that no roaming
+client takes it away again, and terminates it as the owner. Each step names the version or the epoch that was checked
+against the life of the first read, so a later life is never touched.
+
+**Why no handle of that life is live when the call returns, and none can become live.** The call returns only for what
+the committed log shows, and never because time has run out. It has seen one of these:
+
+- **Its own `terminate` as the owner.** Each earlier owner has stopped, because it has released the session before a
+  hand-over, or its lease had expired before a failover. The machine refuses the operation while a previous process of
+  this node may act. This process proposes it after its own release, or its worker's (`../workers/deadline.py`).
+- **A tombstone whose fence has passed.** Somebody else has ended the life, or an operator has overridden a veto. The
+  last owner may not know that, and acts until the lease that it had then expires. That is the fence. A later lease
+  counts only once that owner has applied the end. The proof is the time of a committed entry, as it is for a failover,
+  and not this node's estimate.
+- **A later life, or no record.** The machine revives or forgets a tombstone only after its fence.
+
+A gateway without a gate outlives its lease, so in each case it must also have released the client
+(`ownership/ungated.py`). A handle opens only for a session that is attached, and nothing attaches an ended life.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.members import why_level_too_low
+from raftstore.protocol import ops
+from raftstore.protocol.ending import FORCE, REASON
+from raftstore.protocol.gateway_names import ADDRESS, CLIENTS
+from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.core.proposals import Request
+from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.callbacks import refuse_inside_release
+from raftstore.store.node.host.patient_call import PatientCall, QueueFor
+from raftstore.store.node.host.slots import Slot
+from raftstore.store.node.host.timeouts import CallTime
+from raftstore.store.node.intake.holds import advice
+from raftstore.store.node.moves.caller import Caller
+from raftstore.store.node.moves.fetch import SETTLE_MS, lease_left_ms
+from raftstore.store.node.serving.releases import is_inside_release
+from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
+from raftstore.store.ownership.gateway_reports import GATEWAYS
+from raftstore.store.ownership.sweep import has_stopped
+from raftstore.store.ownership.transitions import standing, succession
+from raftstore.store.ownership.ungated import Hold, hold_of, is_held
+from raftstore.system.shell import quoted
+from raftstore.system.wording import is_a_witness
+from raftstore.types import Reason
+
+
+async def end_session(
+    node: Caller,
+    bindings: Bindings,
+    session_id: str,
+    reason: str,
+    timeout_ms: int | None,
+    *,
+    force: bool = False,
+    queue_for: QueueFor = Slot.take,
+) -> bool:
+    """End the session's current life, and return whether it had one. Any event loop may await this."""
+    ops.SESSION_ID.validate(session_id)
+    REASON.validate(reason)
+    FORCE.validate(force)
+
+    def default_ms() -> int:
+        """An override waits for the veto, and then for a lease."""
+        usual_ms = bindings.writes.default_timeout_ms()
+        return min(2 * usual_ms, node.config.timing.op_timeout_max_ms) if force else usual_ms
+
+    time = CallTime(node, timeout_ms, default_ms)
+    if is_inside_release(node._runtime, session_id):
+        detail = "this call would wait for the on_release that makes it"
+        raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=session_id)
+    await refuse_inside_release(node._runtime.dispatcher, session_id)
+
+    async def run() -> bool:
+        if bindings.ends >= node.config.limits.pending_ops_max:
+            node._runtime.count_refusal(Reason.OVERLOADED)
+            detail = f"{bindings.ends} calls of end are in progress; try again, or raise limits.pending_ops_max"
+            raise Unavailable(Reason.OVERLOADED, detail)
+        bindings.ends += 1
+        try:
+            return await End(node, bindings, queue_for, session_id, reason, force).run(time.left_ms)
+        finally:
+            bindings.ends -= 1
+
+    with bindings.statistics.timed("end"):
+        return await time.write(run(), session_id)
+
+
+class End(PatientCall[bool]):
+    """One call of `end`. With `force`, it overrides the veto of another node."""
+
+    def __init__(
+        self, node: Caller, bindings: Bindings, queue_for: QueueFor, session_id: str, reason: str, force: bool
+    ) -> None:
+        super().__init__(node, bindings, HandOverRequest(session_id, None, is_certain=True), queue_for)
+        self._reason = reason
+        self._force = force
+        self._has_read = False
+        self._found: SessionRecord | None = None  # by the first read
+        self._was_living = False
+        self._tried_epoch: int | None = None  # the one under which it has last asked an owner
+        self._fetched_epoch: int | None = None
+        self._is_released = False  # whether this call has terminated the session as its owner
+
+    # --- which life ---------------------------------------------------------------------------------------------------
+    async def _first_read(self) -> None:
+        try:
+            record = await self._read(self._left_ms())
+        except Rejected as refusal:
+            if refusal.reason is not Reason.SESSION_NOT_FOUND:  # Only a sticky node says that.
+                raise
+            record = None
+        self._check(record)
+        if not self._has_read:
+            self._has_read = True
+            self._found = record
+            self._was_living = record is not None and not standing(self._runtime.machine, record, self._now_ms())
+
+    def _check(self, record: SessionRecord | None) -> None:
+        machine = self._runtime.machine
+        if refusal := why_level_too_low(machine.cluster_map, ops.HANDLES_LEVEL, "end"):
+            raise refusal  # Below that level a request to an owner could move a later life.
+        if self._has_read:
+            return
+        entries = machine.table.entries
+        if CLIENTS + self._session_id in entries:
+            command = f"raftstore wireguard disable {quoted(self._session_id)}"
+            problem = f"is a WireGuard client, whose gateway would start the session again; run `{command}` instead"
+            raise InvalidArgument("session_id", problem)
+        if self._session_id == ADDRESS and any(GATEWAYS + node_id in entries for node_id in machine.nodes):
+            raise InvalidArgument("session_id", f"{ADDRESS} is the gateways' virtual IP, and not a client")
+
+    def _of_found_life(self, record: SessionRecord | None) -> SessionRecord | None:
+        found = self._found
+        return record if record and found and record.created_at_ms == found.created_at_ms else None
+
+    # --- the steps ----------------------------------------------------------------------------------------------------
+    async def _in_turn(self) -> bool | None:
+        """Only a living session needs its turn. A later life's slow call must not delay this one."""
+        record = self._of_found_life(self._record())
+        if record is None or record.state == TERMINATED:
+            return await self._proceed()
+        return await super()._in_turn()
+
+    async def _proceed(self) -> bool | None:
+        return await self._steps(self._step)
+
+    async def _step(self, current: SessionRecord | None) -> bool | None:
+        record = self._of_found_life(current)
+        if record is None or record.state == TERMINATED:
+            await self._require_stop(record)
+            return self._was_living
+        if ended := standing(self._runtime.machine, record, self._now_ms()):  # The sweep has to end it first.
+            raise Rejected(ended, to_session(record))
+        if record.owner == self._node.node_id:
+            await self._terminate(record)
+        else:
+            await self._fetch_or_override(record)
+        return None
+
+    async def _fetch_or_override(self, record: SessionRecord) -> None:
+        if obstacle := self._why_too_early(record):
+            raise obstacle
+        self._check_can_fetch(record)
+        self._tried_epoch = record.epoch
+        try:
+            await self._bring_here(record)
+        except Rejected as refusal:
+            if refusal is not self._owners_refusal or not self._fetch.was_vetoed:
+                raise
+            if not self._force:
+                raise Unavailable(Reason.NOT_RELEASED, refusal.detail) from None
+            await self._override()
+        else:
+            self._fetched_epoch = record.epoch + 1
+
+    async def _override(self) -> None:
+        """Terminate another node's session. The failed release has ended its handle, so no save races with this."""
+        record = self._of_found_life(await self._read(self._left_ms()))
+        if record is not None and record.state != TERMINATED and record.owner != self._node.node_id:
+            request = self._request(ops.terminate, record.state_version, self._reason, True)
+            await self._propose(self._runtime.execute(request))
+            self._has_begun = True
+
+    async def _terminate(self, record: SessionRecord) -> None:
+        runtime = self._runtime
+        if waits := succession(runtime.machine.nodes[record.owner], record, self._now_ms()):
+            raise Rejected(waits, to_session(record))
+        if runtime.owned.is_giving_up(self._session_id):
+            raise Rejected(Reason.SESSION_FROZEN, to_session(record), detail=f"{record.owner} is releasing the session")
+        request = self._request(ops.terminate, record.state_version, self._reason, False)
+        request.is_own_version = True
+        if self._was_never_served(record):
+            await self._propose(runtime.execute(request))
+        else:
+            await self._release_and_commit(record, request)
+        self._has_begun = self._is_released = True
+
+    def _was_never_served(self, record: SessionRecord) -> bool:
+        """Return whether the session has only come here to end. The program has not heard of it, so it is not asked."""
+        is_fetched = record.epoch == self._fetched_epoch and record.state != ATTACHED
+        return is_fetched and not self._runtime.server.must_release(self._session_id)
+
+    async def _release_and_commit(self, record: SessionRecord, request: Request) -> None:
+        previous = self._bindings.index.live.get(self._session_id)
+        try:
+            async with self._long_wait():
+                await self._commit(request)
+        except (Rejected, Unavailable) as refusal:
+            if refusal.reason is not Reason.NOT_RELEASED:
+                self._has_begun |= previous is not None and previous.handle.reason == self._reason
+            elif self._force and (other := self._another_node(record)):
+                raise self._ask(other, refusal.reason, f"{refusal.detail}, and cannot override that itself") from None
+            raise
+
+    # --- the proof ----------------------------------------------------------------------------------------------------
+    async def _require_stop(self, tombstone: SessionRecord | None) -> None:
+        """Raise Rejected unless the log proves that the last owner has stopped."""
+        if tombstone is not None and not self._is_released and not await self._has_fence_passed(tombstone):
+            detail = f"it has ended, but {tombstone.owner} may serve it until its lease expires"
+            raise Rejected(Reason.OWNER_STILL_LIVE, to_session(tombstone), detail=detail)
+        if hold := self._hold(tombstone):
+            session = None if tombstone is None else to_session(tombstone)
+            raise Rejected(hold.reason, session, detail=advice(hold), session_id=self._session_id)
+
+    async def _has_fence_passed(self, tombstone: SessionRecord) -> bool:
+        runtime = self._runtime
+        if not self._fence_left_ms(tombstone) and not self._is_behind_fence(tombstone):
+            # An empty sweep changes nothing, but its entry carries the leader's time. So does the next lease renewal.
+            with suppress(Rejected, Unavailable, OutcomeUnknown):
+                await runtime.execute(Request(ops.sweep, ([],), SETTLE_MS))
+        return self._is_behind_fence(tombstone)
+
+    def _is_behind_fence(self, tombstone: SessionRecord) -> bool:
+        machine = self._runtime.machine
+        return has_stopped(tombstone, machine.clock_ms, machine.jumped_ms)
+
+    def _fence_left_ms(self, tombstone: SessionRecord) -> int:
+        """Return this node's estimate, which only decides when to look again."""
+        return max(0, tombstone.fence_until_ms + self._runtime.machine.jumped_ms - self._now_ms())
+
+    def _hold(self, tombstone: SessionRecord | None) -> Hold | None:
+        """Return the gateway without a gate that may still serve the client, if there is one."""
+        machine, me = self._runtime.machine, self._node.node_id
+        if tombstone is None:  # A lost gateway may serve an id that the cluster has never heard of since a restore.
+            return hold_of(machine, me, None, self._now_ms()) if self._found is None else None
+        if tombstone.owner == me and is_held(machine, tombstone):
+            return Hold(me, Reason.OWNER_STILL_LIVE)
+        return hold_of(machine, me, tombstone, self._now_ms())
+
+    async def _sleep(self, attempts: int) -> None:
+        record = self._of_found_life(self._record())
+        if record is not None and record.state == TERMINATED and (left_ms := self._fence_left_ms(record)):
+            await asyncio.sleep(min(left_ms, self._left_ms()) / 1_000)
+        elif record is not None and self._tried_epoch not in (None, record.epoch):
+            self._tried_epoch = None  # The client has roamed, and would stay ahead of a call that backs off.
+        else:
+            await super()._sleep(attempts)
+
+    # --- other nodes --------------------------------------------------------------------------------------------------
+    def _check_can_fetch(self, record: SessionRecord) -> None:
+        """Refuse before the client is interrupted for a session that this node could not accept."""
+        core, me = self._runtime.core, self._node.node_id
+        own = self._runtime.machine.nodes.get(me)
+        if core.is_witness:
+            reason, why = Reason.OWNERSHIP_CONFLICT, is_a_witness(me)
+        elif own is not None and own.draining:
+            reason, why = Reason.NODE_DRAINING, f"{me} is being drained"
+        elif (problem := core.why_storage_refuses()) and not lease_left_ms(self._runtime, record.owner):
+            reason, why = Reason.OVERLOADED, f"{me}: {problem}"
+        elif (refusal := core.why_not_taken()) and refusal.reason is not Reason.OVERLOADED:
+            raise refusal
+        else:
+            return
+        raise self._ask(self._another_node(record), reason, f"{why}, so it cannot fetch the session")
+
+    def _another_node(self, record: SessionRecord) -> str | None:
+        """Return the owner if it is running, and otherwise any node that takes sessions."""
+        runtime, me = self._runtime, self._node.node_id
+        is_running = lease_left_ms(runtime, record.owner) and runtime.core.exchange.can_ask_hand_over(record.owner)
+        if is_running and record.owner != me:
+            return record.owner
+        others = (node_id for node_id in sorted(runtime.machine.nodes) if node_id not in (me, record.owner))
+        return next(filter(runtime.is_node_live, others), None)
+
+    def _ask(self, other: str | None, reason: Reason, why: str) -> Rejected:
+        detail = why if other is None else f"{why}; ask {other}"
+        return Rejected(reason, detail=detail, session_id=self._session_id, ask_instead=other)

@@ -1,0 +1,117 @@
+"""`raftstore session end` and `Client.end`, against real nodes."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from raftstore import Reason, Rejected, SessionState, Unavailable
+from raftstore.cli.exits import ERROR, REJECTED, USAGE
+from raftstore.cli.main import main
+from raftstore.client import Client
+from raftstore.testing.files import CONFIG_NAME
+from tests.store.node.host.rig import SHORT_LEASE, serve_api, servers, socket_of
+
+
+@asynccontextmanager
+async def servers_with_api(**options):
+    async with servers(**options) as made:
+        for server in made:
+            await serve_api(server.node)
+        yield made
+
+
+async def end(server, *arguments):
+    config = next(path for path in Path(socket_of(server.node)).parents if (path / CONFIG_NAME).exists()) / CONFIG_NAME
+    command = ["session", "end", "-c", str(config), "--node", server.id, *arguments]
+    return await asyncio.to_thread(CliRunner().invoke, main, command, catch_exceptions=False)
+
+
+def veto(_handle):
+    raise OSError("the device is busy")
+
+
+async def test_each_id_gets_a_row():
+    async with servers_with_api() as (first, second, third):
+        handles = [await first.login("alice"), await second.login("bob/0")]
+        result = await end(third, "alice", "bob/0", "carol", "alice", "--reason", "not paid")
+        assert not any(handles)
+        assert result.exit_code == 0
+        rows = [line.split(maxsplit=1) for line in map(str.strip, result.stdout.splitlines()[1:])]
+        assert rows == [["alice", "ended"], ["bob/0", "ended"], ["carol", "no session"]]
+        assert (await first.node.get("bob/0")).reason == "not_paid"
+
+
+async def test_the_node_that_a_drained_one_names_is_asked():
+    async with servers_with_api() as (first, second, _):
+        await second.node.drain()
+        handle = await first.login()
+        result = await end(second, "alice", "-o", "json")
+        assert json.loads(result.stdout) == {"sessions": [{"session_id": "alice", "found": True}]}
+        assert handle.reason == "POLICY"
+
+
+async def test_the_owner_is_asked_if_the_first_node_cannot_reach_it():
+    async with servers_with_api() as (first, second, _):
+        handle = await first.login()
+        second.node.isolate({first.id})
+        await asyncio.sleep(0.1)
+        result = await end(second, "alice", "--timeout", "1")
+        assert (result.exit_code, handle.is_live) == (0, False)
+
+
+async def test_a_veto_fails_only_its_own_id_and_names_the_override():
+    def release(handle):
+        return veto(handle) if handle.session_id == "alice" else None
+
+    async with servers_with_api(on_release=release) as (first, second, _):
+        await first.login("alice")
+        await first.login("bob")
+        result = await end(second, "alice", "bob", "-o", "json")
+        alice, bob = json.loads(result.stdout)["sessions"]
+        assert (result.exit_code, alice["error"]["reason"], bob["found"]) == (ERROR, "NOT_RELEASED", True)
+        assert "--force" in result.stderr
+        assert "1 session may still be served" in result.stderr
+
+
+async def test_an_override_at_the_owner_goes_to_another_node():
+    async with servers_with_api(settings={"timing": SHORT_LEASE}, on_release=veto) as (first, second, _):
+        await first.login()
+        assert (await end(first, "alice", "--force")).exit_code == 0
+        assert (await second.node.get("alice")).state is SessionState.TERMINATED
+
+
+async def test_a_wireguard_client_is_a_mistake_of_usage():
+    async with servers_with_api() as (first, second, _):
+        await first.node.change_table(0, {"wireguard/alice": b"{}"})
+        result = await end(second, "alice")
+        assert result.exit_code == USAGE
+        assert "raftstore wireguard disable alice" in result.stderr
+
+
+async def test_a_timeout_fails_the_command():
+    async with servers_with_api() as (first, second, _):
+        handle = await first.login()
+        first.node.isolate(set(first.node.config.node_ids))
+        await second.node.terminate("alice", expected_version=handle.session.state_version, operator=True)
+        result = await end(second, "alice", "--timeout", "200ms")
+        assert result.exit_code == REJECTED
+        assert "NOT CONFIRMED" in result.stdout
+        first.node.isolate(set())
+
+
+async def test_the_client_has_the_results_and_errors_of_the_node():
+    async with servers_with_api(on_release=veto) as (first, second, third):
+        await third.node.drain()
+        await first.login()
+        async with Client(f"unix:{socket_of(second.node)}") as client:
+            assert await client.end("bob") is False
+            with pytest.raises(Unavailable, match="NOT_RELEASED"):
+                await client.end("alice")
+        async with Client(f"unix:{socket_of(third.node)}") as client:
+            with pytest.raises(Rejected) as refusal:
+                await client.end("alice")
+        assert (refusal.value.reason, refusal.value.ask_instead) == (Reason.NODE_DRAINING, first.id)
