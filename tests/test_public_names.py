@@ -23,6 +23,7 @@ PUBLIC_NAMES = {
         "CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable",
     },
     "raftstore.gateway": {"ASLEEP", "NOWHERE", "Gateway", "UserSpaceGate", "take_up"},
+    "raftstore.metrics": {"NodeCollector"},
     "raftstore.stand_in": {"StandInGate", "stand_in_gate"},
     "jepsen_like.check": {"Convicted", "CouldNotCheck", "GatewayCheck"},
     "raftstore.gate": {

@@ -136,15 +136,18 @@ class HandleHolder(ABC):
         time = self._time(timeout_ms)
         ops.SESSION_ID.validate(session_id)
         try:
-            session = self._peek(session_id)
+            session = peek_session(self._runtime, session_id) if self._may_peek(session_id) else None
         except (Rejected, Unavailable) as refusal:
-            self._statistics.record("get", refusal, duration_ns=0)
+            self._statistics.instant_gets[refusal.reason]()
             raise
-        if session is not None and session.state is not SessionState.TERMINATED:
+        if session is not None:
+            if session.state is SessionState.TERMINATED:
+                self._statistics.instant_gets["SESSION_TERMINATED"]()
+                raise Rejected(Reason.SESSION_TERMINATED, session)
             self._statistics.count_instant_get()
             return session
         with self._statistics.timed("get"):
-            session = session or await time.read(self._get(session_id, time))
+            session = await time.read(self._get(session_id, time))
             if session.state is SessionState.TERMINATED:
                 raise Rejected(Reason.SESSION_TERMINATED, session)
             return session
@@ -152,11 +155,10 @@ class HandleHolder(ABC):
     def _time(self, timeout_ms: int | None) -> CallTime:
         return CallTime(self.node, timeout_ms, self.bindings.writes.default_timeout_ms)
 
-    def _peek(self, session_id: str) -> Session | None:
-        """Return the session if this thread can read it linearizably, without the node's loop."""
+    def _may_peek(self, session_id: str) -> bool:
+        """Return whether this thread can read the session linearizably, without the node's loop."""
         runtime = self._runtime
-        is_readable = runtime.why_elsewhere(session_id) is None and runtime.core.may_read_now()
-        return peek_session(runtime, session_id) if is_readable else None
+        return runtime.why_elsewhere(session_id) is None and runtime.core.may_read_now()
 
     async def _get(self, session_id: str, time: CallTime) -> Session:
         slot = Slot(self.bindings.slots)
