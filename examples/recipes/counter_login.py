@@ -1,0 +1,15 @@
+"""A protocol whose first request, like all others, has only a counter to prove that it is fresh."""
+
+from raftstore import Binding, Reason, Rejected, SessionHandle, SessionHost
+
+
+async def accept(host: SessionHost, user: str, binding: Binding, counter: int) -> SessionHandle:
+    try:
+        return await host.login(user, binding=binding, value=b"%d" % counter, replace=False)
+    except Rejected as refusal:
+        if refusal.reason is not Reason.SESSION_EXISTS:
+            raise
+    session = await host.get(user)
+    if counter <= int(session.value or 0):
+        raise Rejected(Reason.REPLAY_DETECTED, session)
+    return await host.reconnect(session, binding=binding, counter=counter)
