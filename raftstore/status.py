@@ -210,8 +210,7 @@ class Status(GatewayStatus):
     peers: list[PeerStatus]  #: The other members, and the connections to them.
     nodes: list[LeaseStatus]  #: All nodes that have had a lease, including this one.
     counters: dict[str, int]  #: Counters since this process started. `/metrics` exports the same ones.
-    #: The latencies "op_latency_seconds", "log_sync_seconds" and "host_call_seconds:CALL:OUTCOME".
-    histograms: dict[str, HistogramStatus]
+    histograms: dict[str, HistogramStatus]  #: The latencies by name, such as "host_call_seconds:login:ok".
     certificate_end_ms: int | None  #: When this node's certificate expires, as Unix time. None without TLS.
     certificate_renew_ms: NotRequired[int | None]  #: When it or a CA above it is due for renewal, as Unix time.
     authority_renew_ms: NotRequired[int | None]  #: The same for the trusted CA alone.
