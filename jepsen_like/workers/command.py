@@ -47,10 +47,11 @@ ENDINGS: dict[Valid, tuple[str, int]] = {True: ("PASS", PASS), False: ("FAIL", F
 def workers_command(time_limit: float, seed: int | None, store: Path) -> None:
     """Check that real workers never share a session or lose its value.
 
-    Five processes with a WorkerHost run at three nodes. They log in, save, read and reconnect, while workers are
-    reloaded, and workers and nodes are killed and paused. No two handles of a session may be live at once, and the
-    value of each life must behave as a linearizable register. The verdict is unknown unless every kind of call and
-    fault has occurred, and a session has gone to on_arrival after a reload interrupted its save.
+    Five processes with a WorkerHost run at three nodes. They log in, save, read, reconnect and end sessions, while
+    workers are reloaded, workers and nodes are killed and paused, and nodes are cut off. No two handles of a session
+    may be live at once, none may be live after end has returned for its life, and the value of each life must behave as
+    a linearizable register. The verdict is unknown unless every kind of call and fault has occurred, and a session has
+    gone to on_arrival after a reload interrupted its save.
     """
     seed = int.from_bytes(os.urandom(4), "big") if seed is None else seed
     click.echo(f"seed {seed}, repeat with: python -m jepsen_like workers --time-limit {time_limit:g} --seed {seed}")
@@ -116,6 +117,7 @@ def _show(verdict: Verdict, directory: Path) -> int:
         click.echo(f"Incomplete: {verdict.why}")
     if verdict.valid is True:
         click.echo("No session was seen with two live handles, and no saved value was lost.")
+        click.echo("No handle was seen live after end had returned for its life.")
     word, status = ENDINGS[verdict.valid]
     click.echo(f"{word}: {directory}")
     return status

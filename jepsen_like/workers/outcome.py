@@ -13,17 +13,21 @@ from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.history import Event
 from jepsen_like.workers.overlaps import overlaps
 from jepsen_like.workers.schedule import KINDS
+from jepsen_like.workers.survivors import survivors
 
 NAME = "values"
 NOT_A_REGISTER = "the value of a life is not a linearizable register"
 TWO_HANDLES = "two handles of a session were live at once"
+SURVIVOR = "a handle was live after end had returned for its life"
 
 
 def judge(events: Sequence[Event], obstacle: str = "") -> Verdict:
     """Check the handles and their values. The run passes only if it met no `obstacle`, and could have failed."""
-    errors = Errors(TWO_HANDLES, NOT_A_REGISTER)
+    errors = Errors(TWO_HANDLES, SURVIVOR, NOT_A_REGISTER)
     for overlap in overlaps(events):
         errors.add(TWO_HANDLES, overlap)
+    for survivor in survivors(events):
+        errors.add(SURVIVOR, survivor)
     for violation in violations(operations(events)):
         errors.add(NOT_A_REGISTER, violation)
     return errors.verdict(NAME, _covered(events), unknown=obstacle or why_too_weak(events))
@@ -55,7 +59,7 @@ def _of_call(end: Event, called: int) -> Iterator[Operation]:
     fields = end["value"]
     if fields.get("writes") is not None:
         yield _write(end, called)
-    if end["type"] != "ok" or end["f"] == "save":
+    if end["type"] != "ok" or end["f"] in ("save", "end"):
         return
     yield _read(end, called) if end["f"] == "get" else _begin(end, called)
     if fields.get("expects") is not None and fields["writes"] is None:
@@ -98,6 +102,7 @@ def _covered(events: Sequence[Event]) -> dict[str, int]:
     return {
         **{f: done[f] for f in ("login", "reconnect", "save", "get", "arrival")},
         "last value": sum(event["f"] == "release" for event in events),
+        "end": sum(bool(event["value"].get("had_session")) for event in events),  # The others had nothing to end.
         **{kind: injected[kind] for kind in KINDS},
         "arrival after a reload during a save": _interrupted_sessions_that_arrived(events),
     }

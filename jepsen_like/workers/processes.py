@@ -12,6 +12,7 @@ from jepsen_like.cluster.cluster import LOG_SHOWN_CHARS, READY_WAIT_S, STOP_WAIT
 from jepsen_like.history import Event
 from jepsen_like.workers import program, schedule
 from jepsen_like.workers.schedule import NODES, ROLES, TIMING_MS, Fault, Role
+from raftstore import RaftstoreError
 from raftstore.testing.child import kill_all
 from raftstore.testing.processes import POLL_S, LocalProcesses, ProcessCluster
 from raftstore.testing.waiting import until
@@ -79,12 +80,23 @@ class WorkerProcesses:
                 self._nodes.start(node)
             case schedule.NODE_PAUSE:
                 await _pause(self._nodes, [node], fault.seconds)
+            case schedule.NODE_PARTITION:
+                await self._isolate(node, [other for other in NODES if other != node])
+                await asyncio.sleep(fault.seconds)
+                await self._isolate(node, [])
         self._note("heal", fault, worker)
 
     def _note(self, f: str, fault: Fault, worker: str) -> None:
         value = {"kind": fault.kind, "nodes": [fault.role.node], "worker": worker}
         event = {"time": time.monotonic_ns(), "type": "info", "process": "nemesis", "f": f, "value": value}
         self._faults.append({**event, "key": None, "node": None})
+
+    async def _isolate(self, node: str, peers: list[str]) -> None:
+        async with self._nodes.client(node) as client:
+            try:
+                await client.isolate(peers)
+            except RaftstoreError as problem:
+                raise ClusterError(f"the partition of {node} could not be changed: {problem}") from None
 
     async def _stop_while_commits_stall(self, worker: str, node: str, seconds: float) -> None:
         async def stop_soon() -> None:

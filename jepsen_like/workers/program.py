@@ -1,13 +1,15 @@
 """The server that each worker process runs: `python -m jepsen_like.workers.program JOURNAL SOCKET NAME ROLE SEED`.
 
 It plays the clients too. They log in, reconnect from wherever they were before, and save for as long as their handle is
-live. SIGTERM stops it gracefully.
+live. It also ends sessions, wherever they are. SIGTERM stops it gracefully.
 
 The journal is a history (`history.py`) of what the public API showed, on the monotonic clock that all processes of a
 machine share. Each call is written before it is made, so a killed worker leaves calls of unknown outcome.
 
     login, reconnect, save, get   A call with its number in `call`. It `writes` a value, unless that is None.
                                   A reconnect with `if_unchanged` `expects` the value that it has verified.
+    end                           A call too. If it succeeds, it says whether the id `had_session`.
+    last live                     A `handle` is no longer live. It was last seen `live_at` this time.
     arrival                       `on_arrival` has got a handle.
     release                       `on_release` has returned the last value in `writes`.
     stop                          The worker begins to stop gracefully.
@@ -38,6 +40,9 @@ from raftstore import Binding, OutcomeUnknown, Rejected, Session, SessionHandle,
 SESSIONS = 40  # All workers compete for the same ones.
 VISITORS = 2  # A reconnect can wait for a lease, so each worker has several going.
 VISIT_PAUSE_MAX_S = 0.6
+ENDERS = 2
+END_PAUSE_MAX_S = 2.0  # Most lives still see several reconnects.
+LOOK_EVERY_S = 0.005  # A handle that outlives an `end` by less may go unnoticed.
 SAVE_PAUSE_MAX_S = 0.25
 OVERLAPPING_MAX = 3  # saves of one handle
 LOGIN_SHARE = 0.1  # of the visits to a live session
@@ -87,6 +92,7 @@ class Server:
         self._numbers = itertools.count()
         self._names: WeakKeyDictionary[SessionHandle, str] = WeakKeyDictionary()
         self._serving: set[asyncio.Task[None]] = set()
+        self._live_at: dict[SessionHandle, int] = {}  # when each handle that may still be live was last seen so
         self._is_stopping = False
         self._has_closed_slowly = False
         self._host = WorkerHost(
@@ -99,6 +105,9 @@ class Server:
         await self._host.start(wait_ms=None)
         for _ in range(VISITORS):
             self._tasks.create_task(self._keep_visiting())
+        for _ in range(ENDERS):
+            self._tasks.create_task(self._keep_ending())
+        self._tasks.create_task(self._keep_looking())
 
     async def stop(self) -> None:
         self._is_stopping = True
@@ -146,6 +155,14 @@ class Server:
             )
             results.update(self._begin(handle))
 
+    async def _keep_ending(self) -> None:
+        while not self._is_stopping:
+            session_id = f"s{self._rng.randrange(SESSIONS)}"
+            with self._journal.call("end", session_id) as results:
+                results["had_session"] = await self._host.end(session_id)
+            self._look()
+            await asyncio.sleep(self._rng.uniform(0, END_PAUSE_MAX_S))
+
     # --- handles ------------------------------------------------------------------------------------------------------
     def _on_arrival(self, handle: SessionHandle) -> None:
         self._journal.note("ok", "arrival", handle.session_id, self._begin(handle))
@@ -157,7 +174,24 @@ class Server:
         task.add_done_callback(self._serving.discard)
         shown = {**_shown(handle.session), **self._of(handle), "version": handle.session.state_version}
         seen_ns = time.monotonic_ns()  # A handle that is live afterwards was live then.
-        return {**shown, "seen": seen_ns, "is_live": bool(handle)}
+        if is_live := bool(handle):
+            self._live_at[handle] = seen_ns
+        return {**shown, "seen": seen_ns, "is_live": is_live}
+
+    async def _keep_looking(self) -> None:
+        while self._live_at or not self._is_stopping:
+            self._look()
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    def _look(self) -> None:
+        """Check all handles. Saves alone would not do, because one can wait for seconds at a node that is cut off."""
+        now_ns = time.monotonic_ns()
+        for handle, live_at in list(self._live_at.items()):
+            if handle.is_live:
+                self._live_at[handle] = now_ns
+            else:
+                del self._live_at[handle]
+                self._journal.note("info", "last live", handle.session_id, {**self._of(handle), "live_at": live_at})
 
     def _of(self, handle: SessionHandle) -> dict[str, Any]:
         return {"handle": self._names.setdefault(handle, self._unique()), "life": handle.session.created_at_ms}

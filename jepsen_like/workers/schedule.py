@@ -11,7 +11,8 @@ WORKER_KILL = "worker kill"
 WORKER_PAUSE = "worker pause"
 NODE_KILL = "node kill"
 NODE_PAUSE = "node pause"
-KINDS = (RELOAD, SLOW_RELOAD, WORKER_KILL, WORKER_PAUSE, NODE_KILL, NODE_PAUSE)
+NODE_PARTITION = "node partition"  # Its workers still reach it, and go on serving until its lease expires.
+KINDS = (RELOAD, SLOW_RELOAD, WORKER_KILL, WORKER_PAUSE, NODE_KILL, NODE_PAUSE, NODE_PARTITION)
 
 NODES = ("n1", "n2", "n3")
 TIMING_MS = {
@@ -22,6 +23,7 @@ TIMING_MS = {
 }
 SLOW_COMMIT_S = (0.5, 0.8)  # too short to cause an election
 PAUSE_S = (0.3, 3.0)  # Handles survive the shorter pauses, and end in the longer ones.
+PARTITION_S = (2.0, 7.0)  # Most outlast the lease.
 
 
 class Role(NamedTuple):
@@ -43,7 +45,7 @@ ROLES = (
 
 
 class Fault(NamedTuple):
-    """One fault of a worker, or of that worker's node. Only pauses and slow commits have a duration."""
+    """One fault of a worker, or of that worker's node. Only pauses, partitions and slow commits have a duration."""
 
     kind: str
     role: Role
@@ -59,5 +61,6 @@ def next_round(rng: random.Random) -> list[Fault]:
     faults = [Fault(SLOW_RELOAD, role, rng.uniform(*SLOW_COMMIT_S)) for role in ROLES if role.takes_arrivals]
     faults += [Fault(kind, rng.choice(ROLES)) for kind in (RELOAD, WORKER_KILL, NODE_KILL)]
     faults += [Fault(kind, rng.choice(ROLES), rng.uniform(*PAUSE_S)) for kind in (WORKER_PAUSE, NODE_PAUSE)]
+    faults.append(Fault(NODE_PARTITION, rng.choice(ROLES), rng.uniform(*PARTITION_S)))
     rng.shuffle(faults)
     return faults

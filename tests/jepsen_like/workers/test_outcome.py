@@ -10,7 +10,7 @@ import pytest
 
 from jepsen_like import history
 from jepsen_like.history import Event
-from jepsen_like.workers.outcome import TWO_HANDLES, judge, operations
+from jepsen_like.workers.outcome import SURVIVOR, TWO_HANDLES, judge, operations
 from jepsen_like.workers.program import Journal
 from jepsen_like.workers.schedule import KINDS, next_round
 from raftstore import OutcomeUnknown, Reason, Rejected, Unavailable
@@ -74,6 +74,7 @@ def whole_run(*, arrives_with: str = "second", saves_during_stop: bool = True) -
     story.note("new", "info", "release", life=LIFE, handle="new-1", writes="last")
     story.reconnect("last")
     story.get("last")
+    story.end(story.call("new", "end"), "ok", had_session=True)
     return story
 
 
@@ -89,8 +90,14 @@ def test_an_arrival_that_misses_a_save_is_convicted() -> None:
 
 def test_a_handle_that_outlives_the_start_of_the_next_one_fails_the_run() -> None:
     story = whole_run()
-    story.call("old", "save", life=LIFE, handle="old-1", writes="late", live_at=len(story.events))
+    story.call("old", "save", life=LIFE, handle="old-1", writes="late", live_at=len(story.events) - 2)
     assert [kind.what for kind in judge(story.events).kinds] == [TWO_HANDLES]
+
+
+def test_a_handle_that_outlives_an_end_fails_the_run() -> None:
+    story = whole_run()
+    story.note("new", "info", "last live", life=LIFE, handle="new-2", live_at=len(story.events))
+    assert [kind.what for kind in judge(story.events).kinds] == [SURVIVOR]
 
 
 def test_an_obstacle_prevents_a_pass_but_hides_no_violation() -> None:
@@ -98,7 +105,7 @@ def test_an_obstacle_prevents_a_pass_but_hides_no_violation() -> None:
     assert judge(whole_run(arrives_with="first").events, "a worker exited").valid is False
 
 
-@pytest.mark.parametrize("missing", ["save", "get", "arrival", "reconnect", *KINDS])
+@pytest.mark.parametrize("missing", ["save", "get", "arrival", "reconnect", "end", *KINDS])
 def test_a_run_without_some_call_or_fault_does_not_pass(missing: str) -> None:
     events = [event for event in whole_run().events if missing not in (event["f"], event["value"].get("kind"))]
     verdict = judge(events)
