@@ -22,6 +22,7 @@ from jepsen_like.checkers import (
     availability,
     cluster_time,
     dual_owner,
+    ends,
     eras,
     handle_values,
     handle_writes,
@@ -61,6 +62,7 @@ CHECKERS: dict[str, Checker] = {
     races.NAME: races.check,
     handle_values.NAME: handle_values.check,
     handle_writes.NAME: handle_writes.check,
+    ends.NAME: ends.check,
 }
 ONE_BY_ONE = (linearizable.NAME, versions.NAME, leaders.NAME, shared_table.NAME)
 WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME)  # These check only the last cluster of a run.

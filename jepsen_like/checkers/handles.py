@@ -184,19 +184,26 @@ def _early_successors(handles: Sequence[Handle], history: Sequence[Event]) -> It
             yield f"{handle} was opened while the server of {before} had its deadline or lease, and had not released it"
 
 
-def _may_follow(before: Handle, handle: Handle, ends: Sequence[Event]) -> bool:
-    """Whether a server may get this handle after `before`. `ends` are the transitions that have ended a life."""
+def has_let_go_by(handle: Handle, event: Event) -> bool:
+    """Whether the handle's server has released it by then, or nobody needs to wait for that any more."""
     # Allowed by `SessionHost.__init__`: "If this node loses its lease, however, other nodes take over without waiting
     # for the callback."
-    if before.has_lost_lease_by(handle.opened):
+    if handle.has_lost_lease_by(event):
         return True
     # Allowed by docs/reference/never-two.md, "Workers": "That means the worker's confirmation, or the end of its last
     # deadline."
-    if before.has_lapsed_by(handle.opened):
+    if handle.has_lapsed_by(event):
+        return True
+    return _was_released_by(handle, event["time"]) and not _has_vetoed(handle)
+
+
+def _may_follow(before: Handle, handle: Handle, ends: Sequence[Event]) -> bool:
+    """Whether a server may get this handle after `before`. `ends` are the transitions that have ended a life."""
+    if has_let_go_by(before, handle.opened):
         return True
     # Allowed by docs/reference/special-cases.md, "Slow workers": "The same worker gets a new handle only after it has
     # answered."
-    if _was_released_by(before, handle.opened["time"]) and (before.server == handle.server or not _has_vetoed(before)):
+    if _was_released_by(before, handle.opened["time"]) and before.server == handle.server:
         return True
     # Allowed by docs/reference/special-cases.md, "Slow workers": "The session expires, or another node ends it. Its id
     # stays reserved until the lease that the log had granted by then has expired."

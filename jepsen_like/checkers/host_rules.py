@@ -5,6 +5,7 @@ The check fails in these cases:
 - A proof is accepted twice in one life, or a replay evicts a live handle.
 - A reconnect enters another life, or one login starts two lives.
 - A claim ends, moves or binds another life, or ends its handle.
+- A call of `end` ends a handle of a later life than the one that it found.
 - Two claims win one vacancy, or a claim gets `SESSION_EXISTS` although the id had no life during the call.
 
 Besides the events that `handles.py` explains, the simulator records these three. All name their `cluster`, because a
@@ -14,6 +15,7 @@ restored cluster has forgotten what the lost one did last.
                  has a `binding` of its own and a `value`. A reconnect has a `binding`, a `counter` or a `token`, and
                  the `cluster` and `state_version` of the session that was `verified`. `got_value` is that of a handle.
                  A claim is a login whose `replace` is false. A call that raised has the `reason`.
+                 `ends.py` explains the calls of `end`.
     host_vetoed  a node has kept the session, because its release or the write of its last value has failed
     transition   an audit event, as soon as it is committed. It has the session's `value` too, unless the same log entry
                  has changed the session again. The `detail` of a binding transition is the binding.
@@ -24,6 +26,7 @@ exemption quotes the manual.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
@@ -66,13 +69,41 @@ class SessionHistory:
 
     def life_at(self, version: int) -> int:
         """Return the life that has this version. A life inherited through a restore is 0."""
-        births = (one["value"]["state_version"] for one in self.transitions if one["value"]["event"] in BIRTHS)
-        return max((birth for birth in births if birth <= version), default=0)
+        place = bisect_right(self._lives, version)
+        return self._lives[place - 1] if place else 0
 
     def verified_life(self, call: Event) -> int:
         """Return the life that a reconnect names. One that was read from another cluster can only be inherited."""
         verified = call["value"]["verified"]
         return self.life_at(verified["state_version"]) if verified["cluster"] == call["value"]["cluster"] else 0
+
+    def life_of(self, handle: Handle) -> int:
+        """Return the life to which a handle belongs."""
+        return self.life_at(handle.opened["value"]["state_version"])
+
+    def found_life(self, call: Event) -> int:
+        """Return the life that a call of `end` has found. A read that is stale or finds no record excuses nothing."""
+        return self._found_lives[call["index"]]
+
+    def may_touch(self, call: Event, life: int) -> bool:
+        """Whether this call may move or end that life. Only `end` is confined to one, which it must have read."""
+        return not is_end(call) or (call["value"]["was_living"] and self.found_life(call) == life)
+
+    def may_end(self, call: Event, handle: Handle) -> bool:
+        """Whether this call may be why the handle has ended with one of the `EVICTIONS`."""
+        return not is_end(call) or (handle.reason == "MOVED" and self.may_touch(call, self.life_of(handle)))
+
+    @cached_property
+    def _lives(self) -> list[int]:
+        return sorted(one["value"]["state_version"] for one in self.transitions if one["value"]["event"] in BIRTHS)
+
+    @cached_property
+    def _found_lives(self) -> dict[int, int]:
+        found = {}
+        for call in filter(is_end, self.calls):
+            before = (one["value"]["state_version"] for one in self.transitions if one["index"] < call["index"])
+            found[call["index"]] = self.life_at(max((call["value"]["read"] or 0, *before)))
+        return found
 
     @cached_property
     def claims(self) -> list[Event]:
@@ -135,6 +166,11 @@ def _words(call: Event) -> str:
     return f"{call['value']['call']} of {call['key']} at {call['node']} (event {call['index']})"
 
 
+def is_end(call: Event) -> bool:
+    """Whether this is a call of `end`."""
+    return bool(call["value"]["call"] == "end")
+
+
 def _is_claim(call: Event) -> bool:
     return not call["value"].get("replace", True)
 
@@ -191,8 +227,9 @@ def _evictions(story: SessionHistory) -> Iterator[Finding]:
         end = handle.turned_false if handle.was_live else handle.ended_at_node
         if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
             continue
-        suspects = [call for call in stale if _was_in_flight(call, end, AFTERMATH_NS)]
-        if suspects and not any(_may_evict(call, end) for call in fresh):
+        strays = [call for call in fresh if not story.may_end(call, handle)]
+        suspects = [call for call in (*strays, *stale) if _was_in_flight(call, end, AFTERMATH_NS)]
+        if suspects and not any(_may_evict(call, end) for call in fresh if story.may_end(call, handle)):
             yield EVICTED, f"{handle} ended with {handle.reason} for {_words(suspects[-1])}, which came too late"
 
 
@@ -203,8 +240,9 @@ def _refusals(story: SessionHistory) -> Iterator[Finding]:
         end = handle.ended_at_node
         if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
             continue
-        suspects = [call for call in fresh if _is_refused(call) and _was_in_flight(call, end, AFTERMATH_NS)]
-        if suspects and not any(_explains(story, call, end) for call in fresh):
+        able = [call for call in fresh if story.may_end(call, handle)]
+        suspects = [call for call in able if _is_refused(call) and _was_in_flight(call, end, AFTERMATH_NS)]
+        if suspects and not any(_explains(story, call, end) for call in able):
             what = f"{handle} ended with {handle.reason} for {_words(suspects[-1])}"
             yield REFUSAL_EVICTED, f"{what}, which was refused with {suspects[-1]['value'].get('reason')}"
 
@@ -288,7 +326,7 @@ def _claim_behind(story: SessionHistory, transition: Event) -> Event | None:
     if fields["to_state"] == "TERMINATED" and fields["reason"] == "NEW_LOGIN":
         able = [call for call in story.calls if call["value"]["call"] == "login" and call["node"] == transition["node"]]
     elif fields["op"] in ("freeze", "failover") and fields["reason"] not in UNASKED_MOVES:
-        able = story.calls
+        able = [call for call in story.calls if story.may_touch(call, story.life_at(fields["state_version"]))]
     else:
         return None
     return _only_claims_explain(story, able, transition)
@@ -317,7 +355,8 @@ def _claimed_handles(story: SessionHistory) -> Iterator[Finding]:
         end = handle.ended_at_node
         if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
             continue
-        if claim := _only_claims_explain(story, story.calls, end):
+        able = [call for call in story.calls if story.may_end(call, handle)]
+        if claim := _only_claims_explain(story, able, end):
             what = f"{handle} ended with {handle.reason} for {_words(claim)}"
             yield CLAIM_EVICTED, f"{what}, although it may replace nothing"
 

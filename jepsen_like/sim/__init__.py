@@ -14,7 +14,7 @@ modules build on each other in this order:
 - `programs` runs the manual's `recipe` on every node.
 - `host_program` is a server built on `SessionHost`, `host_clients` are its callers, and `host_steps` records its
   operations. `value_traffic` adds steady saves. `race_traffic` adds reconnects that race, and `race_steps` records
-  them.
+  them. `end_traffic` adds calls of `end`, and `end_calls` records which life each has found.
 - `worker_program` is the same server in a worker process, behind a `worker_socket`. `worker_clients` starts the
   workers, and `worker_watch` checks that a fault in one worker does not affect the others.
 - `operators` change the shared table, and `promises` simulates data paths in other processes. `certificates` checks the

@@ -281,7 +281,7 @@ def _has_open_call(events: Sequence[Event], node_id: str) -> bool:
     bound = (one["time"] for one in events if one["f"] == "transition" and one["value"]["to_state"] == "ATTACHED")
     bound_at = max(bound, default=0)
     calls = (one["value"] for one in events if one["f"] == "host_call" and one["node"] == node_id)
-    unknown = (call for call in calls if call["call"] != "migrate" and call["outcome"] == "info")
+    unknown = (call for call in calls if call["call"] in ("login", "reconnect") and call["outcome"] == "info")
     fetching = (call for call in unknown if call.get("replace", True))
     return any(call["until"] is None or call["until"] >= bound_at for call in fetching)
 

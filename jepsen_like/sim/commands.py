@@ -14,12 +14,12 @@ import click
 
 from jepsen_like.history_values import with_seconds
 from jepsen_like.report import write_report
-from jepsen_like.sim.defects_host import CLAIM_MUTANTS, HOST_MUTANTS
+from jepsen_like.sim.defects_host import CLAIM_MUTANTS, END_MUTANTS, HOST_MUTANTS
 from jepsen_like.sim.defects_workers import OVERLOAD_MUTANTS
 from jepsen_like.sim.findings import FINDINGS
 from jepsen_like.sim.mutants import MUTANTS, mode_of
 from jepsen_like.sim.plan import describe, shrink
-from jepsen_like.sim.plan_extras import CLAIMS, EXTRAS, OVERLOAD
+from jepsen_like.sim.plan_extras import CLAIMS, ENDS, EXTRAS, OVERLOAD
 from jepsen_like.sim.replay import TABLE, replay_all, search, share_of
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
@@ -94,8 +94,8 @@ time_limit_option = click.option(
     type=click.Choice([*EXTRAS, NO_EXTRAS]),
     multiple=True,
     help="Add this extra instead of those that the seed chooses: short event loop stalls, a cluster that starts "
-    "at the previous protocol level, servers on SessionHost, worker processes, workers under overload, or logins "
-    "with replace=False. May be repeated.",
+    "at the previous protocol level, servers on SessionHost, worker processes, workers under overload, logins "
+    "with replace=False, or calls of end. May be repeated.",
 )
 @click.option("--beyond-drift", is_flag=True, help="Let clocks drift beyond the configured bound, to see what breaks.")
 @click.option("--shrink", "shrinks", is_flag=True, help="After a failure, search for a smaller plan that still fails.")
@@ -380,6 +380,8 @@ def _hunt(name: str, commit: str, seeds: range, jobs: int, time_limit: int) -> H
         options = options._replace(extras=("host",))
     if name in CLAIM_MUTANTS:
         options = options._replace(extras=(CLAIMS,))
+    if name in END_MUTANTS:
+        options = options._replace(extras=(ENDS,))
     if name in OVERLOAD_MUTANTS:
         options = options._replace(extras=(OVERLOAD,))
     with click.progressbar(length=len(seeds), label=name, show_pos=True, file=sys.stderr) as bar:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.defects import Defect, attribute, edit, replaced, several
+from raftstore.errors import Rejected
 from raftstore.protocol import ops
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.node.host import binders
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconnect
 from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.ending import End
 from raftstore.store.node.host.entries import HandleIndex
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.holder import HandleHolder
@@ -112,6 +114,18 @@ def _checks_once(original: Any) -> Any:
             self.was_free = True
 
     return check
+
+
+def _takes_a_timeout_for_success(original: Any) -> Any:
+    async def claim(self: Any) -> bool:
+        try:
+            return bool(await original(self))
+        except Rejected:
+            if not self._is_late():
+                raise
+            return True
+
+    return claim
 
 
 HOST_MUTANTS: dict[str, Defect] = {
@@ -271,5 +285,28 @@ CLAIM_MUTANTS: dict[str, Defect] = {
         "A login with `replace=False` takes a tombstone for a life.",
         "host_rules",
         attribute(FirstLogin, "_is_over", lambda _: lambda self, record: False),
+    ),
+}
+
+END_MUTANTS: dict[str, Defect] = {
+    "end-skips-the-fence": Defect(
+        "`end` returns at once for a life that has ended, although its last owner may not know that.",
+        "ends",
+        edit(End._require_stop, "not await self._has_fence_passed(tombstone)", "False"),
+    ),
+    "end-takes-any-life": Defect(
+        "`end` terminates the session's current life instead of the one that it found.",
+        "ends",
+        attribute(End, "_of_found_life", lambda _: lambda self, record: record),
+    ),
+    "end-skips-the-release": Defect(
+        "`end` terminates a session at its owner without waiting for `on_release`.",
+        "ends",
+        edit(End._terminate, "self._was_never_served(record)", "True"),
+    ),
+    "end-gives-up-quietly": Defect(
+        "`end` returns when its time has run out.",
+        "ends",
+        attribute(End, "_claim", _takes_a_timeout_for_success),
     ),
 }

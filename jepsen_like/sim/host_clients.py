@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from jepsen_like.sim.arrival_watch import ArrivalWatch
 from jepsen_like.sim.claim_traffic import ClaimTraffic
+from jepsen_like.sim.end_traffic import END, FORCED_END, OPERATORS_END, EndTraffic
 from jepsen_like.sim.host_program import HostProgram, Server, text_of
 from jepsen_like.sim.host_steps import Transitions, record_operations
 from jepsen_like.sim.host_watch import HostWatch
@@ -35,6 +36,7 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore import Binding, RaftstoreError, Reason, Session, SessionHandle, SessionState, Table
 from raftstore.protocol.ops import HANDLES_LEVEL
+from raftstore.store.ownership.events import Event, event_as_dict
 
 WAYS = {  # relative weights
     "login": 1.5,
@@ -127,6 +129,10 @@ class HostLoad(SimLoad):
             self.traffic.start()
         if self.plan.host.has_claims:
             ClaimTraffic(world, self._begin_anywhere).start()
+        self._ends = EndTraffic(world, self._begin_anywhere, self.known) if self.plan.host.has_ends else None
+        if self._ends is not None:
+            self._ends.start()
+            world.on_events.append(self._poll_at_an_end)
         if self.plan.host.has_races:
             RaceTraffic(self, self._begin_anywhere, self.race).start()
         self._plan_departures(self.plan.host.leavers)
@@ -178,6 +184,11 @@ class HostLoad(SimLoad):
             server.poll()
         self._servers = self._living_servers()
 
+    def _poll_at_an_end(self, process: Process, events: Sequence[Event]) -> None:
+        """A dead or paused server records nothing itself, so the history would not show that its lease is over."""
+        if any(event_as_dict(event).get("op") == "terminate" for event in events):
+            self.world.later(0, self._poll)
+
     def _living_servers(self) -> list[Server]:
         return [server for server in self._servers if not server.life.is_dead]
 
@@ -187,6 +198,8 @@ class HostLoad(SimLoad):
     def expiry(self, process: Process, known: Known, session: Session, rng: Random) -> None:
         if known in self.known:
             super().expiry(process, known, session, rng)
+            if self._ends is not None and process.core is not None and not process.life.is_dead:
+                self._ends.expires(known.slot, session.expires_at_ms - process.core.cluster_clock.now_ms())
 
     # --- who does what ---------------------------------------------------------------------------------------
     def act(self, salt: int) -> None:
@@ -262,6 +275,12 @@ class HostLoad(SimLoad):
             self._send(process, client, lambda at: self._reconnect(at, client, request, verified, rng), rng, then)
         elif way in ("save", "save_once", "close", "logout"):
             self._use_handle(way, client, rng, then)
+        elif way == END:
+            self._send(process, client, lambda at: self._end(at.process, at.host.end, client, rng), rng, then)
+        elif way in (OPERATORS_END, FORCED_END):
+            force = way == FORCED_END
+            end = partial(process.node.asked_by("operator").end, force=force)
+            self._run(process, partial(self._end, process, end, client, rng, force=force), then)
         elif way == "set_value":
             self._set_value(client, rng, then)
         elif way in ("migrate", "terminate"):
@@ -385,6 +404,24 @@ class HostLoad(SimLoad):
         }
         await self._bind("reconnect", server, client, call, asked)
         client.served = [*client.served, (request, verified)][-REMEMBERED:]
+
+    async def _end(
+        self,
+        process: Process,
+        end: Callable[..., Awaitable[bool]],
+        client: HostClient,
+        rng: Random,
+        *,
+        force: bool = False,
+    ) -> None:
+        """Call `end`, and have all servers poll their handles at the instant at which it returns."""
+        reason = f"END_{len(self.world.history)}"
+        call = end(client.key, reason=reason, timeout_ms=rng.choice(TIMEOUTS_MS))
+        asked = {"ends_with": reason, "force": force, "read": None, "was_living": False}
+        had_session = await self._recorded("end", process, client, call, asked)
+        self._poll()
+        self._record("end_returned", process, client.key, ends_with=reason, had_session=had_session)
+        self.world.reached[f"end {had_session}"] += 1
 
     def _call_options(self, rng: Random) -> dict[str, Any]:
         if self.world.is_ending:

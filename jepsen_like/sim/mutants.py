@@ -27,7 +27,7 @@ from jepsen_like.sim.defects_attach import ATTACH_MUTANTS
 from jepsen_like.sim.defects_clones import CLONE_MUTANTS
 from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
 from jepsen_like.sim.defects_health import HEALTH_MUTANTS, MODE_OF_HEALTH
-from jepsen_like.sim.defects_host import CLAIM_MUTANTS, HOST_MUTANTS
+from jepsen_like.sim.defects_host import CLAIM_MUTANTS, END_MUTANTS, HOST_MUTANTS
 from jepsen_like.sim.defects_leadership import LEADERSHIP_MUTANTS
 from jepsen_like.sim.defects_members import MEMBER_MUTANTS
 from jepsen_like.sim.defects_modes import MODE_MUTANTS, MODE_OF
@@ -46,7 +46,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The short lease": SHORT_LEASE_MUTANTS,
     "The ownership machine": OWNERSHIP_MUTANTS,
     "The rules of `attach`": ATTACH_MUTANTS,
-    "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS,
+    "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
     "Workers": WORKER_MUTANTS,
     "Workers under overload": OVERLOAD_MUTANTS,
     "Gateways": GATEWAY_MUTANTS,

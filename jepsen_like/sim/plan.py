@@ -126,6 +126,7 @@ class HostSettings(NamedTuple):
     costs: Costs | None = None  # set in a run of `overload.py`; otherwise work takes no time
     is_write_heavy: bool = False  # whether the run has `value_traffic.py`, and reconnects with `if_unchanged`
     has_claims: bool = False  # whether the run has `claim_traffic.py`
+    has_ends: bool = False  # whether the run has `end_traffic.py`
     has_races: bool = False  # whether the run has `race_traffic.py`
     leavers: float = 0.0  # the share of clients that stop calling at some time, and never return
     slow_releases: float = 0.0  # the share of clients for which `on_release` is slow each time

@@ -11,7 +11,7 @@ from random import Random
 from typing import NamedTuple
 
 from jepsen_like.sim.plan import RESTORE, Moment, Plan, upgraded_from, with_faults
-from jepsen_like.sim.plan_hosts import with_claims, with_host, with_overload, with_workers
+from jepsen_like.sim.plan_hosts import with_claims, with_ends, with_host, with_overload, with_workers
 from raftstore.config.tables import SHORT_LEASE_TIMING
 from raftstore.members import LEVEL_MAX
 from raftstore.protocol.ops import HANDLES_LEVEL
@@ -20,6 +20,7 @@ SHORT_STALL = "short_stall"
 SHORT_STALLS = 8
 OVERLOAD = "overload"
 CLAIMS = "claims"
+ENDS = "ends"
 CLONE = "clone"
 CLONE_EVERY_MS = 5_000
 SHORT_LEASES_MS = (300, 400, 500)
@@ -56,6 +57,10 @@ def _can_host(plan: Plan) -> bool:
     return plan.workload == "mix" and plan.old_release >= HANDLES_LEVEL
 
 
+def _has_host_clients(plan: Plan) -> bool:
+    return plan.host is not None and not plan.host.costs
+
+
 def _can_be_upgraded(plan: Plan) -> bool:
     return plan.workload == "mix" and RESTORE not in plan.fault_kinds
 
@@ -66,7 +71,8 @@ EXTRAS = {
     "host": Extra(0.3, _can_host, with_host),
     "workers": Extra(0.12, _can_host, with_workers),
     OVERLOAD: Extra(0.15, lambda plan: plan.host is not None and plan.host.workers > 0, with_overload),
-    CLAIMS: Extra(0.4, lambda plan: plan.host is not None and not plan.host.costs, with_claims),
+    CLAIMS: Extra(0.4, _has_host_clients, with_claims),
+    ENDS: Extra(0.0, _has_host_clients, with_ends),
     CLONE: Extra(0.0, lambda plan: not plan.is_sticky, _with_clones),
 }
 
@@ -75,7 +81,7 @@ def with_extras(plan: Plan, names: Collection[str] | None) -> Plan:
     """Add the named extras, or the seed's choice if `names` is None. Extras that do not fit the plan are skipped."""
     if names is not None and OVERLOAD in names:
         names = {*names, "workers"}
-    if names is not None and CLAIMS in names and "workers" not in names:
+    if names is not None and (CLAIMS in names or ENDS in names) and "workers" not in names:
         names = {*names, "host"}
     for name, extra in EXTRAS.items():
         rng = Random(f"extra:{name}:{plan.seed}")

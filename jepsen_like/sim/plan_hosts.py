@@ -90,6 +90,12 @@ def with_claims(plan: Plan, rng: Random) -> Plan:
     return replace(plan, host=plan.host._replace(has_claims=True))
 
 
+def with_ends(plan: Plan, rng: Random) -> Plan:
+    """Servers and operators also call `end`."""
+    assert plan.host is not None
+    return replace(plan, host=plan.host._replace(has_ends=True))
+
+
 def with_overload(plan: Plan, rng: Random) -> Plan:
     """Let three nodes with the default timing serve a crowd (`overload.py`), without the plan's calls and faults."""
     assert plan.host is not None

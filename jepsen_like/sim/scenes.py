@@ -67,6 +67,12 @@ def busy_claimants(seed: int) -> Plan:
     return replace(plan, ops=plan.ops[::10], host=HostSettings(keep_alive=True, has_claims=True))
 
 
+def busy_enders(seed: int) -> Plan:
+    """As `busy_servers`, but many calls are those of `end`, and the servers have `on_release`."""
+    plan = busy_servers(seed)
+    return replace(plan, ops=plan.ops[::3], host=HostSettings(keep_alive=True, has_ends=True), releases=True)
+
+
 def busy_racers(seed: int) -> Plan:
     """As `busy_servers`, but most calls are reconnects that race."""
     plan = busy_servers(seed)

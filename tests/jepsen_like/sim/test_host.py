@@ -9,7 +9,7 @@ from jepsen_like.sim.host_program import Server, draw_options
 from jepsen_like.sim.plan import UPGRADE, HostSettings, draw
 from jepsen_like.sim.plan_extras import with_extras
 from jepsen_like.sim.run import Options, plan_of, run_plan
-from jepsen_like.sim.scenes import busy_claimants, busy_servers
+from jepsen_like.sim.scenes import busy_claimants, busy_enders, busy_servers
 from raftstore.protocol.ops import HANDLES_LEVEL
 
 
@@ -27,6 +27,18 @@ def test_claims_win_and_lose():
     result = run_plan(busy_claimants(0))
     assert result.valid is True, result.line()
     assert result.stats["reached"].keys() >= {"claim ok", "claim SESSION_EXISTS"}
+
+
+@pytest.mark.slow
+def test_calls_of_end_have_both_results():
+    result = run_plan(busy_enders(0))
+    assert result.valid is True, result.line()
+    assert result.stats["reached"].keys() >= {"end True", "end False"}
+
+
+def test_no_seed_draws_ends_unless_the_extra_is_named():
+    assert not any(host.has_ends for seed in range(100) if (host := plan_of(seed, Options(10)).host))
+    assert plan_of(0, Options(10, extras=("ends",))).host.has_ends
 
 
 def test_some_hosts_have_races_leavers_or_slow_releases():

@@ -24,6 +24,7 @@ OPTIONS = {
     "workers-and-clones": Options(extras=("workers", "clone")),
     "workers-and-claims": Options(extras=("workers", "claims")),
     "claims": Options(extras=("claims",)),
+    "ends": Options(extras=("ends",)),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -38,6 +39,7 @@ LEFT_OUT = {
     "workers": "with_varied_hosts",
     "varied-workers": "with_heavy_writes",
 }
+WITH_AWKWARD_CLIENTS = ("ends",)  # The seeds of all other kinds have failed without them.
 # The kind of run, its seed, and the fault that it guards against.
 PRODUCT_FAULTS = (
     ("mix", 151890350, "A lease with the default terms let a new cluster have two owners."),
@@ -84,6 +86,7 @@ FALSE_ALARMS = {
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
     "claims": (791233323, 913370055),
+    "ends": (280129044,),
     "old-level": (920028, 130283147),
     "gateway": (
         1375, 1471, 1500, 1548, 8100832, 8100940, 8500751, 8500782, 11771691, 52063094, 100070037, 132287272,
@@ -98,7 +101,8 @@ FALSE_ALARMS = {
 def run_pinned(kind, seed):
     """Run a seed without the extras and steps that would change its course."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("jepsen_like.sim.run.with_awkward_clients", lambda plan: plan)
+        if kind not in WITH_AWKWARD_CLIENTS:
+            patch.setattr("jepsen_like.sim.run.with_awkward_clients", lambda plan: plan)
         if kind in LEFT_OUT:
             patch.setattr(f"jepsen_like.sim.run.{LEFT_OUT[kind]}", lambda plan: plan)
         return run_seed(seed, OPTIONS[kind]._replace(extras=OPTIONS[kind].extras or ()))
