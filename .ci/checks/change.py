@@ -79,7 +79,7 @@ STEPS = [
         seeds 4 --workload sticky
         seeds 4 --workload gateway
         seeds 2 --workload gateway --gateway-timing --short-lease
-        seed=339 # These have three nodes, and a light load.
+        seed=339 # These have three nodes, and no crowd.
         seeds 2 --with ends
         seeds 2 --with workers --with ends
         """,
