@@ -11,6 +11,7 @@ Besides the events that `handles.py` and `host_rules.py` explain, the simulator 
 
     host_call     a `call` of end, and whether it has `force`. It `ends_with` a reason that no other call has. Its first
                   `read` has found this version, or 0 without a record, and whether the session `was_living`.
+                  `asked` has the owner and the deadline of each of its requests for a hand-over.
     end_returned  the call that `ends_with` this reason returns `had_session`. All servers have just polled their
                   handles.
 

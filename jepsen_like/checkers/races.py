@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from jepsen_like.checkers.host_rules import BIRTHS, Finding, spends
+from jepsen_like.checkers.host_rules import BIRTHS, Finding, is_end, spends
 from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.history import Event, Finals
 
@@ -77,13 +77,18 @@ class Story:
             one for one in self.calls if one["node"] == fields["to"] and fields["deadline"] in one["value"]["asked"]
         ]
 
+    def has_end_asked(self, hand_over: Event) -> bool:
+        """Whether a call of `end` has sent this owner such a request. It can share its deadline with a reconnect."""
+        ends = (one for one in self.events["host_call"] if is_end(one) and one["node"] == hand_over["value"]["to"])
+        return any([hand_over["node"], hand_over["value"]["deadline"]] in one["value"]["asked"] for one in ends)
+
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded reconnects. "not checked" if there are none."""
     errors = Errors(BOTH_WON, WINNER_EVICTED, NO_RIVAL)
     stories: dict[tuple[str, str], Story] = defaultdict(Story)
     for event in history:
-        if event["f"] in ("host_reconnect", "host_hand_over", "host_vetoed", "transition"):
+        if event["f"] in ("host_reconnect", "host_call", "host_hand_over", "host_vetoed", "transition"):
             stories[event["value"]["cluster"], event["key"]].events[event["f"]].append(event)
     for story in stories.values():
         for kind, what in (*_second_winners(story), *_evictions(story), *_conflicts(story)):
@@ -106,7 +111,7 @@ def _evictions(story: Story) -> Iterator[Finding]:
     """A winner does not release the session for a loser."""
     for hand_over in story.events["host_hand_over"]:
         calls, binding = story.calls_that_asked(hand_over), _current_binding(story, hand_over)
-        if not hand_over["value"]["has_handle"] or binding is None:
+        if not hand_over["value"]["has_handle"] or binding is None or story.has_end_asked(hand_over):
             continue
         if not calls or not all(binding in story.winners_over(call) for call in calls):
             continue

@@ -1,17 +1,21 @@
-"""Records what only a node sees of a call of `end`: the life that it has found. `checkers/ends.py` explains it."""
+"""Records what only a node sees of a call of `end`: which life it finds, and whom it asks. See `checkers/ends.py`."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
 
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.world import World
+from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.host.ending import End
 from raftstore.store.ownership import TERMINATED, SessionRecord
 
 
-def first_reads_recorded(world: World) -> AbstractContextManager[None]:
-    """Add the result of each call's first read to its event. Each call has its own reason, which leads there."""
+def ends_recorded(world: World) -> AbstractContextManager[None]:
+    """Add those facts to the event of each call. Each call has its own reason, which leads there."""
     read = End._read
 
     async def read_and_record(self: End, left_ms: int) -> SessionRecord | None:
@@ -22,6 +26,13 @@ def first_reads_recorded(world: World) -> AbstractContextManager[None]:
             call["cluster"] = self._runtime.core.raft.cluster_id
             call["read"] = 0 if record is None else record.state_version
             call["was_living"] = record is not None and record.state != TERMINATED
+            fetch: Any = self._fetch
+            fetch._answer_to = partial(_ask, call["asked"], fetch._answer_to)
         return record
 
     return patched(End, "_read", read_and_record)
+
+
+def _ask(asked: list[object], ask: Callable[..., Any], request: HandOverRequest, owner: str, left_ms: int) -> Any:
+    asked.append([owner, request.deadline_ms])
+    return ask(request, owner, left_ms)

@@ -417,7 +417,7 @@ class HostLoad(SimLoad):
         """Call `end`, and have all servers poll their handles at the instant at which it returns."""
         reason = f"END_{len(self.world.history)}"
         call = end(client.key, reason=reason, timeout_ms=rng.choice(TIMEOUTS_MS))
-        asked = {"ends_with": reason, "force": force, "read": None, "was_living": False}
+        asked = {"ends_with": reason, "force": force, "read": None, "was_living": False, "asked": []}
         had_session = await self._recorded("end", process, client, call, asked)
         self._poll()
         self._record("end_returned", process, client.key, ends_with=reason, had_session=had_session)

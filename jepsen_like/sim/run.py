@@ -30,7 +30,7 @@ from jepsen_like.sim.bounds import small_bounds
 from jepsen_like.sim.causes import Causes
 from jepsen_like.sim.clients import Clients
 from jepsen_like.sim.crowd import SimCrowd
-from jepsen_like.sim.end_calls import first_reads_recorded
+from jepsen_like.sim.end_calls import ends_recorded
 from jepsen_like.sim.ending import Ending
 from jepsen_like.sim.evidence import Evidence
 from jepsen_like.sim.faults import Faults
@@ -333,7 +333,7 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
     with broken, small_bounds(plan.bounds), time_source, releases, programs:
         simulation = Simulation(World(plan))
         has_ends = plan.host is not None and plan.host.has_ends
-        with first_reads_recorded(simulation.world) if has_ends else nullcontext():
+        with ends_recorded(simulation.world) if has_ends else nullcontext():
             simulation.run(script)
     world = simulation.world
     ran = time.process_time() - began

@@ -25,6 +25,7 @@ OPTIONS = {
     "workers-and-claims": Options(extras=("workers", "claims")),
     "claims": Options(extras=("claims",)),
     "ends": Options(extras=("ends",)),
+    "workers-and-ends": Options(extras=("workers", "ends")),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -39,7 +40,7 @@ LEFT_OUT = {
     "workers": "with_varied_hosts",
     "varied-workers": "with_heavy_writes",
 }
-WITH_AWKWARD_CLIENTS = ("ends",)  # The seeds of all other kinds have failed without them.
+WITH_AWKWARD_CLIENTS = ("ends", "workers-and-ends")  # The seeds of all other kinds have failed without them.
 # The kind of run, its seed, and the fault that it guards against.
 PRODUCT_FAULTS = (
     ("mix", 151890350, "A lease with the default terms let a new cluster have two owners."),
@@ -87,6 +88,7 @@ FALSE_ALARMS = {
     "workers-and-claims": (760000071,),
     "claims": (791233323, 913370055),
     "ends": (280129044,),
+    "workers-and-ends": (280129165,),
     "old-level": (920028, 130283147),
     "gateway": (
         1375, 1471, 1500, 1548, 8100832, 8100940, 8500751, 8500782, 11771691, 52063094, 100070037, 132287272,
