@@ -415,9 +415,9 @@ def end(target: Target, session_ids: tuple[str, ...], reason: str, force: bool) 
     """End sessions, and wait until nobody serves them.
 
     This needs no version, and you can repeat it. If an owner is dead, paused or cut off, it takes up to a lease. If a
-    node cannot do it, the command asks another. Only exit status 0 means that all the clients are off the network.
+    node cannot do it, the command asks another. Only exit status 0 means that none of the sessions is served.
 
-    Disable the account first, or its client can log in again. For a WireGuard client, use `wireguard disable`.
+    Disable the account first, or its client can log in again. For a WireGuard client, run `wireguard disable` first.
     """
     run_end(target, session_ids, reason, force)
 

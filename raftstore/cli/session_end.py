@@ -15,7 +15,11 @@ from raftstore.types import Reason
 
 RELEASE_ALLOWANCE_S = 7.0  # A node waits for `on_release` on top of the call's timeout.
 
-_OVERRIDE = "To end it without the owner's release, add --force. That can close a hook's gate for all its clients."
+_OVERRIDE = (
+    "Run this again. If the release keeps failing, --force ends the session without it. That can close a hook's gate "
+    "for all its clients."
+)
+_NOT_ONE_ID = "Give each id in full, and separate them with spaces. `raftstore session list --prefix` finds them."
 
 
 def run_end(target: Target, session_ids: tuple[str, ...], reason: str, force: bool) -> None:
@@ -32,11 +36,17 @@ def run_end(target: Target, session_ids: tuple[str, ...], reason: str, force: bo
     ]
     rows = ((one, _in_words(result)) for one, result in results.items())
     show(target.output, {"sessions": shown}, table_of(("session", "result"), rows))
+    if any(result is False and _looks_like_several(one) for one, result in results.items()):
+        print_progress(_NOT_ONE_ID)
     for session_id, failure in failures.items():
         print_progress(f"{session_id}: {failure.message}")
     if failures:
         exit_code = next(iter(failures.values())).exit_code
         raise Failure(f"{counted(len(failures), 'session')} may still be served.", exit_code)
+
+
+def _looks_like_several(session_id: str) -> bool:
+    return "," in session_id or session_id.endswith(("*", "/"))
 
 
 def _in_words(result: bool | RaftstoreError) -> str:
@@ -52,7 +62,7 @@ def _failure_of(problem: RaftstoreError, force: bool) -> Failure:
         case OutcomeUnknown():
             text = f"outcome unknown: {problem.reason}. Run this again."
         case Rejected():
-            text = f"rejected: {problem}."
+            text = " ".join(f"{part}." for part in (f"rejected: {problem}", *getattr(problem, "__notes__", ())))
         case Unavailable(reason=Reason.NOT_RELEASED):
             text = f"{problem}." if force else f"{problem}. {_OVERRIDE}"
         case _:

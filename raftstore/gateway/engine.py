@@ -70,6 +70,7 @@ class Engine:
         self._matched_revision = 0
         self._all_held_at: tuple[object, int] | None = None  # as of the last check, if the node held all clients then
         store.attach(status=self._status, why_not_serving=why_not_serving)
+        store.declare_clients(prefix)
         node.on_release(self.reconciler.release_session)
 
     def _mode_context(self) -> ModeContext:

@@ -11,7 +11,7 @@ from raftstore.errors import RaftstoreError, Rejected, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.types import Reason, SessionState
 
-ENDS_AT_ONCE_MAX = 128  # How many sessions `raftstore session end` ends concurrently. The others are queued.
+ENDS_AT_ONCE_MAX = 16  # How many sessions `raftstore session end` ends concurrently. The others are queued.
 
 
 async def end_sessions(
@@ -67,7 +67,9 @@ class _Route:
         """Record why the last node has not ended the session."""
         is_first = len(self._asked) == 1
         if isinstance(problem, (Unreachable, Forbidden)) and not is_first:
-            return  # The refusal that led to this node says more. A node's certificate is valid only at its own node.
+            # The refusal that led to this node says more. A node's certificate is valid only at its own node.
+            self.problem.add_note(f"{self._asked[-1]} could not be asked: {problem}")
+            return
         self.problem = problem
         self._candidates = self._alternatives(problem)
 
@@ -76,10 +78,9 @@ class _Route:
         anyone = [] if config.is_sticky else list(config.node_ids)
         if isinstance(problem, Rejected) and problem.ask_instead is not None:
             return [problem.ask_instead, *anyone]
-        if isinstance(problem, Rejected) and problem.owner is not None:
-            # The id belongs to another sticky node, or this node cannot reach an owner that still holds its lease.
-            is_living = problem.session is not None and problem.session.state is not SessionState.TERMINATED
-            is_out_of_reach = is_living and problem.reason is Reason.OWNER_STILL_LIVE
-            return [problem.owner] if config.is_sticky or is_out_of_reach else []
+        if isinstance(problem, Rejected) and problem.session is not None:
+            # This node may be unable to reach an owner that still holds its lease.
+            is_living = problem.session.state is not SessionState.TERMINATED
+            return [problem.session.owner] if is_living and problem.reason is Reason.OWNER_STILL_LIVE else []
         is_unable = isinstance(problem, Unavailable) and problem.reason is not Reason.NOT_RELEASED
         return anyone if is_unable and self._cluster.node_id is None else []

@@ -115,3 +115,20 @@ async def test_the_client_has_the_results_and_errors_of_the_node():
             with pytest.raises(Rejected) as refusal:
                 await client.end("alice")
         assert (refusal.value.reason, refusal.value.ask_instead) == (Reason.NODE_DRAINING, first.id)
+
+
+@pytest.mark.parametrize("typed", ["alice,bob", "alice/", "alice/*"])
+async def test_an_id_that_looks_like_several_gets_a_hint(typed):
+    async with servers_with_api(size=1) as (only,):
+        assert "Give each id in full" in (await end(only, typed)).stderr
+        assert not (await end(only, "alice")).stderr
+
+
+async def test_a_sticky_owner_is_asked_and_named_if_it_does_not_answer():
+    async with servers_with_api(size=2, settings={"strategy": "sticky"}) as (first, second):
+        ended, stranded = await first.login(None), await first.login(None)
+        assert (await end(second, ended.session_id)).exit_code == 0
+        await first.node.stop()
+        result = await end(second, stranded.session_id)
+        assert result.exit_code == REJECTED
+        assert f"{first.id} could not be asked" in result.stderr

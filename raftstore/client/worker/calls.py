@@ -23,9 +23,11 @@ from raftstore.types import Reason
 # what the node runs at once, because some wait there for a lease or a release, and must not hold up the others.
 WORKER_BINDS_SENT_MAX = 1_024
 WORKER_READS_SENT_MAX = 512  # How many reads it sends at once. A node runs no more, so others would only queue there.
-# How many logins and reconnects may wait in a `WorkerHost`, and as many reads. Further ones get OVERLOADED.
+WORKER_ENDS_SENT_MAX = 16  # How many calls of `end` it sends at once. They have their own line, and delay no client.
+# How many logins and reconnects may wait in a `WorkerHost`, and as many reads and ends. Further ones get OVERLOADED.
 WORKER_WAITING_MAX = 65_536
-WORKER_READ_WAIT_MS = 60_000  # How long a `get` without a timeout may wait in a `WorkerHost`. It then gets OVERLOADED.
+# How long a `get` or an `end` without a timeout may wait in a `WorkerHost`. It then gets OVERLOADED.
+WORKER_READ_WAIT_MS = 60_000
 # How long a login or a reconnect without a timeout may wait in a `WorkerHost`. That is short, because a late one could
 # disconnect a client that has given up and connected elsewhere.
 WORKER_BIND_WAIT_MS = 6_000
@@ -83,25 +85,28 @@ class Call:
         """How long it may wait for its turn. The node would refuse a call that had less of its timeout left."""
         if (timeout_ms := self.request["timeout_ms"]) is not None:
             return may_queue_ms(timeout_ms)
-        return WORKER_READ_WAIT_MS if self.request["op"] == "get" else WORKER_BIND_WAIT_MS
+        return WORKER_BIND_WAIT_MS if self.request["op"] in BINDS else WORKER_READ_WAIT_MS
 
 
 class WaitingCalls:
-    """The logins, reconnects and reads that have not been sent. `in_flight` counts the calls that have.
+    """The logins, reconnects, reads and ends that have not been sent. `in_flight` counts the calls that have.
 
-    An `end` counts as a login. Reads go last, because a reconnect starts with one, and work that has begun should
-    finish first. Any thread may call `is_full`. The rest is for the connection's loop.
+    Reads go last, because a reconnect starts with one, and work that has begun should finish first. Any thread may call
+    `is_full`. The rest is for the connection's loop.
     """
 
     def __init__(self, in_flight: CallCount) -> None:
         self._in_flight = in_flight
         self._binds: OrderedDict[Call, int] = OrderedDict()  # Each has the time at which it began to wait.
         self._reads: OrderedDict[Call, int] = OrderedDict()
+        self._ends: OrderedDict[Call, int] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._binds) + len(self._reads)
+        return len(self._binds) + len(self._reads) + len(self._ends)
 
     def _line_of(self, op: str) -> OrderedDict[Call, int]:
+        if op == "end":
+            return self._ends
         return self._reads if op == "get" else self._binds
 
     def is_full(self, op: str) -> bool:
@@ -118,7 +123,9 @@ class WaitingCalls:
             return False
         if op == "get":
             return not self._binds and in_flight.of("get") < WORKER_READS_SENT_MAX
-        return in_flight.of("login") + in_flight.of("reconnect") + in_flight.of("end") < WORKER_BINDS_SENT_MAX
+        if op == "end":
+            return in_flight.of("end") < WORKER_ENDS_SENT_MAX
+        return in_flight.of("login") + in_flight.of("reconnect") < WORKER_BINDS_SENT_MAX
 
     def add(self, call: Call, now_ns: int) -> None:
         """Put a call at the end of its line."""
@@ -134,12 +141,15 @@ class WaitingCalls:
             yield self._binds.popitem(last=False)
         while self._reads and self._has_room("get"):
             yield self._reads.popitem(last=False)
+        while self._ends and self._has_room("end"):
+            yield self._ends.popitem(last=False)
 
     def pop_all(self) -> list[Call]:
         """Remove and return all calls."""
-        calls = [*self._binds, *self._reads]
+        calls = [*self._binds, *self._reads, *self._ends]
         self._binds.clear()
         self._reads.clear()
+        self._ends.clear()
         return calls
 
 

@@ -151,6 +151,10 @@ class GatewayApi:
         """
         self._runtime.gateway.lacks_gate = lacks_gate
 
+    def declare_clients(self, prefix: Callable[[], str]) -> None:
+        """Declare that the gateway keeps a session for each table entry with this prefix, so that `end` refuses it."""
+        self._runtime.gateway.client_prefix = prefix
+
     def steer(self, steering: Steering) -> None:
         """Describe where the network delivers the clients' packets."""
         self._runtime.gateway.steering = steering

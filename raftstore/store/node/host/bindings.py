@@ -59,6 +59,7 @@ class Bindings:
         self._host: Holder | None = None
         self.slots = Slots.for_calls()
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots.for_hand_overs)
+        self.end_slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots.for_ends)
         self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
         self.claims_by_session: Counter[str] = Counter()  # Those with `replace=False` must not crowd out the owner's.
         self.ends = 0  # calls of `end` in progress. A client's own calls must not crowd them out.

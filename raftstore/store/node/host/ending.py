@@ -23,7 +23,8 @@ A gateway without a gate outlives its lease, so in each case it must also have r
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.members import why_level_too_low
@@ -35,7 +36,7 @@ from raftstore.store.core.proposals import Request
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import refuse_inside_release
 from raftstore.store.node.host.patient_call import PatientCall, QueueFor
-from raftstore.store.node.host.slots import Slot
+from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.intake.holds import advice
 from raftstore.store.node.moves.caller import Caller
@@ -48,7 +49,7 @@ from raftstore.store.ownership.transitions import standing, succession
 from raftstore.store.ownership.ungated import Hold, hold_of, is_held
 from raftstore.system.shell import quoted
 from raftstore.system.wording import is_a_witness
-from raftstore.types import Reason
+from raftstore.types import Reason, Session
 
 
 async def end_session(
@@ -108,12 +109,23 @@ class End(PatientCall[bool]):
         self._fetched_epoch: int | None = None
         self._is_released = False  # whether this call has terminated the session as its owner
 
+    async def run(self, timeout_ms: int) -> bool:
+        """A timeout raises the last obstacle, which must not read as if the client were gone."""
+        try:
+            return await super().run(timeout_ms)
+        except Rejected as refusal:
+            if refusal.reason not in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED, Reason.SESSION_NOT_FOUND):
+                raise
+            detail = "it is ending, but its last owner may still serve it"
+            raise Rejected(Reason.OWNER_STILL_LIVE, refusal.session, detail=detail) from None
+
     # --- which life ---------------------------------------------------------------------------------------------------
     async def _first_read(self) -> None:
         try:
             record = await self._read(self._left_ms())
         except Rejected as refusal:
-            if refusal.reason is not Reason.SESSION_NOT_FOUND:  # Only a sticky node says that.
+            if refusal.reason is not Reason.SESSION_NOT_FOUND:  # Only a sticky node rejects a read.
+                refusal.ask_instead = refusal.owner
                 raise
             record = None
         self._check(record)
@@ -131,7 +143,11 @@ class End(PatientCall[bool]):
         entries = machine.table.entries
         if CLIENTS + self._session_id in entries:
             command = f"raftstore wireguard disable {quoted(self._session_id)}"
-            problem = f"is a WireGuard client, whose gateway would start the session again; run `{command}` instead"
+            problem = f"is a WireGuard client, whose gateway would start the session again; run `{command}` first"
+            raise InvalidArgument("session_id", problem)
+        prefix = self._runtime.gateway.client_prefix
+        if prefix is not None and (name := prefix() + self._session_id) in entries:
+            problem = f"is a client, whose gateway would start the session again; remove the table entry {name} first"
             raise InvalidArgument("session_id", problem)
         if self._session_id == ADDRESS and any(GATEWAYS + node_id in entries for node_id in machine.nodes):
             raise InvalidArgument("session_id", f"{ADDRESS} is the gateways' virtual IP, and not a client")
@@ -180,6 +196,21 @@ class End(PatientCall[bool]):
         else:
             self._fetched_epoch = record.epoch + 1
 
+    async def _ask_owner(self, session: Session) -> None:
+        async with self._room_at(session.owner):
+            await super()._ask_owner(session)
+
+    @asynccontextmanager
+    async def _room_at(self, owner: str) -> AsyncIterator[None]:
+        """Wait until few other calls of `end` keep that node's program busy."""
+        slot = Slot(self._bindings.end_slots_by_owner[owner])
+        async with self._long_wait():
+            try:
+                await slot.take(self._left_ms(), Rank.BIND)
+                yield
+            finally:
+                slot.give_back()
+
     async def _override(self) -> None:
         """Terminate another node's session. The failed release has ended its handle, so no save races with this."""
         record = self._of_found_life(await self._read(self._left_ms()))
@@ -194,24 +225,30 @@ class End(PatientCall[bool]):
             raise Rejected(waits, to_session(record))
         if runtime.owned.is_giving_up(self._session_id):
             raise Rejected(Reason.SESSION_FROZEN, to_session(record), detail=f"{record.owner} is releasing the session")
+        if self._was_never_served(record):
+            await self._propose(runtime.execute(self._own_terminate(record)))
+        else:
+            async with self._room_at(record.owner):
+                current = self._record()  # Saves may have advanced its version during the wait.
+                if current is None or current.epoch != record.epoch or current.state == TERMINATED:
+                    return
+                await self._release_and_commit(current)
+        self._has_begun = self._is_released = True
+
+    def _own_terminate(self, record: SessionRecord) -> Request:
         request = self._request(ops.terminate, record.state_version, self._reason, False)
         request.is_own_version = True
-        if self._was_never_served(record):
-            await self._propose(runtime.execute(request))
-        else:
-            await self._release_and_commit(record, request)
-        self._has_begun = self._is_released = True
+        return request
 
     def _was_never_served(self, record: SessionRecord) -> bool:
         """Return whether the session has only come here to end. The program has not heard of it, so it is not asked."""
         is_fetched = record.epoch == self._fetched_epoch and record.state != ATTACHED
         return is_fetched and not self._runtime.server.must_release(self._session_id)
 
-    async def _release_and_commit(self, record: SessionRecord, request: Request) -> None:
+    async def _release_and_commit(self, record: SessionRecord) -> None:
         previous = self._bindings.index.live.get(self._session_id)
         try:
-            async with self._long_wait():
-                await self._commit(request)
+            await self._commit(self._own_terminate(record))
         except (Rejected, Unavailable) as refusal:
             if refusal.reason is not Reason.NOT_RELEASED:
                 self._has_begun |= previous is not None and previous.handle.reason == self._reason

@@ -239,6 +239,13 @@ async def test_a_timeout_is_no_success(is_worker):
         first.node.isolate(set())
 
 
+async def test_a_timeout_does_not_say_that_the_session_has_expired(monkeypatch):
+    async with servers() as (first, second, _):
+        await first.login(ttl_ms=30_000)
+        monkeypatch.setattr(End, "_now_ms", lambda self: self._runtime.machine.clock_ms + 60_000)
+        assert await refusal_of(end(second, timeout_ms=100)) is Reason.OWNER_STILL_LIVE
+
+
 async def test_a_node_without_a_majority_refuses():
     async with servers(settings=WITH_SHORT_LEASE) as (first, second, _), cut_off(first, second):
         with pytest.raises(Unavailable):
@@ -379,7 +386,7 @@ async def test_a_sticky_node_ends_its_own_sessions_and_names_the_others():
         handle = await first.login(None)
         with pytest.raises(Rejected) as refusal:
             await end(second, handle.session_id)
-        assert refusal.value.owner == first.id
+        assert refusal.value.ask_instead == first.id
         assert [await end(first, handle.session_id), await end(first, "alice")] == [True, False]
         assert not handle.is_live
 
