@@ -18,6 +18,7 @@ from typing import Any
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import ChangeUnknown, Unavailable
+from raftstore.members import WITNESS
 from raftstore.store.node.blocking import BlockingNode
 from raftstore.store.node.node import START_TIMEOUT_MS, Node
 from raftstore.testing.child import EXIT_WAIT_S, ChildProcess, dies_with_parent, kill_all, python_environment
@@ -81,24 +82,24 @@ async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[
         async with local_cluster(3) as nodes:
             session = await nodes["vpn-1"].create("alice")
 
-    `settings` are keys of cluster.conf. A table is a dictionary, as in `timing={"lease_ttl_ms": 2_000}`. All nodes are
-    ready on entry to the block, and know that the others have joined. On exit, the nodes are stopped and their files
-    are removed.
+    `settings` are keys of cluster.conf. A table is a dictionary, as in `timing={"lease_ttl_ms": 2_000}`. On entry to
+    the block, all nodes but a witness are ready, and each knows that they have joined. On exit, the nodes are stopped
+    and their files are removed.
 
     Instead of a number, `size` may be a list of ids, or a mapping with keys of their [[node]] tables, as in `{"vpn-1":
     {"public_address": "127.0.0.1:4001"}}`. A node without `peer` gets a free port.
     """
     with _files(size, settings) as config:
-        nodes: dict[str, Node] = {node_id: LocalNode(config, node_id) for node_id in config.node_ids}
+        nodes = {node_id: LocalNode(config, node_id) for node_id in config.node_ids}
         # Stop the nodes one at a time, so that each knows whether a majority is left to commit its `leave`. If they
         # stopped together, the last one would wait for a commit that cannot happen.
         async with contextlib.AsyncExitStack() as stops:
             for node in nodes.values():
                 stops.push_async_callback(node.stop)
                 await node.start(wait_ms=None)  # A start that timed out would stop its node concurrently with `stops`.
-            await asyncio.gather(*(node.wait_ready(START_TIMEOUT_MS) for node in nodes.values()))
+            await asyncio.gather(*(node._wait_started() for node in nodes.values()))
             await until(lambda: _know_each_other(config, nodes.values()), _ALL_KNOWN)
-            yield nodes
+            yield dict(nodes)
 
 
 @contextlib.contextmanager
@@ -118,7 +119,8 @@ def blocking_local_cluster(size: Nodes = 3, **settings: Any) -> Iterator[dict[st
             if not config.is_sticky:
                 next(iter(nodes.values())).bootstrap()
             for node in nodes.values():
-                node.wait_ready(START_TIMEOUT_MS)
+                if not _is_witness(node):
+                    node.wait_ready(START_TIMEOUT_MS)
             wait_until(lambda: _know_each_other(config, nodes.values()), _ALL_KNOWN)
             yield nodes
         finally:
@@ -134,15 +136,27 @@ class LocalNode(Node):
 
     async def wait_ready(self, wait_ms: int) -> None:
         """Bootstrap the cluster if that is this node's job, and then wait as `Node.wait_ready` does."""
+        await self._bootstrap_if_founder()
+        await super().wait_ready(wait_ms)
+
+    async def _wait_started(self) -> None:
+        await (self._bootstrap_if_founder() if _is_witness(self) else self.wait_ready(START_TIMEOUT_MS))
+
+    async def _bootstrap_if_founder(self) -> None:
         if self.node_id == self.config.founder and self.status()["role"] == "new":
             with contextlib.suppress(Unavailable, ChangeUnknown):  # `Node.wait_ready` says what is missing.
                 await self.bootstrap()
-        await super().wait_ready(wait_ms)
+
+
+def _is_witness(node: Node | BlockingNode) -> bool:
+    """A witness holds no lease, so it is never ready and never joins."""
+    return node.config.node(node.node_id).role == WITNESS
 
 
 def _know_each_other(config: ClusterConfig, nodes: Collection[Node | BlockingNode]) -> bool:
     """Return whether each node has applied all joins. With only its own it is ready, but has no node to drain to."""
-    return config.is_sticky or all(len(node.status()["nodes"]) == len(nodes) for node in nodes)
+    joins = sum(not _is_witness(node) for node in nodes)
+    return config.is_sticky or all(len(node.status()["nodes"]) == joins for node in nodes)
 
 
 @contextlib.contextmanager

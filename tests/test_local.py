@@ -129,3 +129,29 @@ async def test_a_node_whose_lease_is_nearly_spent_is_not_ready_yet(
         monkeypatch.setattr(cluster, "is_running", lambda node_id: True)
         await cluster.wait_ready("vpn-1")
     assert list(unread) == []
+
+
+WITH_A_WITNESS = [
+    {"vpn-1": {}, "vpn-2": {}, "vpn-3": {"role": "witness"}},
+    {"arbiter": {"role": "witness"}, "vpn-1": {}, "vpn-2": {}},
+]
+
+
+@pytest.mark.parametrize("tables", WITH_A_WITNESS, ids=["last", "first"])
+async def test_a_cluster_with_a_witness_outlives_a_node(tables) -> None:
+    async with local_cluster(tables) as nodes:
+        await nodes["vpn-2"].stop()
+        await nodes["vpn-1"].wait_ready(30_000)
+        assert (await nodes["vpn-1"].create("alice")).owner == "vpn-1"
+
+
+@pytest.mark.parametrize("tables", WITH_A_WITNESS, ids=["last", "first"])
+def test_a_blocking_cluster_has_a_witness_too(tables) -> None:
+    with blocking_local_cluster(tables) as nodes:
+        assert nodes["vpn-1"].create("alice").owner == "vpn-1"
+
+
+@pytest.mark.real_clock
+async def test_a_cluster_of_processes_has_a_witness_too() -> None:
+    async with LocalProcesses(WITH_A_WITNESS[0]) as cluster:
+        assert (await cluster.clients["vpn-1"].create("alice")).owner == "vpn-1"

@@ -17,6 +17,7 @@ from typing import Any, Self
 import raftstore.client  # Loads the slow `Client` import lazily. Embedded nodes do not need it.
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.errors import RaftstoreError
+from raftstore.members import WITNESS
 from raftstore.status import Status
 from raftstore.testing.child import ChildProcess, kill_all, python_environment
 from raftstore.testing.files import CONFIG_NAME, Nodes, default_ids, node_tables, temporary_directory, write_cluster
@@ -165,7 +166,7 @@ class LocalProcesses(ProcessCluster):
         try:
             self.start(*self.node_ids)
             await self.bootstrap()
-            await self.wait_ready(*self.node_ids)
+            await self.wait_ready(*(node.id for node in self.config.nodes if node.role != WITNESS))
         except BaseException:
             self.close()
             raise
