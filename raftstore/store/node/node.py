@@ -70,6 +70,7 @@ from raftstore.store.transport.tls import TlsContexts, TlsFiles
 from raftstore.system.clock import Clock, SystemClock
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.system.platform import require_node_platform
+from raftstore.system.tasks import TaskSet, shielded
 from raftstore.system.threads import loop_has_ended
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
@@ -150,6 +151,7 @@ class Node(Caller):
         self._wait_for_address = wait_for_address
         self._server: AdminServer | None = None
         self._health_port = HealthPort(node_id, {health_port: "health_port"}) if health_port else None
+        self._stops = TaskSet()
         self._group_problem: str | None = None
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
         self._requests = self._runtime.requests
@@ -215,11 +217,26 @@ class Node(Caller):
             return
         if runtime.dispatcher.loop is not None and not self._bridge.has_ended:
             with suppress(Unavailable):  # The node's loop has already ended, for example in another stop.
-                await self._bridge.run(runtime.stop(drain=drain, may_announce_leave=runtime.gateway.may_announce_leave))
-                if self._health_port is not None:
-                    await self._bridge.run(self._health_port.close())
+                await self._bridge.run(self._stop_runtime(drain, runtime.gateway.may_announce_leave))
             await self._bridge.close()
         await LOG_QUEUE.close(runtime)
+
+    async def _stop_runtime(self, drain: bool, may_announce_leave: bool) -> None:
+        """The stop goes on if its caller is cancelled, and the health port must still close after it."""
+        stopping = self._runtime.stop(drain=drain, may_announce_leave=may_announce_leave)
+        if (health_port := self._health_port) is None:
+            await stopping
+            return
+
+        async def stop_and_close() -> None:
+            try:
+                await stopping
+            finally:
+                await health_port.close()
+
+        task = asyncio.get_running_loop().create_task(stop_and_close())
+        self._stops.add(task)
+        await shielded(task)
 
     async def _serve_api(self, server_class: type[AdminServer]) -> None:
         self._server = server_class(self, wait_for_address=self._wait_for_address)
@@ -540,9 +557,10 @@ class Node(Caller):
         return self._call(lambda runtime: status.ready(runtime, why_not_serving))
 
     def settled(self) -> list[tuple[str, bool, str]]:
-        """Check whether the next node may be stopped, as in a rolling update. Returns the same format as `ready`.
+        """Check whether this node has rejoined the cluster, as in a rolling update. Returns the same format as `ready`.
 
-        Until that has passed once, it also needs this node's seat, and a link to each voter that runs.
+        Until that has passed once, it also needs this node's seat, and a link to each voter that runs. It passes while
+        another node is down, so it does not say that one more can be spared.
         """
         why_not_serving = self._runtime.gateway.why_not_serving()
         return self._call(lambda _: self._settling.checks(why_not_serving))

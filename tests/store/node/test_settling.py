@@ -6,7 +6,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from raftstore import InvalidArgument, Node, TransportError
+from raftstore import Binding, InvalidArgument, Node, TransportError
+from raftstore.local import LocalNode
 from raftstore.store.node import settling
 from raftstore.testing.files import free_ports, node_tables, write_config
 from raftstore.testing.waiting import until
@@ -155,3 +156,32 @@ async def test_an_embedded_node_that_waits_is_alive_and_frees_its_port_when_it_s
 def test_a_health_port_is_a_number(tmp_path, port):
     with pytest.raises(InvalidArgument, match="health_port"):
         Node(write_config(tmp_path / "cluster.conf", node_tables({"vpn-1": {}})), "vpn-1", health_port=port)
+
+
+@pytest.mark.parametrize("own_thread", [True, False])
+async def test_a_canceled_stop_closes_the_health_port_when_the_node_has_stopped(tmp_path, own_thread):
+    async def is_closed():
+        try:
+            await status_at(port, "/livez")
+        except ConnectionError:
+            return True
+        return False
+
+    async def release(_session):
+        is_releasing.set()
+        await may_finish.wait()
+
+    [port] = free_ports(1)
+    is_releasing, may_finish = asyncio.Event(), asyncio.Event()
+    config = write_config(tmp_path / "cluster.conf", node_tables({"vpn-1": {}}))
+    node = LocalNode(config, "vpn-1", insecure=True, own_thread=own_thread, health_port=port)
+    node.on_release(release)
+    async with node:
+        await node.create("alice", binding=Binding("t1", "udp", "198.51.100.7:51820"))
+        stop = asyncio.create_task(node.stop())
+        await is_releasing.wait()
+        stop.cancel()
+        await asyncio.wait([stop])
+        assert not await is_closed()
+        may_finish.set()
+        await until(is_closed)
