@@ -14,7 +14,7 @@ import fcntl
 import io
 import os
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, Protocol
 
 from raftstore.system.descriptors import RESERVE, keep_from_children
@@ -27,6 +27,9 @@ _locked_here: set[tuple[int, int]] = set()
 
 class DanglingLinkError(FileExistsError):
     """A directory cannot be created, because a symbolic link to nowhere has its name."""
+
+
+_IS_PARENT = "this one's parent; if a reloader such as Flask's debug mode runs the program twice, turn it off"
 
 
 class LockedHereError(BlockingIOError):
@@ -257,6 +260,8 @@ class OsDisk:
             file.close()
             if identity in _locked_here and holder == str(os.getpid()):  # A forked child inherits the set.
                 raise LockedHereError(error.errno, f"held by process {holder}, which is this one") from None
+            if holder == str(os.getppid()) and _has_open(os.getppid(), identity):  # Containers reuse process ids.
+                raise BlockingIOError(error.errno, f"held by process {holder}, {_IS_PARENT}") from None
             raise BlockingIOError(error.errno, f"held by process {holder or '(unknown)'}") from None
         except OSError:
             file.close()
@@ -270,6 +275,17 @@ class OsDisk:
             file.close()
 
         return release
+
+
+def _has_open(pid: int, identity: tuple[int, int]) -> bool:
+    """Return whether that process is known to have the file with this device and inode open."""
+    with suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
+        for descriptor in descriptors:
+            with suppress(OSError):
+                found = descriptor.stat()
+                if (found.st_dev, found.st_ino) == identity:
+                    return True
+    return False
 
 
 class SequentialReader(io.RawIOBase):
