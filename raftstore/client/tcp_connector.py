@@ -89,7 +89,7 @@ class NodeConnector(aiohttp.TCPConnector):
 
     async def connect(self, *args: Any, **more: Any) -> Connection:
         """Return a connection, before anything is sent on it."""
-        from raftstore.store.transport import tls  # Already imported by whoever created the TLS context.
+        from raftstore.store.transport import revocations, tls  # Already imported by whoever created the TLS context.
 
         connection = await super().connect(*args, **more)
         transport = connection.transport
@@ -100,7 +100,8 @@ class NodeConnector(aiohttp.TCPConnector):
             problem = f"{who} answers there instead of {self._node_id} (check its address)"
         elif tls.is_revoked(shown, who, self._revoked):
             renewal = shell_command("raftstore cert renew", who)
-            problem = f"the certificate of {who} is revoked ('{renewal}' issues a new one)"
+            why = revocations.why_revoked(who, tls.start_of(shown), self._revoked[who], renewal)
+            problem = f"the certificate of {who} is revoked: {why}"
         else:
             return connection
         if transport is not None:

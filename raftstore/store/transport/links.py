@@ -53,7 +53,6 @@ from raftstore.store.transport.sockets import Resolver, in_words
 from raftstore.store.transport.stalls import CHECK_MTU, Stalls
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, start_of
 from raftstore.system.clock import Clock
-from raftstore.system.shell import shell_command
 from raftstore.system.tasks import TaskSet
 
 log = logging.getLogger("raftstore.transport")
@@ -479,8 +478,7 @@ class PeerLinks:
         if self.tls is None or self.tls.user(connection.tls) is not None:
             return False
         name = connection.certified.name if connection.certified else "this node"
-        renewal = shell_command("raftstore cert renew", name if connection.certified else "ID")
-        detail = f"the certificate of {name} is revoked ('{renewal}' issues a new one)"
+        detail = f"the certificate of {name} is revoked: {self.tls.why_revoked(connection.tls)}"
         self.refuse(connection, Refusal(RefusalReason.REVOKED, detail))
         return True
 

@@ -75,6 +75,19 @@ def shown_names(names: Collection[str]) -> list[str]:
     return _shortened(sorted(names), len(names))
 
 
+def why_revoked(name: str, start: float, before: float, renewal: str) -> str:
+    """Explain why a certificate is refused, to follow "is revoked: ". `renewal` is the command that issues a new one.
+
+    Only `notBefore` tells certificates apart. Some CAs backdate it, so that even a new certificate is refused.
+    """
+    if before == inf:
+        return f"the file `revoked` refuses all certificates of {name} (give its line a time, or delete it)"
+    return (
+        f"it starts at {time_text(start)}, and those that start before {time_text(before)} are refused ('{renewal}' "
+        "issues a new one; if your own CA backdates certificates, issue it again later)"
+    )
+
+
 def revoked_path(ca_path: str | Path) -> Path:
     """Return the path of the revocation list, which is next to the CA certificate."""
     return expanded(ca_path).with_name("revoked")

@@ -41,6 +41,7 @@ from raftstore.store.transport.revocations import (
     revocations_in,
     revoked_path,
     shown_names,
+    why_revoked,
 )
 from raftstore.system.shell import shell_command
 from raftstore.system.text_files import expanded
@@ -214,6 +215,14 @@ class TlsContexts:
         name = user.name.removeprefix("node:")
         lists = (self.revocations.before, self.revoked_in_cluster())
         return None if any(name in revoked and is_revoked(ssl_object, name, revoked) for revoked in lists) else user
+
+    def why_revoked(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
+        """Explain why `user` has returned None for this connection, to follow "is revoked: "."""
+        user = self._named_user(ssl_object, READ)
+        name = user.name.removeprefix("node:")
+        before = max(self.revocations.before.get(name, 0), self.revoked_in_cluster().get(name, 0))
+        renewal = shell_command("raftstore cert client" if name == user.name else "raftstore cert renew", name)
+        return why_revoked(name, start_of(ssl_object), before, renewal)
 
     def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, without_role: str) -> ApiUser:
         """Return the user whom the certificate names, and what this user may do at the HTTP API.

@@ -130,6 +130,27 @@ def test_revoking_a_certificate_closes_its_connection_immediately(run: Run, tmp_
     run(main)
 
 
+def test_the_refusal_of_a_backdated_certificate_gives_both_times(
+    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The refused node logs it too, and a certificate that starts at the second time is accepted."""
+
+    async def main() -> None:
+        pki = Pki(tmp_path)
+        a, b = make(pki, "a", AB), make(pki, "b", AB)
+        start = Issued.read(pki.files("a").cert, pki.files("a").key).certificates[0].not_valid_before_utc
+        times = [f"{moment:%Y-%m-%dT%H:%M:%SZ}" for moment in (start, datetime.now(UTC))]
+        revoked_path(pki.files("a").ca).write_text(f"a {times[1]}\n")
+        async with running(a, b):
+            await until(lambda: a.links.counters["REFUSED_BY_PEER"] and "is revoked" in caplog.text)
+            assert f"it starts at {times[0]}, and those that start before {times[1]} are refused" in caplog.text
+            assert "if your own CA backdates certificates, issue it again later" in caplog.text
+            pki.put("a", issue_node(Issued.read(pki.files("ca").cert, pki.files("ca").key), CLUSTER, "a"))
+            await linked(a, b)
+
+    run(main)
+
+
 def test_a_stolen_key_is_worth_nothing_once_it_is_revoked(run: Run, tmp_path: Path) -> None:
     """Until then its holder speaks for the node. Afterwards only the node itself does, with its new certificate."""
 
