@@ -13,7 +13,7 @@ from click.core import ParameterSource
 from raftstore.cli.exits import USAGE, Failure
 from raftstore.cli.output import print_progress, print_step
 from raftstore.cli.paths import TypedPath
-from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, node_option, timeout_option
+from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, file_or_stdin, node_option, timeout_option
 from raftstore.compat.options import ca_key_option
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
@@ -28,6 +28,7 @@ from raftstore.manage.certificates.revocation import (
     share_revocations,
 )
 from raftstore.manage.certificates.rotation import rotate
+from raftstore.manage.certificates.status_file import read_views
 from raftstore.manage.cluster import OPERATOR
 from raftstore.store.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
 from raftstore.system.shell import shell_command
@@ -172,8 +173,8 @@ def _warn_of_unknown(config: ClusterConfig, names: tuple[str, ...]) -> None:
         if name not in known:
             near = " or ".join(get_close_matches(name, known))
             hint = f" Did you mean {near}?" if near else ""
-            why = "in case a certificate exists elsewhere"
-            print_progress(f"No node or local file is named {name}.{hint} It is revoked anyway, {why}.")
+            why = "because its certificate may exist elsewhere"
+            print_progress(f"No node or local file is named {name}.{hint} Continuing, {why}.")
 
 
 def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
@@ -184,6 +185,7 @@ def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
         yield f"{path} names {names}, and the cluster has committed that."
     else:
         yield f"The cluster has NOT confirmed the revocation: {done.problem}."
+        yield "The certificates keep working at each node that does not have it."
         yield f"{path} names {names}. Copy it to all nodes, into the directory of their ca.pem."
         revocation = shell_command("raftstore cert revoke --from-file", *done.before)
         yield f"To commit it later, run: {revocation}"
@@ -235,8 +237,14 @@ def _issuer(target: Target, names: Sequence[str], ca_key: Path | None) -> Issued
     metavar="NODE",
     help="This node is permanently lost, so it cannot answer. Repeat the option for each such node.",
 )
+@click.option(
+    "--status",
+    metavar="FILE",
+    type=TypedPath(dir_okay=False, allow_dash=True),
+    help="Check the nodes in this fresh output of `raftstore status --output json`. Use - for standard input.",
+)
 @common_options()
-def rotate_ca(target: Target, lost: tuple[str, ...]) -> None:
+def rotate_ca(target: Target, lost: tuple[str, ...], status: str | None) -> None:
     """Replace the certificate authority (CA) without downtime.
 
     Run this in the operator's directory, follow its instructions, and repeat until it reports that the old CA is gone.
@@ -246,11 +254,15 @@ def rotate_ca(target: Target, lost: tuple[str, ...]) -> None:
     If a node is dead, pass --lost on each run. The other nodes must have a majority. The lost node gets a new
     certificate too, and can join only with that and the new ca.pem.
 
+    If this machine cannot reach the nodes, as with Kubernetes, pass --status on each run.
+
     The command creates the new CA. To use your own, first put it next to ca.pem as ca-new.pem and ca-new.key.
 
     \b
       raftstore cert rotate-ca
       raftstore cert rotate-ca --lost vpn-1
+      kubectl exec vpn-1 -- raftstore status -o json | raftstore cert rotate-ca --status -
     """
-    print_step(rotate(target, lost))
+    views = None if status is None else read_views(target.config, file_or_stdin(status))
+    print_step(rotate(target, lost, views))
     _refresh_bundles(target)

@@ -134,7 +134,8 @@ def failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
             return problem
         case OSError():
             name = f"{problem.filename}: " if problem.filename else ""
-            return Failure(f"{name}{problem.strerror or problem}")
+            text = f"{name}{problem.strerror or problem}"
+            return Failure(_sentences(text, *problem.__notes__) if hasattr(problem, "__notes__") else text)
         case RefusedError():
             return Failure(str(problem), ERROR, {"outcome": "refused", "problem": str(problem)})
         case NoNodeAnswersError():

@@ -121,7 +121,7 @@ def _join_words(ctx: click.Context, param: click.Parameter, reason: str) -> str:
     joined = "_".join(reason.split())
     if joined == reason or not is_id(joined):
         return reason
-    print_progress(f"A reason cannot contain spaces, so it is recorded as {joined}.")
+    print_progress(f"A reason cannot contain spaces, so it becomes {joined}.")
     return joined
 
 

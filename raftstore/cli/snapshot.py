@@ -51,7 +51,8 @@ def save(target: Target, file: str, local: bool) -> None:
     The file gets its name once it is verified. It contains client addresses, so only you can read it.
 
     If FILE is -, the backup goes to standard output once it is verified, and the report goes to standard error. Your
-    shell then creates the file, so set `umask 077`, and use `set -o pipefail` in a script.
+    shell then creates the file, so set `umask 077`, and use `set -o pipefail` in a script. It empties an existing file
+    even if the backup fails, so use a new name.
 
     This also works if the cluster runs a later release. The command then verifies the checksums, and warns about what
     it cannot check and about unknown keys in cluster.conf. It still refuses a value that it does not accept for a known

@@ -1,5 +1,7 @@
 """`raftstore cert`: new certificates from the CA that `init` created."""
 
+import errno
+import os
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -104,6 +106,24 @@ def test_revoking_an_unknown_name_is_reported(cluster: Path, tmp_path: Path) -> 
     result = cli("cert", "revoke", "-c", str(cluster), "alcie")
     assert "is named alcie" in result.stderr and "Did you mean alice?" in result.stderr
     assert "alcie" in read_revoked(tmp_path / "ca.pem")
+
+
+def test_an_unconfirmed_revocation_says_that_the_key_still_works(cluster: Path) -> None:
+    result = cli("cert", "revoke", "-c", str(cluster), "alice")
+    assert (result.exit_code, "keep working" in result.stdout, "is revoked" in result.output) == (0, True, False)
+
+
+def test_a_revocation_that_cannot_be_written_claims_no_effect(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That happens in the operator's pod, whose directory is a Secret."""
+
+    def read_only(*paths: str, **directories: int) -> None:
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+
+    monkeypatch.setattr(os, "replace", read_only)
+    result = cli("cert", "revoke", "-c", str(cluster), "alice")
+    assert (result.exit_code, result.stdout, read_revoked(cluster.with_name("ca.pem"))) == (1, "", {})
+    assert "is revoked" not in result.stderr
+    assert "Read-only file system. Nothing was revoked" in result.stderr
 
 
 def test_a_client_certificate_is_usable_and_overwrites_nothing(cluster: Path, tmp_path: Path) -> None:

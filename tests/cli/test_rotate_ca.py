@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import ssl
@@ -192,3 +193,67 @@ def test_not_all_nodes_can_be_lost(machines: Machines, step: str) -> None:
     machines.cluster.stop()
     code, said = machines.type(*(f"--lost={name}" for name in machines.cluster.nodes))
     assert code == 1 and "no node that answers has a majority" in said
+
+
+def test_no_node_is_called_lost_where_none_can_be_reached(machines: Machines, step: str) -> None:
+    machines.cluster.stop()
+    code, said = machines.type()
+    assert (code, "no node answers here" in said, "--status" in said, "--lost" in said) == (1, True, True, False)
+
+
+def saved_status(machines: Machines, *options: str) -> Path:
+    path = machines.here / "status.json"
+    path.write_text(machines.cluster.run("status", "--output", "json", *options).stdout)
+    return path
+
+
+def test_a_status_from_elsewhere_replaces_asking_the_nodes(machines: Machines, step: str) -> None:
+    status = saved_status(machines)
+    machines.cluster.stop()
+    assert machines.type("--status", str(status)) == (0, step)
+
+
+def test_a_status_from_before_the_previous_step_is_refused(machines: Machines) -> None:
+    status = saved_status(machines)
+    assert machines.type("--status", str(status)) == (0, "Step 1 of 3")
+    code, said = machines.type("--status", str(status))
+    assert code == 1 and "vpn-1 does not use the new CA yet" in said
+
+
+def test_a_status_must_cover_all_nodes(machines: Machines, step: str) -> None:
+    code, said = machines.type("--status", str(saved_status(machines, "--node", "vpn-1")))
+    assert code == 1 and "vpn-2 is connected to other nodes, but does not answer" in said
+
+
+def test_a_status_may_show_a_lost_node(machines: Machines, step: str) -> None:
+    machines.cluster.stop("vpn-3")
+    machines.cluster.gone.add("vpn-3")
+    status = str(saved_status(machines))
+    assert "add --lost vpn-3" in machines.type("--status", status)[1]
+    assert machines.type("--status", status, "--lost", "vpn-3") == (0, step)
+
+
+def test_a_status_does_not_hide_a_member_that_cluster_conf_lacks(machines: Machines, step: str) -> None:
+    status = saved_status(machines)
+    forget(Target(machines.cluster.path), "vpn-3")
+    code, said = machines.type("--status", str(status))
+    assert code == 1 and "vpn-3 belongs to the cluster, but cluster.conf has no [[node]] table for it" in said
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "NODE  ROLE",
+        "[]",
+        "[" * 100_000,
+        json.dumps({"outcome": "invalid"}),
+        json.dumps({"nodes": [{"node": "vpn-1"}]}),
+    ],
+    ids=["empty", "table", "list", "nested", "error", "incomplete"],
+)
+def test_other_input_than_a_status_changes_nothing(machines: Machines, text: str) -> None:
+    (machines.here / "status.json").write_text(text)
+    code, said = machines.type("--status", str(machines.here / "status.json"))
+    assert code == 2 and "is not the output of `raftstore status --output json`" in said
+    assert not list(machines.here.glob("ca-new*"))

@@ -344,7 +344,7 @@ def test_the_words_of_a_reason_are_joined(cluster: FakeCluster) -> None:
     refused = cluster.run("session", "terminate", "s", "-e", "1", "--reason", "José left")
     assert (refused.exit_code, "such as 'Jose_left'" in refused.stderr) == (2, True)
     ended = cluster.run("session", "terminate", "s", "-e", "1", "--reason", "lost laptop")
-    assert ended.stderr == "A reason cannot contain spaces, so it is recorded as lost_laptop.\n"
+    assert ended.stderr == "A reason cannot contain spaces, so it becomes lost_laptop.\n"
     assert cluster.nodes["vpn-1"].sessions["s"].reason == "lost_laptop"
 
 

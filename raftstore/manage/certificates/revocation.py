@@ -67,7 +67,11 @@ async def revoke_certificates(cluster: Cluster, names: Iterable[str], *, progres
         # A certificate issued since then is valid from this very second, and must be revoked too.
         await asyncio.sleep(1)
     now_s = int(_now_s())
-    certs.add_revoked(config.ca_path, names, datetime.fromtimestamp(now_s, UTC))
+    try:
+        certs.add_revoked(config.ca_path, names, datetime.fromtimestamp(now_s, UTC))
+    except OSError as problem:
+        problem.add_note("Nothing was revoked. Run this in the operator's directory, which must be writable")
+        raise
     return await _share(cluster, dict.fromkeys(names, now_s), progress)
 
 

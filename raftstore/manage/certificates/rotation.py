@@ -38,21 +38,24 @@ from raftstore.store.transport.tls import short
 _AGAIN = "and run this command again."
 
 
-def rotate(cluster: Cluster, lost: Collection[str] = ()) -> str:
+def rotate(cluster: Cluster, lost: Collection[str] = (), views: Views | None = None) -> str:
     """Take the next step, and return what the operator must do next. Raises ProcedureError if a node is not ready.
 
     The nodes in `lost` need not answer, and get new certificates like the others. Raises ConfigError if one of them is
     not in cluster.conf. Steps 2 and 3 raise RefusedError if one is running, or if the others have no majority.
+
+    With `views`, the nodes' answers have been collected elsewhere, and the checks use those.
     """
     for node_id in lost:
         cluster.config.node(node_id)  # This raises ConfigError if there is no such node.
-    return _Rotation(cluster, lost).next_step()
+    return _Rotation(cluster, lost, views).next_step()
 
 
 class _Rotation:
-    def __init__(self, cluster: Cluster, lost: Collection[str]) -> None:
+    def __init__(self, cluster: Cluster, lost: Collection[str], views: Views | None) -> None:
         self._cluster = cluster
         self._lost = lost
+        self._views = views
         self._ca_pem = cluster.config.ca_path
         self._ca_key = self._ca_pem.with_suffix(".key")
         self._new_pem = self._ca_pem.with_name("ca-new.pem")
@@ -134,7 +137,7 @@ class _Rotation:
         """Raise ProcedureError unless the status of each node that is not lost has this CA under `key`."""
         if self._signer.not_valid_after_utc < datetime.now(UTC):
             return  # No node can answer until it has the new certificates.
-        views = asyncio.run(self._cluster.ask_all())
+        views = self._views or asyncio.run(self._cluster.ask_all())
         _check_attendance(views, self._lost)
         for node_id, status in answers(views).items():
             if short(ca) not in (status.get(key) or ()):
@@ -144,6 +147,11 @@ class _Rotation:
 def _check_attendance(views: Views, lost: Collection[str]) -> None:
     """Raise ProcedureError unless exactly the lost nodes are missing, and a majority confirms that they are."""
     statuses = answers(views).values()
+    if not statuses and views.keys() - set(lost):
+        raise ProcedureError(
+            f"no node answers here. See why with `raftstore status`, {_AGAIN} If only another machine can reach the "
+            "nodes, run `raftstore status --output json` there, and pass its output with --status."
+        )
     connected = {node_id for status in statuses for node_id in connected_to(status)}
     for node_id, view in views.items():
         if view == Unanswered(NOT_IN_FILE):
