@@ -162,12 +162,13 @@ class HealthHandlers(Handlers):
         _HEALTHY,
         description="This check is for the readiness probe of an orchestrator. Until it has passed once, it needs "
         "`/readyz`, the node's seat, and a link to each voter that runs. Afterwards it equals `/readyz`. A witness "
-        "needs only a majority and a current log instead of `/readyz`.",
+        "needs only a majority and a current log instead of `/readyz`. It also passes while another node is down, so "
+        "it does not show that the cluster can spare one.",
         takes=_VERBOSE,
         errors=(_UNHEALTHY,),
     )
     async def settledz(self, request: web.Request, verbose: bool) -> web.Response:
-        """Check whether the next node may be stopped."""
+        """Check whether this node is ready, and has reached the voters that run."""
         return _health(self._node.settled(), verbose)
 
     @route(

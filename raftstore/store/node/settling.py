@@ -1,4 +1,4 @@
-"""Says when a node that has started can stand in for the next one, so that an update or an eviction may move on.
+"""Says when a node that has started has reached the voters that run, so that an update can wait for that.
 
 Being ready is not enough for that. Two new nodes can each dial the other's previous address, which a name server has
 cached. Both reach the third node, so both are ready, but stopping that one would leave no majority.
@@ -7,7 +7,9 @@ So a node has *settled* once it is ready, has its seat, and is connected to each
 voter runs, and a ready node has a current view of the leases. A witness has none, so it is awaited for a limited time.
 
 Afterwards only readiness counts. Otherwise one node's failure would make its peers look unready until its lease ends.
-This check grants nothing, and no part of the node acts on it.
+
+A node also settles while another one is down, so this does not show that the cluster can spare a node. The check grants
+nothing, and no part of the node acts on it.
 """
 
 from __future__ import annotations
