@@ -1,9 +1,9 @@
 """An ASGI application whose processes are workers of one node. Each user has at most one stream in the whole cluster.
 
-    RAFTSTORE_SOCKET=run/vpn-1.sock uvicorn web_worker:app --workers 2
+    RAFTSTORE_SOCKET=run/vpn-1.sock uvicorn web_worker:app --workers 2 --timeout-graceful-shutdown 1
     curl http://127.0.0.1:8000/alice
 
-`GET /` is the health check for a load balancer.
+Without that timeout, one open stream keeps uvicorn from stopping. `GET /` is the health check for a load balancer.
 
 It believes the name in the path. A real server authenticates its client before the login.
 """

@@ -74,6 +74,17 @@ def test_the_next_pod_stops_only_after_the_node_has_settled(shape):
     assert MANIFESTS[shape]["PodDisruptionBudget"]["spec"]["maxUnavailable"] == 1
 
 
+@pytest.mark.parametrize("shape", SHAPES)
+def test_separate_zones_are_preferred_but_not_required(shape):
+    [spread] = pod_of(shape)["topologySpreadConstraints"]
+    assert spread == {
+        "topologyKey": "topology.kubernetes.io/zone",
+        "maxSkew": 1,
+        "whenUnsatisfiable": "ScheduleAnyway",
+        "labelSelector": MANIFESTS[shape]["StatefulSet"]["spec"]["selector"],
+    }
+
+
 def test_the_shapes_differ_only_in_their_containers():
     def outline(shape):
         return re.sub(r"(?s)^#.*?\n|      initContainers:.*      volumes:", "", deploy.text(f"kubernetes/{shape}.yaml"))

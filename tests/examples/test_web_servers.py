@@ -98,6 +98,18 @@ async def test_the_example_serves_behind_a_unix_socket_and_reports_its_health(cl
         await until_health_is(web, 200)
 
 
+@pytest.mark.parametrize("text", ["examples/web_worker.py", "docs/run/kubernetes.md"])
+async def test_the_example_stops_although_a_stream_is_open(cluster, web, text):
+    """It gets the options that this text gives it, except for its address and its processes."""
+    command = re.search(r"web_worker:app(.*)", (ROOT / text).read_text().replace("\\\n", ""))[1]
+    options = re.sub(r"--(host|workers) +\S+", "", re.sub(r'[",\]]', "", command)).split()
+    with web_server(cluster, "uvicorn", "web_worker:app", "--uds", "web.sock", *options) as server:
+        async with served(web, "alice"):
+            os.kill(server.pid, signal.SIGTERM)
+            await until(lambda: "Application shutdown complete" in cluster.log("web"), "it stops", poll_s=POLL_S)
+    assert (await cluster.clients["vpn-1"].get("alice")).state != "ATTACHED"
+
+
 @pytest.mark.parametrize(
     ("recipe", "service", "options"),
     [

@@ -17,6 +17,7 @@ NODES = ("vpn-1", "vpn-2", "vpn-3")
 PATIENCE_S = 600  # A pod can wait for a name that is cached for 150 s.
 POLL_S = 0.5
 API_SERVER = ("10.244.0.1", 6443)
+API_PORT = 7500
 PODS = "/api/v1/namespaces/default/pods"
 
 
@@ -49,8 +50,8 @@ class Cluster:
         self._token = (state / "tokens.csv").read_text().partition(",")[0]
 
     def type(self, commands):
-        """Run each line, and return the output. Unlike `bash -e`, this also notices a failure before an `&&`."""
-        lines = "".join(f"{line} || exit\n" for line in commands.splitlines())
+        """Run each command, and return the output. Unlike `bash -e`, this also notices a failure before an `&&`."""
+        lines = "".join(f"{line} || exit\n" for line in commands.replace("&&\n", "&& ").splitlines())
         done = subprocess.run(
             ["bash", "-o", "pipefail", "-c", HELPERS + lines],
             cwd=self.directory if self.directory.exists() else self.home,
@@ -106,6 +107,23 @@ class Cluster:
     def ask(self, name, command):
         """Run a command of raftstore in this pod, and return its JSON."""
         return json.loads(self.type(f"kubectl exec {name} -- raftstore {command} --output json"))
+
+    def accepting(self, holder):
+        """Return the nodes whose API answers to the certificate and key that have this name in the directory."""
+        tls = ssl.create_default_context(cafile=self.directory / "ca.pem")
+        tls.check_hostname = False  # The pods' names do not resolve here.
+        tls.load_cert_chain(self.directory / f"{holder}.pem", self.directory / f"{holder}.key")
+
+        def accepts(pod):
+            with closing(http.client.HTTPSConnection(pod.address, API_PORT, context=tls, timeout=PATIENCE_S)) as api:
+                api.connect()  # A node that is down must not look like one that refuses.
+                try:
+                    api.request("GET", "/v1/status")
+                    return api.getresponse().status == HTTPStatus.OK
+                except (ssl.SSLError, ConnectionError):
+                    return False
+
+        return tuple(pod.name for pod in self.wait_until_ready() if accepts(pod))
 
     def sessions_at(self, name):
         """Return the ids of all sessions that have not ended, as this node has them."""

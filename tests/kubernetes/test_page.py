@@ -18,9 +18,6 @@ from tests.kubernetes.cluster import NODES
 
 pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(1_800)]
 
-START_OPERATOR, _, STOP_OPERATOR = page.BACK_UP.splitlines()
-_, REPLACE_BUNDLES, _ = page.RENEW.splitlines()
-
 
 @pytest.fixture(scope="module")
 def bootstrapped(cluster):
@@ -28,11 +25,10 @@ def bootstrapped(cluster):
     cluster.type(page.SET_UP)
     print(f"\nThe set-up took {time.monotonic() - began:.0f} s.")
     # No session may end before the last test has looked for it. A restored cluster takes that from the bundles.
-    keep_sessions = "kubectl exec vpn-operator -- raftstore config set sessions.reattach_window_ms 1d"
-    cluster.type(f"{START_OPERATOR}\n{keep_sessions}\n{STOP_OPERATOR}")
+    cluster.type("as_operator config set sessions.reattach_window_ms 1d")
     with (cluster.directory / "cluster.conf").open("a") as file:
         file.write("\n[sessions]\nreattach_window_ms = 86400000\n")
-    cluster.type(f"raftstore bundle\n{REPLACE_BUNDLES}")
+    cluster.type("raftstore bundle && store_bundles")
 
 
 def check_none_is_lost(cluster, logins):
@@ -87,6 +83,29 @@ class TestEmbedded:
         with pytest.raises(AssertionError, match='violates PodSecurity "restricted'):
             cluster.type(f"kubectl run plain --image {page.REGISTRY}/pause:1")
 
+    def test_a_revoked_key_is_refused(self, cluster, clients):
+        cluster.type("raftstore cert client alice --role operator\nraftstore cert client bob")
+        assert cluster.accepting("alice") == NODES
+        with pytest.raises(AssertionError, match="Nothing was revoked"):
+            cluster.type("as_operator cert revoke alice")
+        with replacing(cluster, clients, []):
+            cluster.type(page.REVOKE)
+        assert (cluster.accepting("alice"), cluster.accepting("bob")) == ((), NODES)
+
+    def test_the_operator_can_revoke_its_own_key(self, cluster):
+        cluster.type("cp operator.pem former.pem\ncp operator.key former.key")
+        cluster.type(page.REVOKE.replace("alice", "operator && raftstore cert renew operator"))
+        assert (cluster.accepting("former"), cluster.accepting("operator")) == ((), NODES)
+
+    def test_a_revoked_node_returns_with_a_new_key(self, cluster):
+        cluster.type("cp vpn-2.pem stolen.pem\ncp vpn-2.key stolen.key")
+        assert cluster.accepting("stolen") == NODES
+        revoked = cluster.pod("vpn-2")
+        cluster.type(page.REVOKE.replace("alice", "vpn-2 && raftstore cert renew vpn-2"))
+        cluster.type("others_ready vpn-2 && kubectl delete pod vpn-2")
+        cluster.wait_until_ready(replacing=[revoked])
+        assert (cluster.accepting("stolen"), cluster.accepting("vpn-2")) == ((), NODES)
+
     def test_an_update_keeps_the_majority(self, cluster, clients):
         with replacing(cluster, clients, NODES):
             cluster.type(f"sed -i s/server:1/server:2/ vpn.yaml\n{page.UPDATE}")
@@ -100,6 +119,16 @@ class TestEmbedded:
         with replacing(cluster, clients, ["vpn-3"]):
             cluster.type("kubectl delete pod vpn-3")
 
+    def test_no_block_stops_a_pod_while_another_is_down(self, cluster, clients):
+        with replacing(cluster, clients, ["vpn-1"]):
+            cluster.type("kubectl cordon node\nkubectl delete pod vpn-1")
+            others = [cluster.pod(name) for name in NODES[1:]]
+            for block in (page.RENEW, page.REPLACE_VOLUME):
+                with pytest.raises(AssertionError, match="timed out"):
+                    cluster.type(block)
+            assert all(map(cluster.is_kept, others))
+            cluster.type("kubectl uncordon node")
+
     def test_all_pods_return_without_the_job(self, cluster, clients):
         with replacing(cluster, clients, NODES):
             cluster.type("kubectl delete pods --selector app=vpn")
@@ -112,7 +141,7 @@ class TestEmbedded:
         assert cluster.type(volume) != lost
 
     def test_a_second_job_changes_nothing(self, cluster, clients):
-        *_, start_job, delete_job = page.SET_UP.splitlines()
+        *_, start_job, delete_job = page.SET_UP.split("&&\n")
         with replacing(cluster, clients, []):
             cluster.type(f"{start_job}\nkubectl wait --for condition=Complete --timeout 10m job/vpn-bootstrap")
             assert "nothing was changed" in cluster.type("kubectl logs job/vpn-bootstrap")
@@ -129,6 +158,7 @@ class TestWorkers:
         print(f"\nThe backup and the restore of {len(saved)} sessions took {time.monotonic() - began:.0f} s.")
         for name in NODES:
             assert cluster.sessions_at(name) == saved
+        assert (cluster.accepting("alice"), cluster.accepting("bob")) == ((), NODES)
         for container in ("node", "workers"):
             check_reads_only_its_own_key(cluster, "vpn-2", container)
 
@@ -139,3 +169,11 @@ class TestWorkers:
         for name in NODES:
             installed = cluster.type(f"kubectl exec {name} -- cat /tmp/raftstore/{name}.pem")
             assert installed == (cluster.directory / f"{name}.pem").read_text() != old
+
+    def test_rotating_the_ca_keeps_the_majority(self, cluster):
+        with closing(Clients(cluster, Stream)) as clients:
+            for step in (1, 2, 3):
+                assert cluster.accepting("bob") == NODES
+                with replacing(cluster, clients, NODES):
+                    assert f"Step {step} of 3" in cluster.type(page.ROTATE)
+        assert (cluster.accepting("bob"), cluster.accepting("operator")) == ((), NODES)

@@ -1,4 +1,5 @@
 # A pod for commands that need the operator's key, such as backups. Follow the page "Kubernetes" of the manual.
+# Its directory is read-only, so that no command can leave a new key or a revocation only here.
 apiVersion: v1
 kind: Pod
 metadata: {name: vpn-operator}

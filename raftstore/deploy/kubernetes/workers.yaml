@@ -40,6 +40,11 @@ spec:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: vpn}}}
+      topologySpreadConstraints: # only a preference, so the pods also run with fewer zones or none
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: vpn}}
       initContainers:
         - name: node
           restartPolicy: Always # a sidecar, so it stops after the workers
