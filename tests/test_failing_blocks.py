@@ -1,0 +1,113 @@
+"""Pastes the manual's dangerous blocks into Bash, and lets each of their commands fail in turn.
+
+Functions stand in for the programs. The deep steps run the same blocks with the real ones.
+"""
+
+import subprocess
+from typing import NamedTuple
+
+import pytest
+
+from tests.kubernetes import page
+from tests.places.podman_site import blocks
+
+# Like the real programs, a stand-in refuses empty input. It then logs no call, because it has done nothing.
+STAND_INS = """
+call() {
+    case "$*" in
+    *"-f -" | *"--status -") grep -q . || return ;;
+    *"-f vpn.yaml") [ -s vpn.yaml ] || return ;;
+    esac
+    echo "$*" >>"$HOME/calls"
+    [ "$*" != "$FAILING" ] || return
+    case "$*" in
+    "raftstore snapshot save /"*) [ ! -e "$4" ] && echo new >"$4" ;;
+    "tar -C "*" -czf "*) echo new >"$5" ;;
+    *) echo new ;;
+    esac
+}
+for program in docker ip kubectl ping raftstore ssh systemctl tar; do
+    eval "$program() { call $program \\"\\$@\\"; }"
+done
+"""
+CLEAN_UP = "kubectl delete --ignore-not-found pod/vpn-operator secret/vpn-operator"
+WG0 = "etc/wireguard/wg0.conf"
+# Each block that replaces a file, with that file and the commands that must succeed first.
+REPLACING = {
+    "kubernetes backup": (page.BACK_UP, "monday.snap", ("snapshot save", "snapshot inspect")),
+    "snapshot": (*blocks("maintain.md", "Back up"), "root/monday.snap", ("snapshot save", "-czf")),
+    "directory": (*blocks("maintain.md", "Back up"), "root/monday.tar.gz", ("snapshot save", "-czf")),
+    "fallback": (blocks("recovery.md", "Fall back to a plain server")[0], WG0, ("export",)),
+    "docker fallback": (blocks("containers.md", "Fall back with Docker")[0], WG0, ("export",)),
+    "move out": (blocks("move-in.md", "4. Move out again")[0], WG0, ("export",)),
+}
+RESTARTING = {"update": page.UPDATE, "renew": page.RENEW, "rotate": page.ROTATE}
+RESTORING = {"kubernetes restore": page.RESTORE, "restore": blocks("maintain.md", "Restore")[0]}
+OTHERS = {"set up": page.SET_UP, "revoke": page.REVOKE, "volume": page.REPLACE_VOLUME}
+ALL = {name: block for name, (block, _, _) in REPLACING.items()} | RESTARTING | RESTORING | OTHERS
+
+
+class Pasted(NamedTuple):
+    status: int
+    calls: list[str]
+
+
+@pytest.fixture
+def paste(tmp_path):
+    """Return a function that runs a block on a machine whose files are below `tmp_path`, and all contain "old"."""
+    for directory in ("vpn", "root/gw", "etc/wireguard", "srv/raftstore"):
+        (tmp_path / directory).mkdir(parents=True)
+
+    def run(block, failing=""):
+        bundles = [f"root/gw/{name}.bundle" for name in ("vpn-2", "witness")]
+        for file in ("calls", "vpn.yaml", *bundles, *(file for _, file, _ in REPLACING.values())):
+            (tmp_path / file).write_text("" if file == "calls" else "old\n")
+        for top in ("/root", "/etc", "/srv"):
+            block = block.replace(f" {top}", f" {tmp_path}{top}")
+        variables = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "FAILING": failing}
+        done = subprocess.run(["bash", "-c", STAND_INS + page.HELPERS + block], cwd=tmp_path, env=variables, input=b"")
+        calls = (tmp_path / "calls").read_text().splitlines()
+        return Pasted(done.returncode, [call for call in calls if call != CLEAN_UP])
+
+    return run
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_a_block_fails_at_its_first_failure(paste, name):
+    status, calls = paste(ALL[name])
+    assert status == 0 and calls
+    for call in calls:
+        assert paste(ALL[name], failing=call) == (1, calls[: calls.index(call) + 1])
+
+
+@pytest.mark.parametrize("name", REPLACING)
+def test_a_file_is_replaced_only_by_a_complete_one(paste, tmp_path, name):
+    block, file, needed = REPLACING[name]
+    calls = paste(block).calls
+    assert (tmp_path / file).read_text() == "new\n"
+    for words in needed:
+        [call] = [call for call in calls if words in call]
+        paste(block, failing=call)
+        assert (tmp_path / file).read_text() == "old\n"
+
+
+@pytest.mark.parametrize("name", RESTORING)
+def test_a_restore_begins_by_inspecting_its_file(paste, name):
+    assert paste(RESTORING[name]).calls[0].startswith("raftstore snapshot inspect ")
+
+
+@pytest.mark.parametrize("name", RESTARTING)
+def test_a_rollout_begins_by_checking_all_nodes(paste, name):
+    rollout, nodes, *_ = paste(RESTARTING[name]).calls
+    assert rollout.startswith("kubectl rollout status") and nodes.endswith("raftstore status")
+
+
+def test_a_volume_is_deleted_only_after_the_other_pods_were_checked(paste):
+    *checks, volume, pod = paste(page.REPLACE_VOLUME).calls
+    assert [check.rpartition("/")[2] for check in checks if "condition=Ready" in check] == ["vpn-1", "vpn-3"]
+    assert (volume.split()[-1], pod.split()[-1]) == ("pvc/data-vpn-2", "vpn-2")
+
+
+def test_the_operators_key_leaves_the_cluster_after_a_failed_command(paste, tmp_path):
+    paste("as_operator status", failing="kubectl exec vpn-operator -- raftstore status")
+    assert (tmp_path / "calls").read_text().splitlines()[-1] == CLEAN_UP
