@@ -207,6 +207,7 @@ class Status(GatewayStatus):
     chain_head: str  #: The head of the hash chain over all applied entries, in hexadecimal.
     chain_index: int  #: The log index of that head. Nodes with the same index must have the same head.
     event_seq: int  #: The number of the newest audit event.
+    audit_problem: NotRequired[str | None]  #: Why its audit files lose events, or None. Not in older releases.
     peers: list[PeerStatus]  #: The other members, and the connections to them.
     nodes: list[LeaseStatus]  #: All nodes that have had a lease, including this one.
     counters: dict[str, int]  #: Counters since this process started. `/metrics` exports the same ones.

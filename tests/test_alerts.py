@@ -319,6 +319,13 @@ def test_a_refused_worker_group_is_a_ticket(tmp_path, real):
     recording.assert_raised(["ticket worker_group_refused"], by="severity,cause")
 
 
+def test_an_incomplete_audit_trail_is_a_ticket(tmp_path, real):
+    views = changed(real, ({}, {}, {"audit_problem": "a file was truncated"}))
+    assert causes_in(views) == {Cause.AUDIT_INCOMPLETE}
+    recording = recorded(tmp_path, real, views, LONGEST_WAIT_S)
+    recording.assert_raised(["ticket audit_incomplete vpn-3"], by="severity,cause,instance")
+
+
 @pytest.mark.parametrize(("holder", "alerts"), [({}, []), (REFUSES, ["RaftstoreAllClientsRefused"])])
 def test_refused_clients_page_if_no_other_one_is_served(tmp_path, gateways, holder, alerts):
     recording = recorded(tmp_path, gateways, changed(gateways, (holder, REFUSES, {})), 80)

@@ -94,7 +94,8 @@ def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int]
             notes.append(f"{taken}, because {whom} had stopped some time earlier")
     for gap in found.gaps:
         missing = f"Events {gap['from']} to {gap['to']} are missing here, and could change the answer"
-        ends = f"The files end with event {gap['number']}, at {when(gap['wall_ms'])}"
+        time = f", at {when(gap['wall_ms'])}" if gap["wall_ms"] else ""  # Only an event that is there has one.
+        ends = f"The files end with event {gap['number']}{time}"
         notes.append(missing if gap["to"] else ends)
     return " ".join(f"{note}." for note in notes)
 

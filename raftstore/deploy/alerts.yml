@@ -519,6 +519,13 @@ groups:
         annotations:
           summary: 'The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
           description: 'Renew it with `raftstore cert renew`. `raftstore status` says if its CA is due instead.'
+      - alert: RaftstoreAuditIncomplete
+        expr: 'raftstore_audit_incomplete > 0'
+        for: 1m
+        labels: { severity: ticket, cause: audit_incomplete }
+        annotations:
+          summary: 'The audit trail of {{ $labels.instance }} is incomplete'
+          description: 'A file was truncated, renamed or deleted, as logrotate does, or the node cannot write. `raftstore status` names the file and says what to do.'
       - alert: RaftstoreAuditTooSlow
         expr: 'raftstore_audit_backlog_events > 100000'
         labels: { severity: ticket }

@@ -20,7 +20,7 @@ class Condition(IntEnum):
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
     """There is a majority, but a node, gateway or link has a problem, clients get no answers, sessions wait, a drain
-    leaves no standby, or a certificate is due."""
+    leaves no standby, an audit trail loses events, or a certificate is due."""
 
 
 class Cause(StrEnum):
@@ -74,6 +74,8 @@ class Cause(StrEnum):
     """A node without a gateway does not act for sessions that are bound there."""
     WORKER_GROUP_REFUSED = auto()
     """A node cannot admit the group that `worker_group` names, so its workers cannot connect."""
+    AUDIT_INCOMPLETE = auto()
+    """An audit file of a node was truncated, renamed or deleted, or the node cannot write its audit files."""
     CERTIFICATE_DUE = auto()
     """The certificate of a node, or its CA, is due for renewal."""
     NO_STANDBY = auto()

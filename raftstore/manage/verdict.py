@@ -134,6 +134,14 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
             yield Problem(Cause.SESSIONS_UNSERVED, unserved)
     yield from missing_standby(views)
     yield from due_certificates(views)
+    yield from _incomplete_trails(views)
+
+
+def _incomplete_trails(views: Views) -> Iterator[Problem]:
+    """Yield a problem for each node whose audit files have lost events, or are not being written."""
+    for name, status in answers(views).items():
+        if why := status.get("audit_problem"):
+            yield Problem(Cause.AUDIT_INCOMPLETE, f"The audit trail of {name} is incomplete: {why}")
 
 
 def duplicate_nodes(views: Views) -> list[Problem]:

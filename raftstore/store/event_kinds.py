@@ -79,12 +79,15 @@ OTHER_KINDS: Mapping[str, Severity] = {
     # The header or the end of the newest audit file cannot be read. The unreadable part is kept as `.damaged`. Keep the
     # file, and compare with the audit files of the other nodes.
     "AUDIT_DAMAGED": Severity.TICKET,
-    # The audit files cannot be written. The node retries, and operations continue. Check free space and permissions. If
-    # the newest file was replaced or deleted, restart the node soon. It then rewrites the events that its log still
-    # has.
+    # The audit files cannot be written. The node retries, and operations continue. Check free space and permissions.
     "AUDIT_DISK": Severity.TICKET,
     # The audit files can be written again.
     "AUDIT_DISK_RECOVERED": Severity.INFO,
+    # Another program, such as logrotate, has truncated, renamed, deleted or changed an audit file. The node continues
+    # in a new one. See "A file was truncated or removed".
+    "AUDIT_FILE_LOST": Severity.TICKET,
+    # The damaged audit files were put back or deleted.
+    "AUDIT_FILE_LOST_OVER": Severity.INFO,
     # The node received a snapshot instead of individual events. Its audit files record what is missing. The other nodes
     # have the events, so verify the audit files together with theirs.
     "AUDIT_GAP": Severity.INFO,
@@ -155,6 +158,7 @@ SEVERITIES: Mapping[str, Severity] = {**FATAL_KINDS, **OTHER_KINDS}
 LASTS_UNTIL: Mapping[str, str | None] = {
     "AUDIT_BACKLOG": "AUDIT_BACKLOG_RECOVERED",
     "AUDIT_DISK": "AUDIT_DISK_RECOVERED",
+    "AUDIT_FILE_LOST": "AUDIT_FILE_LOST_OVER",
     "AUDIT_WRITER_DIED": None,
     "DISK_SHORT": "DISK_SHORT_OVER",
     "DISK_STALLED": "DISK_STALLED_OVER",

@@ -96,14 +96,12 @@ def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) ->
     `through_api` is as for `verify_audit`. A node that is asked signs its own head. The signature is verified, the head
     is recomputed, and every other node that has reached that event must have the same head there.
     """
-    from raftstore.store.audit.heads import VerifiedHead, contradictions, sign_head, signed_head  # The import is slow.
+    from raftstore.store.audit.heads import VerifiedHead, contradictions, signed_head  # The import is slow.
     from raftstore.store.transport.pem import certificates_in
 
     with open_trails(cluster, (), through_api, with_heads=True) as trails:
         if not trails.through_api:
-            reports = [verify_files(trail.paths[-1:]) for trail in trails.found]
-            lines = [sign_head(report, cluster.config.node(report.node)) for report in reports]
-            return AuditHeads(lines, AuditCheck([], [], [], [], is_sticky(cluster) or False, through_api=False))
+            return _sign_here(cluster, trails.found)
 
         authorities = certificates_in(cluster.config.ca_path)
         heads: dict[str, VerifiedHead] = {}
@@ -127,6 +125,23 @@ def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) ->
                 report.problems.append("its files do not match the head that it signed")
         lines = [trails.heads[report.node] for report in reports if not report.problems]
         return AuditHeads(lines, _compare(cluster, trails, reports))
+
+
+def _sign_here(cluster: Cluster, trails: Sequence[Trail]) -> AuditHeads:
+    """Sign the heads of trails on this machine. One that has none is reported, and the others are still signed."""
+    from raftstore.store.audit.heads import NO_HEAD, sign_head
+
+    lines = []
+    headless = []
+    for trail in trails:
+        report = verify_files(trail.paths[-1:])
+        if not report.last_index and not report.problems:  # The newest file has no complete batch yet.
+            report = verify_files(trail.paths[-2:-1])
+        if report.node and report.last_index:
+            lines.append(sign_head(report, cluster.config.node(report.node)))
+        else:
+            headless.append(VerifyReport(trail.paths, str(trail.paths[-1].parent), problems=[NO_HEAD]))
+    return AuditHeads(lines, AuditCheck(headless, [], [], [], is_sticky(cluster) or False, through_api=False))
 
 
 def is_sticky(cluster: Cluster) -> bool | None:

@@ -26,14 +26,14 @@ from typing import TYPE_CHECKING
 import orjson
 from aiohttp import web
 
-from raftstore.errors import RaftstoreError, Unavailable
+from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.store.admin import values
 from raftstore.store.admin.answers import answer, invalid
 from raftstore.store.admin.bodies import AuditFilesJson, ErrorAnswer, InvalidAnswer, SignedHeadJson
 from raftstore.store.admin.roles import caller_of
 from raftstore.store.admin.routes import BYTES, ApiAnswer, Handlers, route
 from raftstore.store.admin.values import Argument, number_text
-from raftstore.store.audit.heads import sign_head
+from raftstore.store.audit.heads import NO_HEAD, sign_head
 from raftstore.store.audit.lines import FILE_NAME, TIME_ENDS, layout_of, parse_line, position_of
 from raftstore.store.audit.read import PIECE_BYTES
 from raftstore.store.audit.verify import VerifyReport
@@ -141,7 +141,7 @@ class AuditFileHandlers(Handlers):
             for line in islice((line for line in reversed(lines) if not line.endswith(TIME_ENDS)), ENDS_TRIED_MAX):
                 if end := position_of(parse_line(line, layout) or {}):
                     return VerifyReport([path], self._own.id, self._config.cluster, last=end.number, head=end.head)
-        raise FileNotFoundError(errno.ENOENT, "no audit file here ends with a chain head", str(self._own.audit_dir))
+        raise StorageError(f"{self._own.audit_dir}: {NO_HEAD}")
 
 
 def _paced(job: Callable[[], web.Response]) -> web.Response:

@@ -124,6 +124,12 @@ def _worker_group(status: Status) -> Iterator[Metric]:
         yield GaugeMetricFamily("raftstore_worker_group_refused", text, value=float(is_refused))
 
 
+def _audit(status: Status) -> Iterator[Metric]:
+    if "audit_problem" in status:
+        text = "1 if an audit file of this node was truncated or removed, or none can be written, otherwise 0"
+        yield GaugeMetricFamily("raftstore_audit_incomplete", text, value=float(status["audit_problem"] is not None))
+
+
 def _duplicates(status: Status) -> Iterator[Metric]:
     if "duplicates" in status:
         text = "Members whose ids a second process has recently claimed at this node"
@@ -214,6 +220,7 @@ def status_metrics(status: Status) -> Iterator[Metric]:
     yield one_of("raftstore_role", "1 for the node's current role", "role", ROLES, status.get("role"))
     yield from _leases(status)
     yield from _worker_group(status)
+    yield from _audit(status)
     yield from _duplicates(status)
     yield from _full_tables(status)
     yield from _peers(status["peers"])
@@ -264,6 +271,7 @@ def describe_metrics() -> list[Metric]:
         "cluster_id": "0",
         "peers": [],
         "worker_group_problem": None,
+        "audit_problem": None,
         "duplicates": [],
         "conntrack_full": [],
         "fitness": "healthy",

@@ -10,6 +10,10 @@ After a failed write, the file is truncated to its durable length. After a faile
 lines go into a new file, because there is no way to know which bytes the kernel has discarded. No event ever becomes
 durable twice, so no line is duplicated.
 
+Another program may truncate, rename or delete the newest file. The writer looks for that before each write, and when
+`watch` is called. It then leaves the file as it is, records the loss (losses.py), and continues in a new file. The new
+file starts where the lost one ended, so the trail is whole again if the operator puts that one back.
+
 Queueing, retries and reporting are up to the trail. Only one thread at a time may use this module. Errors are OSError
 unless a docstring says otherwise.
 """
@@ -20,6 +24,7 @@ import contextlib
 import errno
 import itertools
 import zlib
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from enum import Enum
 from pathlib import Path
@@ -28,11 +33,23 @@ from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError, StorageError
 from raftstore.store.audit.ending import Ending, Rest, read_ending
 from raftstore.store.audit.layouts import DATA_FORMAT_1, LEVEL_1, Layout, layout_of_batch
-from raftstore.store.audit.lines import LINE_BYTES_MAX, Position, Stretch, file_name, header_line, layout_of, parse_line
+from raftstore.store.audit.lines import (
+    LINE_BYTES_MAX,
+    Position,
+    Stretch,
+    file_name,
+    first_of,
+    head_of,
+    header_line,
+    layout_of,
+    parse_line,
+)
+from raftstore.store.audit.losses import EMPTY_BYTES_MAX, Losses, size_of
 from raftstore.store.audit.read import list_files, open_lines
 from raftstore.store.ownership.events import GENESIS_HEAD
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.owned_disk import OwnedDisk, owner_of_data
+from raftstore.store.storage.pinned_disk import NameLostError
 from raftstore.system.disk import Disk, File, replace_file
 from raftstore.system.file_owners import make_owned_directory
 
@@ -53,6 +70,7 @@ class _Repair(Enum):
     NOTHING = 0
     CUT = 1  # A write failed. Truncate the file to its durable length, and keep appending to it.
     CUT_AND_LEAVE = 2  # A sync failed. Truncate the file to its durable length, and start a new one.
+    ABANDON = 3  # Another program has changed the file. Record the loss, and start a new one.
 
 
 class AuditFileWriter:
@@ -71,6 +89,9 @@ class AuditFileWriter:
         self._file: File | None = None
         self._durable_bytes = 0
         self._repair = _Repair.NOTHING
+        self._header_only: Path | None = None  # the file that `watch` has started, until a batch takes its place
+        self._abandoned: Path | None = None  # the damaged file before it
+        self.losses = Losses(disk)
 
     def open(self, *, may_follow_format_1: bool = False) -> tuple[Position, list[Trouble]]:
         """Find where the trail continues, and truncate whatever a crash left unfinished.
@@ -83,9 +104,12 @@ class AuditFileWriter:
         """
         try:
             self._disk.makedirs(str(self.directory))
+            self.losses.adopt_empty(self._paths())
             for path in self._paths():
                 self._check_header(path)
-            return self._find_end(may_follow_format_1)
+            found = self._find_end(may_follow_format_1)
+            self._add_empty_files()
+            return found
         except OSError as error:
             problem = with_remedy(error, self.directory)
             raise StorageError(f"{self.directory}: the audit directory cannot be used: {problem}") from error
@@ -95,32 +119,55 @@ class AuditFileWriter:
 
         `prev_head` is the chain head before the first of them. After an OSError, call this again with the same ones.
         """
+        self._check_newest()
         self._repair_after_failure()
         layout = self._layout_of(stretches[0])
         is_full = self._durable_bytes + len(stretches[0].data) > self._bounds.file_bytes_max
-        if is_full or layout is not self._layout:  # All lines of a file have the columns that its header names.
+        # All lines of a file have the columns that its header names.
+        if is_full or layout is not self._layout or self._path == self._header_only:
             self.close()
         self._layout = layout
         if self._file is None:
             header = header_line(self._cluster, self._node_id, stretches[0].first, prev_head, self._layout)
             count = self._fitting(stretches, len(header))
             self._open_file(stretches[0].first)
+            self._header_only = None
             self._append(header + b"".join(stretch.data for stretch in stretches[:count]), is_new=True)
             self._remove_oldest()
         else:
             count = self._fitting(stretches, self._durable_bytes)
             self._append(b"".join(stretch.data for stretch in stretches[:count]), is_new=False)
+            if self._repair is _Repair.ABANDON:
+                return self.store(stretches, prev_head)  # only once, because that starts a new file
         return count
+
+    def watch(self, next_number: int, prev_head: bytes) -> None:
+        """Look for damage while there is nothing to store. The arguments describe the end of the trail.
+
+        After a loss it starts the next file with only a header, which tells readers how many events are missing.
+        """
+        self._check_newest()
+        if self._repair is _Repair.ABANDON:
+            self._abandon()
+            if self.losses.problem:
+                self._open_file(next_number)
+                self._header_only = self._path
+                header = header_line(self._cluster, self._node_id, next_number, prev_head, self._layout)
+                self._append(header, is_new=True)
 
     def close(self) -> None:
         """Close the newest file. Never raises, because everything that counts is already durable."""
-        if self._file is not None:
-            with contextlib.suppress(OSError):
-                self._file.close()
-        self._file = self._path = None
+        self._close_descriptor()
+        self._path = None
         self._durable_bytes = 0
 
     # -- writing
+
+    def _close_descriptor(self) -> None:
+        if self._file is not None:
+            with contextlib.suppress(OSError):
+                self._file.close()
+        self._file = None
 
     def _layout_of(self, stretch: Stretch) -> Layout:
         """Return a batch's layout. Its events share one protocol level, and so one layout. A gap fits any file."""
@@ -137,6 +184,9 @@ class AuditFileWriter:
 
     def _open_file(self, first: int) -> None:
         path = self.directory / file_name(first)
+        if path == self._header_only:  # It has never held an event.
+            with contextlib.suppress(FileNotFoundError):
+                self._disk.unlink(str(path))
         if self._disk.exists(str(path)):
             raise FileExistsError(errno.EEXIST, "another process is writing audit files here", str(path))
         self._file = self._disk.open(str(path), create=True)
@@ -147,6 +197,9 @@ class AuditFileWriter:
         assert self._file is not None
         self._repair = _Repair.CUT
         self._file.pwrite(data, self._durable_bytes)
+        if not is_new and self._undo_write_behind_hole(self._file):
+            self._repair = _Repair.ABANDON
+            return
         self._repair = _Repair.CUT_AND_LEAVE
         self._file.datasync()
         if is_new:
@@ -158,26 +211,82 @@ class AuditFileWriter:
         """Undo the effects of a failed `store`. Afterwards the files hold exactly what is durable."""
         if self._repair is _Repair.NOTHING or self._path is None:
             return
-        if self._durable_bytes == 0:  # the file never became durable, so it is recreated under the same name
+        if self._repair is _Repair.ABANDON:
+            self._abandon()
+        elif self._durable_bytes == 0:  # the file never became durable, so it is recreated under the same name
             with contextlib.suppress(FileNotFoundError):  # it may have been deleted to free disk space
                 self._disk.unlink(str(self._path))
             self.close()
         else:
-            if self._file is not None:
-                stale, self._file = self._file, None
-                with contextlib.suppress(OSError):
-                    stale.close()
-            self._file = self._disk.open(str(self._path))
-            self._file.truncate(self._durable_bytes)
-            self._file.datasync()  # otherwise a crash could bring back the lines that are about to be rewritten
-            if self._repair is _Repair.CUT_AND_LEAVE:
-                self.close()
+            self._close_descriptor()
+            try:
+                self._file = self._disk.open(str(self._path))
+                is_intact = self._file.size() >= self._durable_bytes  # otherwise the cut would fill it with zeros
+            except (FileNotFoundError, NameLostError):
+                is_intact = False
+            if is_intact:
+                self._cut()
+            else:
+                self._abandon()
         self._repair = _Repair.NOTHING
+
+    def _cut(self) -> None:
+        assert self._file is not None
+        self._file.truncate(self._durable_bytes)
+        self._file.datasync()  # otherwise a crash could bring back the lines that are about to be rewritten
+        if self._repair is _Repair.CUT_AND_LEAVE:
+            self.close()
 
     def _remove_oldest(self) -> None:
         with contextlib.suppress(OSError):  # retried when the next file is created
             for path in self._paths()[: -self._bounds.files_max]:
                 self._disk.unlink(str(path))
+
+    # -- damage by other programs
+
+    def _check_newest(self) -> None:
+        """Decide to abandon the newest file if it has lost its name, or its size is not what was written."""
+        if self._file is None or self._repair is not _Repair.NOTHING:
+            return
+        with contextlib.suppress(NameLostError):
+            if self._file.size() == self._durable_bytes:
+                return
+        self._repair = _Repair.ABANDON
+
+    def _undo_write_behind_hole(self, file: File) -> bool:
+        """Return whether the file was truncated between its check and the write. If so, cut it to that length again.
+
+        The write has then left zeros from that length on, and no line holds a zero byte.
+        """
+
+        def is_hole(offset: int) -> bool:
+            return file.pread(1, offset) == b"\0"
+
+        if not is_hole(self._durable_bytes - 1):
+            return False
+        file.truncate(bisect_left(range(self._durable_bytes), True, key=is_hole))
+        return True
+
+    def _abandon(self) -> None:
+        """Stop writing to the newest file, and record the loss, unless a complete copy has taken its place."""
+        assert self._path is not None
+        self._repair = _Repair.ABANDON
+        self._close_descriptor()  # first, because the file may have been deleted to free disk space
+        self._disk.makedirs(str(self.directory))
+        self.losses.adopt_empty(self._paths())
+        if self._path != self._header_only:
+            self._abandoned = self._path
+            if size_of(self._path, self._disk) != self._durable_bytes:
+                self.losses.add(self._path)
+        # If the file had only a header, the same program may have removed the mark of the loss before it.
+        assert self._abandoned is not None
+        self.losses.mark(self._abandoned)
+        self._add_empty_files()  # logrotate empties the older files too
+        self.close()
+        self._repair = _Repair.NOTHING
+
+    def _add_empty_files(self) -> None:
+        self.losses.add_empty(path for path in self._paths() if path != self._header_only)
 
     # -- opening
 
@@ -203,6 +312,8 @@ class AuditFileWriter:
             ending = read_ending(path, self._disk)
             if ending.layout is DATA_FORMAT_1 and not may_follow_format_1:
                 raise FormatError(str(path), 1, NOT_CONVERTED)
+            if position := self._resume_after_loss(path, ending):
+                return position, troubles
             if ending.position is None:
                 troubles += self._set_aside_or_remove(path, ending)
                 continue
@@ -215,6 +326,22 @@ class AuditFileWriter:
             return ending.position, troubles
         self._disk.sync_dir(str(self.directory))
         return Position(0, 0, GENESIS_HEAD), troubles
+
+    def _resume_after_loss(self, path: Path, ending: Ending) -> Position | None:
+        """Continue in a file that `watch` has started, if the one before it is still empty. Returns where."""
+        if ending.layout is None or ending.position is not None or ending.rest is not Rest.NOTHING:
+            return None
+        earlier = [other for other in self._paths() if first_of(other) < first_of(path)]
+        if not earlier or (size_of(earlier[-1], self._disk) or 0) > EMPTY_BYTES_MAX:
+            return None
+        with open_lines(path, self._disk) as file:
+            head = head_of(parse_line(file.readline(LINE_BYTES_MAX)) or {}, "prev_head")
+        if head is None:
+            return None
+        self._resume(path, ending.size)
+        self._header_only = path
+        self._abandoned = earlier[-1]
+        return Position(first_of(path) - 1, 0, head)  # A header has no log index. The replay supplies it.
 
     def _set_aside_or_remove(self, path: Path, ending: Ending) -> list[Trouble]:
         """Get rid of a file without a complete batch. It is deleted only if all of its content is understood."""

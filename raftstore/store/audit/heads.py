@@ -31,6 +31,8 @@ HEADS_LINES_MAX = 250_000  # So is one with more lines.
 HEAD_CHARS_MAX = 100_000  # A longer line of that file is refused.
 HEAD_DEPTH_MAX = 8  # So is one with more deeply nested JSON.
 
+NO_HEAD = "the newest audit files have no chain head to sign; `raftstore audit verify` shows whether they are damaged"
+
 # The signature covers these fields in this order.
 _FIELDS = {"cluster": str, "node": str, "number": int, "head": str, "time": str, "certificate": str}
 _COMMENTS = ("#", "//", "```")  # The last one surrounds heads that were kept in a ticket or a wiki.

@@ -20,6 +20,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,6 +85,7 @@ class AuditTrail:
         self._last_head = GENESIS_HEAD
         self._leaving_out = False  # The backlog was full. New events are dropped until it is half empty.
         self._is_woken = False  # whether the writer has been signaled to take what is queued
+        self._is_watch_due = False  # whether the writer should look at the files, even if nothing is queued
         self._closing = True  # also true before `open`
         # Only the writer uses these.
         self._rendered: list[Stretch] = []  # lines that are not durable yet
@@ -91,6 +93,13 @@ class AuditTrail:
         self._failures = 0
         self._was_slow = False
         self._rendered_since_pause = 0
+        self._reported_loss: str | None = None
+        self._why_unwritten: str | None = None  # `problem` reads this too.
+
+    @property
+    def problem(self) -> str | None:
+        """Why the files are not being written or have lost events, and what to do, or None. Any thread may read it."""
+        return self._why_unwritten or self._files.losses.problem
 
     # -- what the node calls
 
@@ -107,6 +116,7 @@ class AuditTrail:
         self._last_head = self._durable_head = position.head
         self._closing = False
         self._report(troubles)
+        self._report_losses()
         if start_writer:
             self._thread = NodeThread("raftstore-audit", self._run)
             self._thread.start()
@@ -145,9 +155,11 @@ class AuditTrail:
         self.append(index, number + 1, [], head)
 
     def write_soon(self) -> None:
-        """Wake the writer so that it writes what is queued. Any thread may call this."""
+        """Wake the writer so that it writes what is queued, and looks at its files. Any thread may call this."""
         with self._changed:
             self._wake()
+            self._is_watch_due = True
+            self._changed.notify_all()
 
     def wait_durable(self, number: int, timeout_s: float) -> bool:
         """Wait until event `number` is on disk, or recorded there as part of a gap. Returns False on timeout."""
@@ -232,8 +244,15 @@ class AuditTrail:
         """
         if not self._rendered:
             self._rendered = [self._render(item) for item in self._take()]
-        if not self._rendered:
-            return None
+        wait_s = self._store() if self._rendered else None
+        with suppress(OSError):  # The next turn tries again, and a write reports a disk that keeps failing.
+            if not self._rendered:
+                self._files.watch(self.durable_number + 1, self._durable_head)
+            self._files.losses.review()
+        self._report_losses()
+        return wait_s
+
+    def _store(self) -> float | None:
         began = self._monotonic()
         try:
             count = self._files.store(self._rendered, self._durable_head)
@@ -251,6 +270,7 @@ class AuditTrail:
                 wait_s = self.turn()
             self._finish()
         except Exception as error:  # A bug, or out of memory. The node must be notified, and keeps running.
+            self._why_unwritten = f"no events are written, because the writer failed with {error!r}. Restart the node"
             self._on_problem("AUDIT_WRITER_DIED", f"no audit events are written until a restart: {error!r}")
 
     def _finish(self) -> None:
@@ -266,7 +286,7 @@ class AuditTrail:
     def _sleep(self, wait_s: float | None) -> None:
         with self._changed:
             if wait_s is None:
-                self._changed.wait_for(lambda: self._is_woken or self._closing)
+                self._changed.wait_for(lambda: self._is_woken or self._is_watch_due or self._closing)
             elif wait_s > 0:
                 self._changed.wait_for(lambda: self._closing, wait_s)
 
@@ -279,6 +299,7 @@ class AuditTrail:
                 taken.append(item)
                 count += len(item.events) if item.events else 1
             self._is_woken = bool(self._queue)
+            self._is_watch_due = False
         return taken
 
     def _render(self, item: Stretch) -> Stretch:
@@ -314,15 +335,27 @@ class AuditTrail:
             self._changed.notify_all()
         if self._failures:
             self._failures = 0
+            self._why_unwritten = None
             self._on_problem("AUDIT_DISK_RECOVERED", f"durable up to event {newest.last}")
 
     def _failed(self, error: OSError) -> float:
         self._failures += 1
+        self._why_unwritten = f"{self._directory} cannot be written ({error}). Check its free space and permissions"
         if self._failures == 1:
             detail = f"{self._directory}: {error}; durable up to event {self.durable_number}, retrying"
             self._on_problem("AUDIT_DISK", detail)
         doublings = min(self._failures - 1, 16)
         return min(self._pace.retry_first_s * (1 << doublings), self._pace.retry_last_s)
+
+    def _report_losses(self) -> None:
+        loss = self._files.losses.problem
+        if loss == self._reported_loss:
+            return
+        self._reported_loss = loss
+        if loss:
+            self._on_problem("AUDIT_FILE_LOST", loss)
+        else:
+            self._on_problem("AUDIT_FILE_LOST_OVER", f"{self._directory}: the damaged files were put back or deleted")
 
     def _check_speed(self, took_s: float) -> None:
         is_slow = took_s > SLOW_WRITE_S

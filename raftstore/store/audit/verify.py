@@ -16,7 +16,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import combinations, zip_longest
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,6 +35,7 @@ from raftstore.store.audit.lines import (
     parse_line,
     position_of,
 )
+from raftstore.store.audit.losses import EMPTY_BYTES_MAX
 from raftstore.store.audit.read import OS_DISK, DamagedFileError, Source, Trail, lines_of, open_lines, read_layout
 from raftstore.store.ownership.events import Event, chain_next, pack_events
 from raftstore.system.file_kinds import HEAD_BYTES
@@ -47,6 +48,8 @@ UNREAD_LISTED_MAX = 100  # the same for files that are not audit files. This lea
 DAMAGE_MAX = 1_000_000
 GAPS_MAX = 1000
 BATCH_BYTES_MAX = 32 << 20  # A longer batch is damaged. It must not fill the memory.
+
+EMPTIED = 'this file is empty (see "A file was truncated or removed" in the manual)'
 
 
 @dataclass
@@ -79,8 +82,8 @@ def verify_files(paths: Sequence[Path], disk: Source = OS_DISK) -> VerifyReport:
     Raises OSError if a file cannot be read, and FormatError if one has a format that this release does not know.
     """
     walk = _Walk(sorted(paths, key=lambda path: (first_of(path), path.name)), disk=disk)
-    for path in walk.paths:
-        walk.file(path, is_newest=path == walk.paths[-1])
+    for path, following in zip_longest(walk.paths, walk.paths[1:]):
+        walk.file(path, following)
     return walk
 
 
@@ -106,9 +109,15 @@ class _Walk(VerifyReport):
     next_number: int = 0  # the number that the next event must have, or 0 if that is not known yet
     follows_unread: bool = False  # The previous file was not read, so its end is unknown.
 
-    def file(self, path: Path, *, is_newest: bool) -> None:
+    def file(self, path: Path, following: Path | None) -> None:
+        is_newest = following is None
         with open_lines(path, self.disk) as lines:
-            if problem := why_no_audit_file(path, lines.peek(HEAD_BYTES)):
+            beginning = lines.peek(HEAD_BYTES)
+            if following and len(beginning) <= EMPTY_BYTES_MAX and 0 <= first_of(path) < first_of(following):
+                self.place = path.name
+                self.problem(f"events {first_of(path)} to {first_of(following) - 1} are missing, because {EMPTIED}")
+                return
+            if problem := why_no_audit_file(path, beginning):
                 self.skip(path, problem)
                 return
             self.place = f"{path.name}:1"

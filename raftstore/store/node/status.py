@@ -117,6 +117,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "chain_head": machine.head.hex(),
         "chain_index": machine.index,
         "event_seq": runtime.audit_end,
+        "audit_problem": runtime.audit.problem,
         "peers": _peers(runtime),
         "nodes": _nodes(runtime),
         "counters": _counters(runtime),

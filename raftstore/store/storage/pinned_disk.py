@@ -11,7 +11,7 @@ because rsync replaces only those that have changed. The store keeps them open, 
 The file `lock` would not do, because people delete lock files.
 
 The newest audit file stays open too, but no promise to another node rests on it. If it is replaced or deleted, only its
-own syncs fail. The audit trail reports that, and the next start rewrites the missing events from the log.
+own `size` fails. The audit writer asks for that before each write, and then continues in a new file.
 
 Stopping grants nothing, so it is always safe. But a false alarm could stop all nodes at once. Errors other than "no
 such file" are therefore ignored, and a missing directory gets some time to come back.
@@ -45,6 +45,10 @@ MISSING_PAUSE_S = 0.1
 Inode = tuple[int, int]  # with its device
 
 
+class NameLostError(OSError):
+    """The audit file that is being written was renamed, replaced or deleted."""
+
+
 class _Found(Enum):
     """What is at the pinned paths."""
 
@@ -61,15 +65,16 @@ class _Pin(NamedTuple):
 
 
 class _CheckedFile:
-    """A `File` whose syncs succeed only if `check` does not raise afterwards."""
+    """A `File` that calls `check_directory` after each sync, and `check_name` before it tells its size."""
 
-    def __init__(self, file: File, check: Callable[[], None]) -> None:
+    def __init__(self, file: File, check_directory: Callable[[], None], check_name: Callable[[], None]) -> None:
         self._file = file
-        self._check = check
+        self._check_directory = check_directory
+        self._check_name = check_name
 
     def datasync(self) -> None:
         self._file.datasync()
-        self._check()
+        self._check_directory()
 
     def pwrite(self, data: bytes, offset: int) -> None:
         self._file.pwrite(data, offset)
@@ -84,6 +89,7 @@ class _CheckedFile:
         self._file.truncate(size)
 
     def size(self) -> int:
+        self._check_name()
         return self._file.size()
 
     def close(self) -> None:
@@ -191,14 +197,13 @@ class PinnedDisk:
             self._check_audit_file()
         file = self._disk.open(path, create=create)
         self._audit_file = _try_pin(path)
-        return _CheckedFile(file, self._check_audit_file)
+        return _CheckedFile(file, self._check, self._check_audit_file)
 
     def _check_audit_file(self) -> None:
         self._check()  # first, because it waits for a directory that is missing only briefly
         pin = self._audit_file
         if pin is not None and _look_up([pin]) is not _Found.NO_CHANGE:
-            problem = "the audit file was replaced or deleted while the node was writing it, so restart the node"
-            raise OSError(errno.ESTALE, problem, pin.path)
+            raise NameLostError(errno.ESTALE, "the audit file was renamed, replaced or deleted", pin.path)
 
     # --- the check
     def _check(self) -> None:

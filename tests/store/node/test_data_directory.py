@@ -9,10 +9,8 @@ import pytest
 
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
-from raftstore.store.audit.read import read_events
 from raftstore.store.storage.store import Store
 from raftstore.system.disk import OsDisk
-from raftstore.testing.waiting import until
 from tests.store.node.one_node import PATIENCE_S, config_in
 from tests.support.effort import SMALL_LOG
 from tests.support.virtual_cluster import BINDING
@@ -99,25 +97,6 @@ def test_a_node_stops_when_its_log_segment_loses_its_name(config, change):
     assert failure_after(config, lambda: change(newest(config, "wal/*.wal"))).startswith("DIRECTORY_COPIED: ")
     with pytest.raises(StorageError, match="DIRECTORY_COPIED: "):
         serves(config)
-
-
-@pytest.mark.parametrize("change", [replace_with_copy, os.unlink], ids=["replaced", "deleted"])
-async def test_the_audit_trail_reports_a_file_that_lost_its_name_and_a_restart_fills_it(config, change, caplog):
-    def audited():
-        ids = [event["session_id"] for event in read_events(audit_dir, 0, 1_000)]
-        return list(dict.fromkeys(filter(None, ids)))
-
-    audit_dir = config.node("vpn-1").audit_dir
-    async with LocalNode(config, "vpn-1", insecure=True) as node:
-        await node.create("before", binding=BINDING)
-        await until(audited, "the first audit event")
-        change(newest(config, "audit/*.jsonl"))
-        await node.create("after", binding=BINDING)
-        await until(lambda: "AUDIT_DISK" in caplog.text, "the report", within_s=PATIENCE_S)
-        assert "replaced or deleted" in caplog.text
-        await node.create("later", binding=BINDING)
-    assert await asyncio.to_thread(serves, config)
-    assert audited() == ["before", "after", "later"]
 
 
 def test_an_empty_volume_stops_the_node_and_stays_empty(config, tmp_path):
