@@ -173,6 +173,10 @@ def _certificate(config: ClusterConfig, node: NodeConfig, *, required: bool) -> 
     return "good"
 
 
+def _api_in_words(node: NodeConfig) -> str:
+    return str(node.api) if node.api_bind is None else f"{node.api} (listens on {node.api_bind})"
+
+
 def _show(
     config: ClusterConfig, certificates: dict[str, str], revoked: list[str], in_cluster: list[str], output: str
 ) -> None:
@@ -180,7 +184,7 @@ def _show(
     nodes = [
         {"node": n.id, "peer": str(n.peer), "api": str(n.api), "certificate": certificates[n.id]} for n in config.nodes
     ]
-    rows = [(n.id, n.peer, n.bind, n.api, n.data_dir, certificates[n.id]) for n in config.nodes]
+    rows = [(n.id, n.peer, n.bind, _api_in_words(n), n.data_dir, certificates[n.id]) for n in config.nodes]
     table = table_of(("NODE", "PEER", "BIND", "API", "DATA", "CERTIFICATE"), rows)
     remarks = [f"Revoked: {', '.join(revoked)}."] if revoked else []
     if in_cluster:

@@ -34,7 +34,7 @@ from raftstore.client.reading import (
     raise_outcome,
 )
 from raftstore.client.streams import BACKUP_SILENCE_S, STREAM_SILENCE_S, Stream
-from raftstore.client.tcp_connector import NodeConnector, NodeResolver
+from raftstore.client.tcp_connector import LOCAL_SHARE, LocalPort, NodeConnector, NodeResolver
 from raftstore.client.unix_connector import unix_connector
 from raftstore.compat import client as compat
 from raftstore.compat.loopback import accepts_plain
@@ -109,6 +109,9 @@ class Client(SessionOps):
     Pass `node_id` if you know it: error messages then name the node, and with `tls`, requests are never sent to a
     different node. Nor are they sent to a node whose certificate is in `revoked`, the list that `read_revoked` returns.
 
+    `local_endpoint` is a second "https://HOST:PORT" of the node `node_id`, on this machine. It is tried first, because
+    a machine behind NAT often cannot reach its own public address.
+
     The methods have the same results and errors as those of `Node`. In addition they raise `Unreachable` if the request
     was not sent, `NoAnswer` if it was sent and no response arrived, `Forbidden` if the certificate's role does not
     allow it, and `RequestFailed` if the response did not come from a node.
@@ -122,6 +125,7 @@ class Client(SessionOps):
         *,
         node_id: str = "",
         revoked: Mapping[str, float] | None = None,
+        local_endpoint: str | None = None,
     ) -> None:
         self.endpoint = endpoint
         self._node_id = node_id
@@ -132,6 +136,9 @@ class Client(SessionOps):
         self._is_plain = tls is None and accepts_plain(endpoint)
         if not self._is_plain and not re.match(r"unix:." if tls is None else "https://", endpoint):
             raise InvalidArgument("endpoint", "must be unix:PATH, or https://HOST:PORT with a TLS context")
+        if local_endpoint is not None and not (tls and node_id and local_endpoint.startswith("https://")):
+            raise InvalidArgument("local_endpoint", "must be https://HOST:PORT, and needs a TLS context and node_id")
+        self._local = None if local_endpoint is None else LocalPort(URL(local_endpoint), timeout_s * LOCAL_SHARE)
         self._base = "http://raftstore" if endpoint.startswith("unix:") else endpoint.rstrip("/")
         self._http: aiohttp.ClientSession | None = None
         self._resolver = NodeResolver(endpoint, timeout_s)
@@ -597,7 +604,9 @@ class Client(SessionOps):
             elif self._tls is None:
                 connector = unix_connector(self.endpoint[5:])
             else:
-                connector = NodeConnector(self.endpoint, self._node_id, self._tls, self._revoked, self._resolver)
+                connector = NodeConnector(
+                    self.endpoint, self._node_id, self._tls, self._revoked, self._resolver, self._local
+                )
             self._http = aiohttp.ClientSession(connector=connector, auto_decompress=False)
         return self._http
 

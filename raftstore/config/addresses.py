@@ -57,6 +57,10 @@ class Address(NamedTuple):
         """Return whether packets to this address never leave the machine."""
         return self.host == "localhost" or (self.ip is not None and self.ip.is_loopback)
 
+    def on_all_addresses(self) -> Address:
+        """Return the wildcard address with this port, in this address family. A name gets that of IPv4."""
+        return self._replace(host="::" if ":" in self.host else "0.0.0.0")
+
 
 def _ipv6(host: str) -> str:
     address = ip_address(host)  # raises a ValueError that says what is wrong

@@ -72,7 +72,7 @@ def _shared_ports(table: WireguardTable, nodes: Sequence[NodeConfig]) -> Iterato
     The health port listens on all addresses. WireGuard's own port is UDP, and all others are TCP.
     """
     for node in nodes:
-        ports = {"peer": node.bind.port, "api": node.api.address and node.api.address.port}
+        ports = {"peer": node.bind.port, "api": node.api_listens_at and node.api_listens_at.port}
         for key, port in ports.items():
             if node.role != WITNESS and table.health_port and port == table.health_port:
                 yield Clash("wireguard.health_port", f"{port} is the {key} port of {node.id}", "Use a free TCP port.")

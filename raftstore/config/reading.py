@@ -43,11 +43,13 @@ SHOWN_VALUE_CHARS_MAX = 200  # in a message
 
 NODE_ID = re.compile(r"[a-z0-9-]{1,32}\Z")
 CLUSTER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
+BIND_KEYS = {"peer": "bind", "api": "api_bind"}  # where others call a node, and where it listens for them
 _GROUP = re.compile(r"(?![0-9]{10,}\Z)\w[\w.@-]{0,63}\Z", re.ASCII)  # a name, or a number that fits a group id
 _PLAIN_TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES, "worker_group", "socket_dir")
 _TOP_KEYS = (*_PLAIN_TOP_KEYS, "node", "wireguard", *TABLES)
-_NODE_KEYS = ("id", "peer", "bind", "api", "public_address", "role", "weight", "data_dir", "cert", "key")
+_NODE_KEYS = ("id", "peer", "bind", "api", "api_bind", "public_address", "role", "weight", "data_dir", "cert", "key")
 _PATH_KEYS = ("data_dir", "dir", "archive", "ca", "cert", "key")  # in whichever table
+_WILDCARDS = ("0.0.0.0:", "[::]:", "tcp:0.0.0.0:", "tcp:[::]:")
 _T = TypeVar("_T")
 
 
@@ -68,6 +70,15 @@ class NodeConfig:
     public_address: Address | None = None  # where the clients of the VPN reach the node
     local_socket: Path | None = None  # for workers of the node's own user, if `api` is a TCP port
     group_socket: Path | None = None  # for workers in `worker_group`, if that is set
+    api_bind: Address | None = None  # where the API listens, if that is not the address at which `api` is called
+
+    @property
+    def api_listens_at(self) -> Address | None:
+        """Where the API listens, or None for a Unix socket.
+
+        It never follows `bind`, because that would expose an API that is meant to be on loopback.
+        """
+        return self.api_bind or self.api.address
 
     @property
     def worker_socket(self) -> Path:
@@ -355,7 +366,7 @@ class ConfigReader:
         role = self.role(where, table, values["strategy"])
         audit = values["audit"].dir
         tls_dir = self.base_dir / values["tls"].dir
-        return NodeConfig(
+        node = NodeConfig(
             id=node_id,
             peer=peer,
             bind=self.parsed(f"{where}.bind", table["bind"], Address.parse, form) if "bind" in table else peer,
@@ -373,6 +384,24 @@ class ConfigReader:
             role=role,
             public_address=self.public_address(f"{where}.public_address", table.get("public_address")),
         )
+        if "api_bind" not in table:
+            return node
+        return replace(node, api_bind=self.api_bind(f"{where}.api_bind", table["api_bind"], node, values["strategy"]))
+
+    def api_bind(self, key: str, text: str, node: NodeConfig, strategy: str) -> Address:
+        """Return where the API listens. Only an API with TLS may have a second address, which others may reach."""
+        if node.api.kind != "tcp":
+            problem = f"it needs an api with TLS on a TCP port, but api is {node.api}"
+            raise self.fail(
+                key, problem, 'Set api to "tcp:host:port", where commands reach the node, or remove this key.'
+            )
+        if text.count(":") > 1:
+            text = text.removeprefix("tcp:")  # People copy the line of `api`.
+        address = self.parsed(key, text, Address.parse, '"host:port" or "[IPv6]:port", such as "0.0.0.0:7500"')
+        if strategy != "sticky" and _overlap(address, node.bind):
+            problem = f"the node already listens for its peers at {node.bind}"
+            raise self.fail(key, problem, "Give the API a port of its own.")
+        return address
 
     def public_address(self, key: str, text: str | None) -> Address | None:
         """Return where clients reach a node. Nothing in the cluster connects there, so only this finds a mistake."""
@@ -425,8 +454,20 @@ class ConfigReader:
             for key, value in [("id", node.id), ("id", tag), *places]:
                 if (key, value) in seen:
                     problem = f"node {seen[key, value]} already has {value}"
-                    raise self.fail(f"node {node.id}.{key}", problem, "Give each node its own.")
+                    remedy = "Give each node its own."
+                    if key in BIND_KEYS and value.startswith(_WILDCARDS):
+                        remedy = f"Write where others reach the node. To listen on all addresses, set {BIND_KEYS[key]}."
+                    raise self.fail(f"node {node.id}.{key}", problem, remedy)
                 seen[key, value] = node.id
+
+
+def _overlap(one: Address, other: Address) -> bool:
+    """Return whether one machine certainly cannot listen on both. A socket on "::" accepts IPv4 too."""
+    if one.port != other.port:
+        return False
+    hosts = {one.host, other.host}
+    both_ipv4 = all(address.ip is not None and address.ip.version == 4 for address in (one, other))
+    return len(hosts) == 1 or "::" in hosts or ("0.0.0.0" in hosts and both_ipv4)
 
 
 def _with_fitting_heartbeat(timing: TimingTable) -> TimingTable:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from raftstore.config import Address, ClusterConfig, NodeConfig
+from raftstore.config.reading import BIND_KEYS
 from raftstore.doctor.jobs import run_within
 from raftstore.doctor.report import Check, Verdict
 from raftstore.store.transport import own_address
@@ -19,7 +20,7 @@ class ResolvedNames:
     """The IP addresses of all nodes, as this machine resolves them within `timeout_s` seconds."""
 
     def __init__(self, config: ClusterConfig, timeout_s: float = NAME_SERVER_WAIT_S) -> None:
-        named = [address for node in config.nodes for address in (node.peer, node.bind, node.api.address)]
+        named = [one for node in config.nodes for one in (node.peer, node.bind, node.api.address, node.api_bind)]
         addresses = list(dict.fromkeys(address for address in named if address is not None))
         self._found: dict[Address, list[Resolved]] = {}
         self._problems: dict[Address, str] = {}
@@ -48,7 +49,8 @@ class ResolvedNames:
 def listens_at(config: ClusterConfig, node: NodeConfig) -> dict[str, Address]:
     """Return the TCP addresses on which a node listens, by their keys in cluster.conf."""
     peer = {} if config.is_sticky else {"peer" if node.bind == node.peer else "bind": node.bind}
-    return peer if node.api.address is None else {**peer, "api": node.api.address}
+    api = node.api_listens_at
+    return peer if api is None else {**peer, "api" if node.api_bind is None else "api_bind": api}
 
 
 def reached_at(config: ClusterConfig, node: NodeConfig) -> dict[str, Address]:
@@ -94,5 +96,9 @@ def _own(what: str, key: str, address: Address, names: ResolvedNames) -> Check:
     if names.local(address):
         return Check(NAME, Verdict.OK, f"{what} is on this machine")
     hosts = own_address.hosts_in_words(names.resolved(address))
-    remedy = f"Add the address, or correct {key}. Behind NAT, set {'api' if key == 'api' else 'bind'} to a local one."
+    remedy = f"Add the address, or correct {key}."
+    if not address.is_loopback():
+        bind_key = BIND_KEYS.get(key, key)
+        remedy += f' Behind NAT, set {bind_key} = "{address.on_all_addresses()}" in its [[node]] table'
+        remedy += "." if key == bind_key else f", and leave {key} as it is."
     return Check(NAME, Verdict.PROBLEM, f"{what} needs {hosts}, which this machine does not have", remedy)

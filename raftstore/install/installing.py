@@ -312,7 +312,8 @@ class _Plan:
         if problems:
             raise InstallError(
                 f"Nothing was changed, because {self._node.id} could not work here: {problems[0].detail.rstrip('.')}. "
-                "Fix each problem, and run this again. Or install the files with --no-start, and edit them here."
+                "Fix each problem, and run this again. After a change to cluster.conf, `raftstore bundle` writes a new "
+                "bundle. Or install the files with --no-start, and edit them here."
             )
 
     def service_steps(self) -> Iterator[PlannedStep]:

@@ -28,6 +28,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import CHECK_DNS, RENEW, NoNodeAnswersError, ProcedureError
+from raftstore.manage.missing_addresses import about_nat
 from raftstore.manage.starting import runs_as_services, service_start
 from raftstore.manage.views import (
     EMBEDDED,
@@ -193,7 +194,28 @@ class Cluster:
         from raftstore.store.transport.certs import read_revoked  # a Unix socket does not need this import
 
         revoked = read_revoked(self.config.ca_path)
-        return Client(f"https://{api.address}", self._tls, timeout_s=timeout_s, node_id=node.id, revoked=revoked)
+        local = self._local_endpoint(node)
+        return Client(
+            f"https://{api.address}", self._tls, timeout_s, node_id=node.id, revoked=revoked, local_endpoint=local
+        )
+
+    def _local_endpoint(self, node: NodeConfig) -> str | None:
+        """Return where the node's API listens if the node may run on this machine, or None.
+
+        Many NAT routers do not let a machine reach its own public address. Nothing here proves that this is the node's
+        machine, because many have the same private address. The client finds that out from the certificate.
+        """
+        from raftstore.store.transport import own_address  # a Unix socket does not need this import
+
+        address = node.api_bind
+        if address is None or address == node.api.address:
+            return None
+        with_keys = [each for each in self.config.nodes if os.path.exists(each.key)]
+        if with_keys and node not in with_keys:  # This is another node's machine.
+            return None
+        if own_address.is_wildcard(address):
+            return f"https://{address._replace(host='127.0.0.1')}"  # A socket on "::" accepts IPv4 too.
+        return f"https://{address}" if address.is_loopback() or own_address.has_ip(address) else None
 
     async def status_of(self, node: NodeConfig) -> Status | Unanswered:
         """Return what that node says about itself, or why it did not answer within `probe_timeout_s`."""
@@ -281,6 +303,8 @@ class Cluster:
             advice = f"Check their machines, and start their services there, for example with `{service_start('ID')}`"
         else:
             advice = f"Start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
+        if nat := about_nat(self.nodes):
+            advice += f". {nat}"
         lacks_socket = any(isinstance(unanswered, NobodyAtSocket) for unanswered in silent.values())
         raise NoNodeAnswersError(reasons, f"{advice}. {EMBEDDED}" if lacks_socket else advice)
 

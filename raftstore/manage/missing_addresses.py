@@ -3,12 +3,14 @@
 Such a member works over the connections that it opens itself, and would stop working when it is upgraded. Those
 releases report nothing about it, so this asks the member's address. A name that still leads to a previous address
 looks much the same from here, and needs different advice.
+
+It also finds nodes whose API may lack its address, because only their peer port is set up for NAT.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from raftstore.config import ClusterConfig, NodeConfig
@@ -28,8 +30,24 @@ async def about_missing_addresses(views: Views, config: ClusterConfig) -> list[s
     if not any(results):  # Otherwise one of them has shown that peer addresses can be reached.
         others = [node for node in config.nodes if silent and node not in suspects]
         if not any(await _try_all(others)):
-            return []
-    return [_remark(node, views) for node in silent]
+            silent = []
+    return [_remark(node, views) for node in silent] + _about_silent_apis(views, config)
+
+
+def about_nat(nodes: Iterable[NodeConfig]) -> str:
+    """Return advice for those of these silent nodes that have `bind` but no `api_bind`, or an empty string."""
+    names = [n.id for n in nodes if n.bind.host != n.peer.host and n.api.kind == "tcp" and n.api_bind is None]
+    if not names:
+        return ""
+    return f"Behind NAT, set api to the public address, and api_bind to a local one, for {' and '.join(names)}"
+
+
+def _about_silent_apis(views: Views, config: ClusterConfig) -> list[str]:
+    """Return a remark on the nodes that do not answer, unless the others show that they are down."""
+    statuses = answers(views)
+    silent = [node for node in config.nodes if node.id in views and node.id not in statuses]
+    advice = about_nat(node for node in silent if not statuses or any(_far_ends(node.id, views)))
+    return [f"{advice}."] if advice else []
 
 
 def _remark(node: NodeConfig, views: Views) -> str:

@@ -82,3 +82,12 @@ def test_a_table_that_cannot_be_changed_safely_becomes_a_manual_step(tmp_path, n
     file.write_text(text := f'cluster = "c"\n{nodes}\n')
     assert changed(file) == f'Write this into its [[node]] table in {file}: peer = "10.0.0.9:7409".'
     assert file.read_text() == text
+
+
+@pytest.mark.parametrize(("before", "after"), [("10.0.0.1", "10.0.0.9"), ("0.0.0.0", "0.0.0.0")])
+def test_api_bind_follows_only_if_it_had_the_old_host(tmp_path, before, after):
+    file = tmp_path / "cluster.conf"
+    table = f'id = "a"\npeer = "10.0.0.1:7400"\napi = "tcp:a.example:443"\napi_bind = "{before}:7500"\n'
+    file.write_text(f'cluster = "c"\n[[node]]\n{table}')
+    changed(file)
+    assert ClusterConfig.load(file).node("a").api_bind == Address(after, 7500)

@@ -47,7 +47,7 @@ def test_example_states_every_range_and_every_shared_key() -> None:
 def test_example_shows_every_optional_node_key() -> None:
     """They appear as comments."""
     text = EXAMPLE.read_text()
-    for key in ("bind", "api", "role", "weight", "data_dir", "cert", "key"):
+    for key in ("bind", "api", "api_bind", "role", "weight", "data_dir", "cert", "key"):
         assert f"\n# {key} = " in text, key
 
 

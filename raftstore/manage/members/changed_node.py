@@ -89,7 +89,7 @@ def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableCh
 
 
 def _address_keys(node: NodeConfig, peer: Address, *, has_bind: bool) -> Keys:
-    """Return the new `peer`, and also `bind` and `api` where they matched the old one."""
+    """Return the new `peer`, and also `bind`, `api` and `api_bind` where they matched the old one."""
     old = node.peer
     if peer == old:
         return {}
@@ -103,4 +103,6 @@ def _address_keys(node: NodeConfig, peer: Address, *, has_bind: bool) -> Keys:
     has_moved = old.host != peer.host
     if has_moved and api.kind == "tcp" and api.address is not None and api.address.host == old.host:
         keys["api"] = str(api._replace(address=api.address._replace(host=peer.host)))
+    if has_moved and node.api_bind is not None and node.api_bind.host == old.host:
+        keys["api_bind"] = str(node.api_bind._replace(host=peer.host))
     return keys

@@ -232,8 +232,8 @@ async def update_member(
 ) -> Updated:
     """Change a member's addresses or weight, in the cluster and in cluster.conf. None leaves a value unchanged.
 
-    In the node's table, `api` and `bind` follow `address` if they had the same host. `public_address` is where VPN
-    clients reach the node, and needs protocol level 3. An empty string removes it.
+    In the node's table, `bind`, `api` and `api_bind` follow `address` if they had the same host. `public_address` is
+    where VPN clients reach the node, and needs protocol level 3. An empty string removes it.
     """
     peer = None if address is None else _checked_address(address)
     public_address = _checked_public_address(public_address)

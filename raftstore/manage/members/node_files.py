@@ -91,6 +91,9 @@ def prepare(
             steps.append(f"On the machine with ca.key, issue its certificate: {renewal}")
     command = offer_bundle(file, node_id)
     refresh_bundles(file)  # They contain cluster.conf. Other nodes need not reinstall, because the map informs them.
+    if _may_need_bind_keys(config, node_id):
+        rebuild = "" if command is None else f", and run: {shell_command('raftstore bundle', node_id)}"
+        steps.append(f"If it is behind NAT, set bind and api_bind in its [[node]] table in {file}{rebuild}")
     if command is not None:
         steps.append(f"Install its bundle on its machine: {command}")
     elif peer.is_loopback():
@@ -101,6 +104,12 @@ def prepare(
         steps.append(f"Copy {file.name}, ca.pem,{also} {node_id}.pem and {node_id}.key from here to its machine.")
         steps.append(f"On that machine, run: raftstore run --node {node_id}")
     return "\n".join(["Start it with an empty data directory:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])
+
+
+def _may_need_bind_keys(config: ClusterConfig, node_id: str) -> bool:
+    """Return whether only other nodes have `api_bind`. It is not copied, because that could expose this node's API."""
+    having = [node.id for node in config.nodes if node.api_bind is not None]
+    return bool(having) and node_id not in having
 
 
 @copying()

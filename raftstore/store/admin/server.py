@@ -105,8 +105,9 @@ class AdminServer:
 
     def __init__(self, node: Node, *, debug_faults: bool = False, wait_for_address: bool = False) -> None:
         config = node.config
-        endpoint = node.config.node(node.node_id).api
-        bind = endpoint.path or endpoint.address
+        own = config.node(node.node_id)
+        endpoint = own.api
+        bind = endpoint.path or own.api_listens_at
         assert bind is not None
         # Active callers may use a quarter of the file descriptors, and callers that have not sent a request yet may use
         # half. The sockets for workers take their share from that half. A quarter always remains for the log and the
@@ -136,7 +137,7 @@ class AdminServer:
         strangers_max = descriptors // 2 - len(self._worker_sockets) * (descriptors // 8)
         self._listener = Listener(
             "the API",
-            "api",
+            "api" if own.api_bind is None else "api_bind",
             bind,
             partial(ApiConnection, self._slots),
             tls=None if self._tls is None else self._tls.server,

@@ -33,6 +33,13 @@ def is_local(resolved: Resolved) -> bool:
     return True
 
 
+def has_ip(endpoint: Endpoint) -> bool:
+    """Return whether the host is an IP address of this machine. A name is not resolved, so it never counts."""
+    if endpoint.ip is None:
+        return False
+    return is_local((socket.AF_INET if endpoint.ip.version == 4 else socket.AF_INET6, (endpoint.host, 0)))
+
+
 def _is_own_source(family: socket.AddressFamily, address: tuple[Any, ...]) -> bool:
     """Return whether the kernel would send to this address from the same address.
 

@@ -206,7 +206,7 @@ def address_missing(who: str, key: str, bind: Endpoint) -> TransportError:
 
 def _listen_error(who: str, key: str, bind: Endpoint, problem: OSError) -> TransportError:
     why = _LISTEN_REMEDIES.get(problem.errno or 0) or problem.strerror or str(problem)
-    why = why.format(key=key, local="api" if key == "api" else "bind")
+    why = why.format(key=key, local="api_bind" if key in ("api", "api_bind") else "bind")
     kind = AddressMissingError if problem.errno == errno.EADDRNOTAVAIL else TransportError
     return kind(f"{who} cannot listen on {bind}: {why}")
 
