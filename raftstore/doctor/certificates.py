@@ -11,6 +11,7 @@ from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import TransportError
 from raftstore.store.transport.certs import read_revoked, revoked_path
 from raftstore.store.transport.key_modes import advice_on_mode
+from raftstore.store.transport.revocations import why_revoked
 from raftstore.store.transport.tls import (
     TlsFiles,
     certificates_in,
@@ -48,8 +49,9 @@ def check_certificate(config: ClusterConfig, node: NodeConfig) -> Check:
     except TransportError as problem:
         remedy = f"Copy {config.ca_path.name}, {node.cert.name} and {node.key.name} from where ca.key is."
         return Check("certificate", Verdict.PROBLEM, str(problem), "" if os.path.exists(node.cert) else remedy)
-    if certificate.not_valid_before_utc.timestamp() < revoked_before:
-        return Check("certificate", Verdict.PROBLEM, f"{node.cert} is revoked", renew)
+    if (start := certificate.not_valid_before_utc.timestamp()) < revoked_before:
+        why = why_revoked(node.id, start, revoked_before, renewal)
+        return Check("certificate", Verdict.PROBLEM, f"{node.cert} is revoked: {why}", renew)
     if now < checked.renew_at:
         return Check("certificate", Verdict.OK, f"{node.cert} is valid until {format_time(checked.end)}")
     if now >= checked.authority_renew_at:

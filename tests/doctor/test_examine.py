@@ -180,7 +180,7 @@ def test_wrong_certificate_files_are_reported(directory: Path) -> None:
     shutil.copy(directory / "vpn-1.key", directory / "vpn-2.key")
     (directory / "vpn-3.key").chmod(0o644)
     report = examine(config)
-    assert saying(report, "vpn-1.pem is revoked").verdict is Verdict.PROBLEM
+    assert saying(report, "vpn-1.pem is revoked: the file `revoked` refuses all").verdict is Verdict.PROBLEM
     assert saying(report, "vpn-2.key: this file must contain the private key").verdict is Verdict.PROBLEM
     assert saying(report, "other users can read").verdict is Verdict.WARNING
 

@@ -46,13 +46,18 @@ def _refusal(head: str, body: str) -> bytes:
     return f"HTTP/1.1 {head}\r\n{fixed}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
 
 
-REVOKED = _refusal("403 Forbidden", '{"outcome":"forbidden","problem":"this certificate is revoked"}\n')
 HEAD_TOO_LONG = _refusal(
     "431 Request Header Fields Too Large",
     f'{{"outcome":"invalid","field":"headers","problem":"longer than {HEAD_BYTES_MAX} bytes"}}\n',
 )
 
 ExtraInfo = Callable[[str], Any]  # the `get_extra_info` of a transport, whose result depends on the name
+
+
+def _revoked(why: str) -> bytes:
+    problem = f"this certificate is revoked: {why}" if why else "this certificate is revoked"
+    body = json.dumps({"outcome": "forbidden", "problem": problem}, separators=(",", ":"))
+    return _refusal("403 Forbidden", body + "\n")
 
 
 def _overloaded(detail: str) -> bytes:
@@ -76,8 +81,10 @@ class ConnectionSlots:
         serve: Callable[[], asyncio.Protocol],
         refused: Callable[[], None],
         limit: str = CONFIGURED_LIMIT,
+        why_revoked: Callable[[Any], str] | None = None,
     ) -> None:
         self.identify = identify
+        self.why_revoked = why_revoked or (lambda _: "")  # explains the refusal of a connection's TLS object
         self.serve = serve
         self.refused = refused
         self.taken: set[ApiConnection] = set()
@@ -195,7 +202,7 @@ class ApiConnection(Accepted):
         """The head is complete. Serve the caller, answer its health check or command, or refuse it."""
         slots = self._slots
         if not self.identify():
-            self._refuse(REVOKED)
+            self._refuse(_revoked(slots.why_revoked(self._transport.get_extra_info("ssl_object"))))
         elif slots.take(self):
             self.end_greeting()
             self._serve(slots.serve())

@@ -130,8 +130,9 @@ class AdminServer:
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
         user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls, node=node)
+        why_revoked = None if self._tls is None else self._tls.why_revoked
         self._slots = ConnectionSlots(
-            slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc, limit
+            slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc, limit, why_revoked
         )
         self._worker_sockets = self._sockets_for_workers(descriptors // 16)
         strangers_max = descriptors // 2 - len(self._worker_sockets) * (descriptors // 8)

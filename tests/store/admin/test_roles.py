@@ -184,7 +184,7 @@ def test_revoking_a_certificate_disconnects_its_holder(
                 (tmp_path / "revoked").write_text("reader\n")
                 with pytest.raises(NoAnswer):
                     await asyncio.wait_for(stream, WAIT_S)
-                with pytest.raises(Forbidden, match="this certificate is revoked"):
+                with pytest.raises(Forbidden, match=r"this certificate is revoked: .* all certificates of reader"):
                     await reader.status()
                 await until(lambda: api.connections == 1)
                 await operator.status()
