@@ -26,7 +26,8 @@ LOG_LINE = re.compile(r"^(?P<time>\d+\.\d+) \w+ (?:\S+/)?(?P<address>\S+:\d+) (?
 class Traffic:
     """Each device sends its name to an address that every gateway has inside the tunnel."""
 
-    def __init__(self, site: OpenVpnGateways, devices: dict[str, Namespace]) -> None:
+    def __init__(self, site: OpenVpnGateways, devices: dict[str, Namespace], address: str = UDP.address) -> None:
+        self._address = address
         self._ears = {node_id: udp(host, "0.0.0.0", PORT) for node_id, host in site.hosts.items()}
         self._mouths = {name: udp(device, "0.0.0.0") for name, device in devices.items()}
         self._heard: dict[str, str] = {}  # the gateway that has received each client's latest packet
@@ -45,7 +46,7 @@ class Traffic:
         while True:
             for name, mouth in self._mouths.items():
                 with contextlib.suppress(OSError):  # There is no route while the client connects.
-                    mouth.sendto(name.encode(), (UDP.address, PORT))
+                    mouth.sendto(name.encode(), (self._address, PORT))
             await asyncio.sleep(SEND_INTERVAL_S)
             for node_id, ear in self._ears.items():
                 self._heard |= dict.fromkeys(_received(ear), node_id)
