@@ -395,11 +395,13 @@ class AuditFileWriter:
 def archive_files(source: Path, archive: Path) -> int:
     """Compress a node's files into the directory `archive` and remove the originals. Returns their number.
 
-    The two newest stay, because a node may resume in either after a crash. After an interruption, call this again.
+    The two newest stay, because a node may resume in either after a crash. So does an empty file, which marks a loss.
+    After an interruption, call this again.
+
     Raises OSError if the archive cannot be used, or holds different content under the same name.
     """
     disk = OwnedDisk()
-    paths = list_files(source, disk)[:-2]
+    paths = [path for path in list_files(source, disk)[:-2] if any(_blocks(path, disk))]
     for directory in reversed((archive, *archive.parents)):
         if not disk.exists(str(directory)):
             with contextlib.suppress(FileExistsError):  # `makedirs` explains a link to nowhere.

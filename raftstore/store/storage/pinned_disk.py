@@ -166,6 +166,8 @@ class PinnedDisk:
     def unlink(self, path: str) -> None:
         self._check()
         self._disk.unlink(path)
+        if self._audit_file is not None and self._audit_file.path == path:  # The node itself has removed it.
+            self._audit_file = None
 
     def sync_dir(self, path: str) -> None:
         self._disk.sync_dir(path)

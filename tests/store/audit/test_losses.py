@@ -158,10 +158,8 @@ def test_the_repair_of_a_failed_write_leaves_no_hole(rig, trail, monkeypatch, da
     rig.assert_holds(LOG)
 
 
-def test_an_empty_file_of_another_owner_stops_no_start(rig, trail, monkeypatch):
-    [path] = rig.files()
-    rename(path)
-    path.touch(mode=0o000)
+def refuse_unreadable_files(monkeypatch):
+    """Root could open them."""
     real_open = OsDisk.open
 
     def open_as_user(disk, name, **options):
@@ -170,10 +168,41 @@ def test_an_empty_file_of_another_owner_stops_no_start(rig, trail, monkeypatch):
         return real_open(disk, name, **options)
 
     monkeypatch.setattr(OsDisk, "open", open_as_user)
+
+
+def test_an_empty_file_of_another_owner_stops_no_start(rig, trail, monkeypatch):
+    [path] = rig.files()
+    rename(path)
+    path.touch(mode=0o000)
+    refuse_unreadable_files(monkeypatch)
     feed(trail, LOG[4:])
     trail = restarted(rig, trail)
     assert (trail.durable_number, rig.troubles) == (rig.numbers()[-1], ["AUDIT_FILE_LOST"] * 2)
     trail.close(1.0)
+
+
+def test_an_empty_file_of_another_owner_after_an_intact_one_stops_no_start(rig, trail, monkeypatch):
+    trail.close(1.0)
+    (rig.directory / "audit-0000000000099999.jsonl").touch(mode=0o000)
+    refuse_unreadable_files(monkeypatch)
+    trail = rig.trail()
+    feed(trail, LOG[4:])
+    trail.close(1.0)
+    assert trail.durable_number == rig.numbers()[-1]
+
+
+def test_archiving_leaves_the_mark_of_a_loss(rig, tmp_path):
+    rig.file_bytes_max = 700
+    trail = rig.trail()
+    feed(trail, LOG)
+    trail.close(1.0)
+    first, *others = rig.files()
+    saved = first.read_bytes()
+    first.write_bytes(b"")
+    assert archive_files(rig.directory, tmp_path / "archive") == len(others) - 2
+    assert first.exists()
+    first.write_bytes(saved)
+    assert archive_files(rig.directory, tmp_path / "archive") == 1
 
 
 def test_a_complete_copy_in_place_of_the_file_is_no_loss(rig, trail):
