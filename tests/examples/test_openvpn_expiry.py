@@ -212,6 +212,15 @@ def test_an_authority_in_capath_may_still_admit_clients(gateway: Gateway) -> Non
     assert gateway.check() == ""
 
 
+def test_an_expired_cross_signature_outside_of_ca_is_no_failure(gateway: Gateway) -> None:
+    """The server's certificate is from another authority, which clients trust directly."""
+    cross_signed = issue("other CA", RETIRED, EXPIRED, OTHER.key)
+    gateway.write({"server.crt": issue("server", OTHER, key=KEY).pem + cross_signed.pem})
+    gateway.start(FILES)
+    assert gateway.admits(ALICE, inline(ca=OTHER.pem))
+    assert gateway.check() == ""
+
+
 def test_fingerprints_never_expire(gateway: Gateway) -> None:
     def pin(peer: Identity) -> str:
         return f"peer-fingerprint {peer.certificate.fingerprint(hashes.SHA256()).hex(':')}\n"
