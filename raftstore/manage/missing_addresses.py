@@ -39,7 +39,7 @@ def about_nat(nodes: Iterable[NodeConfig]) -> str:
     names = [n.id for n in nodes if n.bind.host != n.peer.host and n.api.kind == "tcp" and n.api_bind is None]
     if not names:
         return ""
-    return f"Behind NAT, set api to the public address, and api_bind to a local one, for {' and '.join(names)}"
+    return f"If there is NAT, set api to the public address, and api_bind to a local one, for {' and '.join(names)}"
 
 
 def _about_silent_apis(views: Views, config: ClusterConfig) -> list[str]:
