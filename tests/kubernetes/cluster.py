@@ -108,6 +108,14 @@ class Cluster:
         """Run a command of raftstore in this pod, and return its JSON."""
         return json.loads(self.type(f"kubectl exec {name} -- raftstore {command} --output json"))
 
+    def wait_until_names_are_current(self, name):
+        """Return when commands in this pod reach all nodes, so DNS caches no previous address."""
+
+        def all_answer():
+            return all("unanswered" not in node for node in self.ask(name, "status")["nodes"])
+
+        wait_until(all_answer, within_s=PATIENCE_S, poll_s=POLL_S)
+
     def accepting(self, holder):
         """Return the nodes whose API answers to the certificate and key that have this name in the directory."""
         tls = ssl.create_default_context(cafile=self.directory / "ca.pem")

@@ -170,10 +170,9 @@ class TestWorkers:
             installed = cluster.type(f"kubectl exec {name} -- cat /tmp/raftstore/{name}.pem")
             assert installed == (cluster.directory / f"{name}.pem").read_text() != old
 
-    def test_rotating_the_ca_keeps_the_majority(self, cluster):
-        with closing(Clients(cluster, Stream)) as clients:
-            for step in (1, 2, 3):
-                assert cluster.accepting("bob") == NODES
-                with replacing(cluster, clients, NODES):
-                    assert f"Step {step} of 3" in cluster.type(page.ROTATE)
-        assert (cluster.accepting("bob"), cluster.accepting("operator")) == ((), NODES)
+    @pytest.mark.parametrize("step", [1, 2, 3])
+    def test_rotating_the_ca_keeps_the_majority(self, cluster, step):
+        cluster.wait_until_names_are_current("vpn-1")
+        with closing(Clients(cluster, Stream)) as clients, replacing(cluster, clients, NODES):
+            assert f"Step {step} of 3" in cluster.type(page.ROTATE)
+        assert (cluster.accepting("bob"), cluster.accepting("operator")) == (() if step == 3 else NODES, NODES)
