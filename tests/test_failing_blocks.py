@@ -98,8 +98,15 @@ def test_a_restore_begins_by_inspecting_its_file(paste, name):
 
 @pytest.mark.parametrize("name", RESTARTING)
 def test_a_rollout_begins_by_checking_all_nodes(paste, name):
-    rollout, nodes, *_ = paste(RESTARTING[name]).calls
-    assert rollout.startswith("kubectl rollout status") and nodes.endswith("raftstore status")
+    rollout, *checks = paste(RESTARTING[name]).calls[:7]
+    assert rollout.startswith("kubectl rollout status")
+    assert [check.rpartition("/")[2] for check in checks if "condition=Ready" in check] == ["vpn-1", "vpn-2", "vpn-3"]
+
+
+@pytest.mark.parametrize("name", RESTARTING)
+def test_a_warning_of_status_prevents_no_rollout(paste, name):
+    """`status` also fails for a certificate that is due, and only a rollout renews that."""
+    assert paste(RESTARTING[name], failing="kubectl exec vpn-1 -- raftstore status").status == 0
 
 
 def test_a_volume_is_deleted_only_after_the_other_pods_were_checked(paste):
