@@ -29,6 +29,10 @@ async def main() -> None:
             print(f"vpn-3 refuses a replay: {refusal.reason}")
         print(f"vpn-2 serves alice: {second.is_live}")
 
+        # Any node can end her session. The call returns only when nobody serves her any more.
+        await vpn3.end("alice", reason="UNPAID")
+        print(f"vpn-2 serves alice: {second.is_live}")
+
 
 if __name__ == "__main__":
     asyncio.run(main())

@@ -23,6 +23,7 @@ vpn-1 serves alice: False \\(MOVED\\)
 vpn-2 serves alice: True
 vpn-3 refuses a replay: REPLAY_DETECTED
 vpn-2 serves alice: True
+vpn-2 serves alice: False
 """,
     "threads.py": """\
 a packet for alice: tunnel-1 forwards it under epoch 1
