@@ -146,7 +146,7 @@ class Run:
         say(f"--- {step.name}: {result.outcome}")
 
 
-def parse(program: str, description: str | None, steps: Sequence[Step]) -> argparse.Namespace:
+def parse(program: str, description: str | None, steps: Sequence[Step], is_all_or_nothing: bool) -> argparse.Namespace:
     width = max(len(step.name) for step in steps)
     parser = argparse.ArgumentParser(
         prog=program,
@@ -157,8 +157,13 @@ def parse(program: str, description: str | None, steps: Sequence[Step]) -> argpa
     parser.add_argument("names", nargs="*", metavar="STEP", help="run these steps (again), and what they still need")
     parser.add_argument("--list", action="store_true", help="show the steps with their results, and run nothing")
     parser.add_argument("--fresh", action="store_true", help="first forget the results of all these steps")
+    parser.add_argument("--without", action="append", default=[], metavar="STEP", help="leave this step out")
     options = parser.parse_args()
-    if unknown := set(options.names) - {step.name for step in steps}:
+    if options.without and (options.names or is_all_or_nothing):
+        parser.error(
+            "this needs every step" if is_all_or_nothing else "name either steps to run, or steps to leave out"
+        )
+    if unknown := {*options.names, *options.without} - {step.name for step in steps}:
         parser.error(f"there is no step {', '.join(sorted(unknown))}. --list shows the steps.")
     return options
 
@@ -186,7 +191,7 @@ def main(
 
     Unless it `resumes`, a run without names reuses no result. `then` is called if every step has passed.
     """
-    options = parse(program, description, record.steps)
+    options = parse(program, description, record.steps, is_all_or_nothing=then is not None)
     if options.list:
         say(record.table())
         return 0
@@ -205,7 +210,7 @@ def main(
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:  # nohup ignores SIGHUP.
             signal.signal(number, run.interrupt)
-    chosen = record.to_run(options.names)
+    chosen = [step for step in record.to_run(options.names) if step.name not in options.without]
     for step in chosen:  # If the run ends early, an earlier result must not stand in for one that was asked for.
         record.forget(step)
     run.run(chosen, fails_fast=fails_fast)
@@ -221,6 +226,9 @@ def main(
         return 0
     if options.names and all(map(record.has_passed, options.names)):
         say("The named steps have passed, but others remain.")
+        return 0
+    if options.without and all(record.has_passed(step.name) or step.name in options.without for step in record.steps):
+        say(f"Every step has passed, except those that were left out: {', '.join(options.without)}.")
         return 0
     say("FAILED: not every step has passed.")
     return 1

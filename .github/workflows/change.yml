@@ -2,6 +2,7 @@ name: change
 
 on:
   pull_request:
+  push:
 
 permissions:
   contents: read

@@ -181,6 +181,19 @@ def test_a_step_that_cannot_run_is_named_and_does_not_pass(rig: Rig) -> None:
     assert rig.dist() == ["previous"]
 
 
+def test_a_step_that_is_left_out_by_name_fails_no_run(rig: Rig) -> None:
+    rig.script, rig.environment["OBSTACLE"] = "deep", "there is no compiler"
+    assert rig.run("--without", "other") == (0, ["build", "check", "deep"])
+    assert "except those that were left out: other" in rig.output
+    rig.let(deep="false")
+    assert rig.run("--fresh", "--without", "other")[0] == 1
+
+
+def test_a_release_leaves_out_no_step(rig: Rig) -> None:
+    assert rig.run("--without", "other") == (2, [])
+    assert rig.dist() == ["previous"]
+
+
 def test_a_killed_step_has_failed(rig: Rig) -> None:
     with rig.held_in_check() as (runner, step):
         os.kill(step, signal.SIGKILL)
