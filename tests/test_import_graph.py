@@ -29,7 +29,7 @@ def imports_of(module):
     return sorted(found)
 
 
-def cycle_through(start):
+def cycle_through(start, imports_of=imports_of):
     """Return the shortest chain of imports from this module back to it, or None."""
     chains, seen = [[start]], set()
     for chain in chains:
@@ -61,5 +61,12 @@ def test_no_import_cycle_runs_through_the_gateway():
     assert [cycle for module in modules if (cycle := cycle_through(module))] == []
 
 
-def test_the_search_finds_a_cycle_of_annotations():
-    assert "raftstore.store.admin.server" in cycle_through("raftstore.store.node.node")
+def test_the_search_finds_the_shortest_cycle():
+    imports = {"a": ["b", "d"], "b": ["c"], "c": ["a"], "d": ["a"], "e": ["a"]}
+    assert [cycle_through(start, imports.get) for start in "ae"] == ["a imports d imports a", None]
+
+
+def test_an_import_for_annotations_counts():
+    assert IMPORT.findall("if TYPE_CHECKING:\n    from raftstore.types import Reason\n") == [
+        ("raftstore.types", "Reason", "")
+    ]
