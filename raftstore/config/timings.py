@@ -44,7 +44,7 @@ class Timing(NamedTuple):
 DEDICATED = Timing("dedicated", "machines that never pause for 0.4 s, within 30 ms of each other", SHORT_LEASE_TIMING)
 BUSY = Timing(
     "busy",
-    "machines that share their CPUs with other work and may pause for 1 s",
+    "machines that share their CPUs with other work and may pause for 1.2 s",
     {
         "lease_ttl_ms": 6_000,
         "election_timeout_min_ms": 700,
