@@ -38,6 +38,7 @@ LINE_BYTES_MAX = 1 << 24  # a longer line is corrupt, and is never read in full
 TYPES = ("invoke", "ok", "fail", "info")
 READS = ("get", "get-local")
 BINDS = ("create", "revive", "login", "reattach", "reconnect", "resume", "failover")  # They can set a binding.
+WRITES = {"renew": "Renewed", "set_value": "ValueChanged"}  # They keep the binding. Each has its audit event.
 
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=True, check_circular=False).encode
 

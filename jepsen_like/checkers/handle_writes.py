@@ -32,7 +32,7 @@ from jepsen_like.checkers.handles import Handle
 from jepsen_like.checkers.host_rules import Finding, SessionHistory, stories_of
 from jepsen_like.checkers.lost_owners import ends_its_session
 from jepsen_like.checkers.verdict import Errors, Verdict
-from jepsen_like.history import Event, Finals, pair
+from jepsen_like.history import WRITES, Event, Finals, pair
 
 NAME = "handle_writes"
 VALUE_LOST = "the last value that on_release returned was lost"
@@ -40,7 +40,7 @@ STILL_ALIVE = "a logout reported the end of a life that went on"
 STARVED = "a call starved behind the saves of its own handle"
 
 COMMITS_AHEAD_MAX = 2  # the save in flight, and the one that carries the newest waiting value
-BETWEEN_BINDINGS = ("Renewed", "ValueChanged", "Detached")
+BETWEEN_BINDINGS = (*WRITES.values(), "Detached")
 HANDS_ON = ("freeze", "reconnect")
 BY_CHOICE = ("MOVED", "REPLACED", "DETACHED")  # end reasons after which the node must save the last value
 

@@ -23,7 +23,7 @@ from typing import Any
 
 from jepsen_like.checkers.host_rules import BIRTHS, Finding, is_end, spends
 from jepsen_like.checkers.verdict import Errors, Verdict
-from jepsen_like.history import Event, Finals
+from jepsen_like.history import WRITES, Event, Finals
 
 NAME = "races"
 BOTH_WON = "the loser of a race bound the session too"
@@ -122,7 +122,7 @@ def _evictions(story: Story) -> Iterator[Finding]:
 def _current_binding(story: Story, hand_over: Event) -> Event | None:
     """Return the owner's reconnect that had last bound the session by then, or None if something else had."""
     before = [one for one in story.events["transition"] if _version(one) <= _version(hand_over)]
-    bindings = [one for one in before if one["value"]["op"] not in ("renew", "set_value")]
+    bindings = [one for one in before if one["value"]["op"] not in WRITES]
     return bindings[-1] if bindings and bindings[-1]["node"] == hand_over["node"] else None
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from jepsen_like.checkers.handles import handles_of
 from jepsen_like.checkers.host_rules import BIRTHS
-from jepsen_like.history import Event
+from jepsen_like.history import WRITES, Event
 from jepsen_like.sim.host_program import Server
 from jepsen_like.sim.host_watch import POLL_NS, HostWatch
 from jepsen_like.sim.process import Process
@@ -259,7 +259,7 @@ def _is_logging_out(events: Sequence[Event], node_id: str) -> bool:
 def _was_bound_by_a_call(events: Sequence[Event]) -> bool:
     """Whether a login or a reconnect has last bound the session. The node's own work keeps the client's binding."""
     transitions = (one["value"] for one in events if one["f"] == "transition")
-    bindings = [one for one in transitions if one["to_state"] == "ATTACHED" and one["op"] not in ("renew", "set_value")]
+    bindings = [one for one in transitions if one["to_state"] == "ATTACHED" and one["op"] not in WRITES]
     if not bindings:
         return False
     *earlier, last = bindings
