@@ -45,9 +45,9 @@ STEPS = [
     check(
         "digests",
         "require the same histories from the compiled build",
-        # These seeds use no `gather_ms` and no `upgrade` fault (jepsen_like/sim/plan.py), because compiled modules
-        # cannot be patched for those. All but 508 use small bounds. Compiled modules ignore those of Raft
-        # (jepsen_like/sim/bounds.py). 59 and 328 draw one of them, `snapshot_window_chunks`, which must therefore
+        # These seeds use no `gather_ms` and no `upgrade` fault (jepsen_like/sim/plans/plan.py), because compiled
+        # modules cannot be patched for those. All but 508 use small bounds. Compiled modules ignore those of Raft
+        # (jepsen_like/sim/plans/bounds.py). 59 and 328 draw one of them, `snapshot_window_chunks`, which must therefore
         # have no effect on their runs.
         """
         digests() {

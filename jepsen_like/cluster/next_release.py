@@ -11,7 +11,7 @@ from __future__ import annotations
 import runpy
 import sys
 
-from jepsen_like.sim.defects import patched
+from jepsen_like.sim.patching import patched
 from jepsen_like.sim.releases import NEW, two_releases
 from raftstore.manage.backup import saving as backup
 from raftstore.store.core import core

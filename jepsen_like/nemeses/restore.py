@@ -22,7 +22,7 @@ from jepsen_like.history_values import restore_value
 from jepsen_like.nemeses.disk import back
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, started_to_be_refused
 from jepsen_like.nemeses.members import adding, change
-from jepsen_like.sim.defects import patched
+from jepsen_like.sim.patching import patched
 from jepsen_like.sim.releases import NEW
 from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import load_backup, stopped_node

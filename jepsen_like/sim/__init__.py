@@ -1,30 +1,28 @@
 """A whole cluster in one process, on virtual time. A single seed determines everything that happens.
 
-The nodes run unmodified production code. Only the event loop, threads, disk, sockets and audit files are replaced. The
-modules build on each other in this order:
+The nodes run unmodified production code. Only the event loop, threads, disk, sockets and audit files are replaced. Each
+line builds on those above it, and the docstring of each folder leads to its files.
 
-- `virtual_time`, `disk`, `audit`, `network` and `links` simulate the machine.
-- `watch` checks at every instant that no session has two owners, and `news` that programs are notified of each change.
-  `checks` names all checks that watch a running cluster.
-- `process` runs nodes on machines. `plan` generates a run from its seed, and `plan_extras` extends some runs.
-- `world` holds the machines, the network and the history of one run.
-- `losses` records when a session with the policy "terminate" loses its owner.
-- `load` and `rivals` are the callers. `faults` injects faults. `ending` heals them all and runs the final checks.
-- `arrivals` simulates clients whose `attach` calls race, and `attach_calls` records those calls.
-- `programs` runs the manual's `recipe` on every node.
-- `host_program` is a server built on `SessionHost`, `host_clients` are its callers, and `host_steps` records its
-  operations. `value_traffic` adds steady saves. `race_traffic` adds reconnects that race, and `race_steps` records
-  them. `end_traffic` adds calls of `end`, and `end_calls` records which life each has found.
-- `worker_program` is the same server in a worker process, behind a `worker_socket`. `worker_clients` starts the
-  workers, and `worker_watch` checks that a fault in one worker does not affect the others.
-- `operators` change the shared table, and `promises` simulates data paths in other processes. `certificates` checks the
-  revocations in the cluster map.
-- With gateways, `kernel` and `hooks` are the data path, `plan_gateways` picks the kind of run, and `clients`, `crowd`
-  and `visitors` are the callers. `gates`, `causes` and `attaches` check availability.
-- In the `floating` and `balanced` modes, `cloud` or `balancer` routes the packets of `tunnels` to one gateway. `modes`,
-  `mode_floating` and `mode_balanced` check the rules. `meter` measures client traffic, and `choices` checks the moves
-  that are based on it.
-- `mutants` plants known defects to show that the checks find them. `findings` stores a seed of one of the `scenes` for
-  each defect that has no schedule, and `replay` runs them.
-- `run` executes a plan and checks the result. `schedules` has scripted runs for defects that random seeds miss.
+    patching.py   replaces or edits a part of the code under test, and restores it
+    releases.py   a hypothetical next release, for upgrades
+    machine/      virtual time, disks, the network and data paths
+    plans/        everything that a seed determines up front
+    cluster/      nodes on those machines, and the checks that watch every run
+    callers/      the load on the low-level API
+    hosts/        servers built on `SessionHost`, with their clients and checks
+    workers/      the same servers in worker processes
+    gateways/     the clients of gateways and hooks, their modes and their checks
+    faults/       what goes wrong during a run
+    ending.py     heals all faults, and runs the final checks
+    mutants/      planted defects, which show that the checks work
+    run.py        executes a plan and checks the result
+    schedules/    scripted runs, for defects that random seeds miss
+    detection/    the stored run that finds each planted defect
+    checks.py     names all checks that watch a running cluster
+    commands.py   `jepsen_like sim` and `jepsen_like mutants`
+    old_names.py  keeps the released names of these modules working
 """
+
+from jepsen_like.sim import old_names
+
+old_names.install()

@@ -14,13 +14,13 @@ import click
 
 from jepsen_like.history_values import with_seconds
 from jepsen_like.report import write_report
-from jepsen_like.sim.defects_host import CLAIM_MUTANTS, END_MUTANTS, HOST_MUTANTS
-from jepsen_like.sim.defects_workers import OVERLOAD_MUTANTS
-from jepsen_like.sim.findings import FINDINGS
+from jepsen_like.sim.detection.findings import FINDINGS
+from jepsen_like.sim.detection.replay import TABLE, replay_all, search, share_of
 from jepsen_like.sim.mutants import MUTANTS, mode_of
-from jepsen_like.sim.plan import describe, shrink
-from jepsen_like.sim.plan_extras import CLAIMS, ENDS, EXTRAS, OVERLOAD
-from jepsen_like.sim.replay import TABLE, replay_all, search, share_of
+from jepsen_like.sim.mutants.host import CLAIM_MUTANTS, END_MUTANTS, HOST_MUTANTS
+from jepsen_like.sim.mutants.workers import OVERLOAD_MUTANTS
+from jepsen_like.sim.plans.extras import CLAIMS, ENDS, EXTRAS, OVERLOAD
+from jepsen_like.sim.plans.plan import describe, shrink
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 from raftstore import IS_COMPILED, __version__

@@ -17,11 +17,11 @@ from random import Random
 from typing import Any
 
 from jepsen_like.history_values import state_value
-from jepsen_like.sim.faults import Faults
-from jepsen_like.sim.load import SimLoad
-from jepsen_like.sim.process import Process, SimMachine
-from jepsen_like.sim.virtual_time import MS
-from jepsen_like.sim.world import CHANGE_MAX_MS, World
+from jepsen_like.sim.callers.load import SimLoad
+from jepsen_like.sim.cluster.process import Process, SimMachine
+from jepsen_like.sim.cluster.world import CHANGE_MAX_MS, World
+from jepsen_like.sim.faults.injector import Faults
+from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.errors import RaftstoreError, Rejected
 from raftstore.store.audit.lines import parse_line
 from raftstore.store.audit.read import list_files, open_lines

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from jepsen_like.sim.defects import patched
+from jepsen_like.sim.patching import patched
 from raftstore.members import LEVEL_MAX
 from raftstore.store.codec import MessageCodec
 from raftstore.store.raft import messages

@@ -24,41 +24,41 @@ from typing import Any, NamedTuple
 from jepsen_like import history, store
 from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.verdict import Errors, worst
-from jepsen_like.sim.arrivals import Arrivals
-from jepsen_like.sim.attaches import Attaches
-from jepsen_like.sim.bounds import small_bounds
-from jepsen_like.sim.causes import Causes
-from jepsen_like.sim.clients import Clients
-from jepsen_like.sim.crowd import SimCrowd
-from jepsen_like.sim.end_calls import ends_recorded
+from jepsen_like.sim.callers.arrivals import Arrivals
+from jepsen_like.sim.callers.load import SimLoad
+from jepsen_like.sim.callers.operators import Operators
+from jepsen_like.sim.callers.programs import RecipeLoad
+from jepsen_like.sim.callers.promises import RemoteDataPaths
+from jepsen_like.sim.callers.rivals import Rivals
+from jepsen_like.sim.cluster.process import Process, SimMachine
+from jepsen_like.sim.cluster.world import RESTART_MAX_MS, World
 from jepsen_like.sim.ending import Ending
-from jepsen_like.sim.evidence import Evidence
-from jepsen_like.sim.faults import Faults
-from jepsen_like.sim.gates import Gates
-from jepsen_like.sim.hooks import virtual_programs
-from jepsen_like.sim.host_clients import HostLoad
-from jepsen_like.sim.kernel import virtual_clock
-from jepsen_like.sim.load import SimLoad
-from jepsen_like.sim.mode_balanced import BalancedWatch
-from jepsen_like.sim.mode_floating import FloatingWatch
-from jepsen_like.sim.modes import ModeWatch
+from jepsen_like.sim.faults.injector import Faults
+from jepsen_like.sim.gateways.attaches import Attaches
+from jepsen_like.sim.gateways.causes import Causes
+from jepsen_like.sim.gateways.clients import Clients
+from jepsen_like.sim.gateways.crowd import SimCrowd
+from jepsen_like.sim.gateways.evidence import Evidence
+from jepsen_like.sim.gateways.gates import Gates
+from jepsen_like.sim.gateways.mode_balanced import BalancedWatch
+from jepsen_like.sim.gateways.mode_floating import FloatingWatch
+from jepsen_like.sim.gateways.modes import ModeWatch
+from jepsen_like.sim.gateways.service import Service
+from jepsen_like.sim.gateways.visitors import Visitors
+from jepsen_like.sim.hosts.clients import HostLoad
+from jepsen_like.sim.hosts.end_calls import ends_recorded
+from jepsen_like.sim.machine.hooks import virtual_programs
+from jepsen_like.sim.machine.kernel import virtual_clock
+from jepsen_like.sim.machine.virtual_time import MS, Spinning
 from jepsen_like.sim.mutants import MUTANTS
-from jepsen_like.sim.operators import Operators
-from jepsen_like.sim.overload import OverloadLoad
-from jepsen_like.sim.plan import Plan, draw
-from jepsen_like.sim.plan_extras import with_extras, with_short_lease
-from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
-from jepsen_like.sim.plan_hosts import with_awkward_clients, with_heavy_writes, with_varied_hosts
-from jepsen_like.sim.process import Process, SimMachine
-from jepsen_like.sim.programs import RecipeLoad
-from jepsen_like.sim.promises import RemoteDataPaths
+from jepsen_like.sim.plans.bounds import small_bounds
+from jepsen_like.sim.plans.extras import with_extras, with_short_lease
+from jepsen_like.sim.plans.gateways import with_gateway_timing, with_gateways
+from jepsen_like.sim.plans.hosts import with_awkward_clients, with_heavy_writes, with_varied_hosts
+from jepsen_like.sim.plans.plan import Plan, draw
 from jepsen_like.sim.releases import two_releases
-from jepsen_like.sim.rivals import Rivals
-from jepsen_like.sim.service import Service
-from jepsen_like.sim.virtual_time import MS, Spinning
-from jepsen_like.sim.visitors import Visitors
-from jepsen_like.sim.worker_clients import WorkerLoad
-from jepsen_like.sim.world import RESTART_MAX_MS, World
+from jepsen_like.sim.workers.clients import WorkerLoad
+from jepsen_like.sim.workers.overload import OverloadLoad
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import CorruptionError
 from raftstore.hook import HookError
@@ -278,7 +278,7 @@ class Options(NamedTuple):
     mode: str | None = None  # overrides the seed's gateway mode
     has_gateway_timing: bool = False  # whether GATEWAY_TIMING overrides the seed's timing
     has_short_lease: bool = False
-    extras: tuple[str, ...] | None = None  # names from `plan_extras` that override the seed's choice
+    extras: tuple[str, ...] | None = None  # names from `plans/extras.py` that override the seed's choice
     store: str | None = None
     replay: str = ""  # the command that reproduces the run, for its report
 

@@ -72,7 +72,7 @@ def test_a_part_depends_on_its_tests_and_on_the_product():
 def test_a_corrected_page_or_checker_does_not_repeat_qemu(name):
     assert not depends_on(name, "docs/run/hook.md")
     assert not depends_on(name, "jepsen_like/checkers/handles.py")
-    assert not depends_on(name, "jepsen_like/sim/arrival_watch.py")
+    assert not depends_on(name, "jepsen_like/sim/hosts/arrival_watch.py")
     assert depends_on(name, "jepsen_like/tunnel/watch.py")
     assert depends_on(name, "raftstore/gate/gate.py")
 

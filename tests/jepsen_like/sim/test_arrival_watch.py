@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from jepsen_like.sim.arrival_watch import OFFER_MAX_NS
-from jepsen_like.sim.defects import attribute, patched
-from jepsen_like.sim.plan import HostSettings
+from jepsen_like.sim.hosts.arrival_watch import OFFER_MAX_NS
+from jepsen_like.sim.machine.virtual_time import MS
+from jepsen_like.sim.patching import attribute, patched
+from jepsen_like.sim.plans.plan import HostSettings
 from jepsen_like.sim.run import Options, run_plan
-from jepsen_like.sim.schedules_hosts import TAKEOVERS, takeover_without_a_client
-from jepsen_like.sim.schedules_workers import LEASE_MS, WORKERS, Stage
-from jepsen_like.sim.script import Schedule, Usual
-from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.schedules.hosts import TAKEOVERS, takeover_without_a_client
+from jepsen_like.sim.schedules.script import Schedule, Usual
+from jepsen_like.sim.schedules.workers import LEASE_MS, WORKERS, Stage
 from raftstore import Reason, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_like.sim import plan_gateways
-from jepsen_like.sim.bounds import CONSTANTS, HOST_BOUNDS, LIMITS, RAFT_BOUNDS, small_bounds
+from jepsen_like.sim.plans import gateways as plan_gateways
+from jepsen_like.sim.plans.bounds import CONSTANTS, HOST_BOUNDS, LIMITS, RAFT_BOUNDS, small_bounds
 from raftstore.config.tables import LimitsTable
 from raftstore.store.raft.seams import RaftTiming
 
@@ -92,7 +92,7 @@ def matches(name, pattern):
 def test_each_limit_is_listed_or_exempt():
     patterns = [pattern for group in EXEMPT.values() for pattern in group]
     missing = sorted(name for name in all_numbers() - LISTED if not any(matches(name, one) for one in patterns))
-    assert not missing, "add each to HOST_BOUNDS in jepsen_like/sim/bounds.py, or to EXEMPT with its reason"
+    assert not missing, "add each to HOST_BOUNDS in jepsen_like/sim/plans/bounds.py, or to EXEMPT with its reason"
 
 
 def test_no_entry_is_stale():

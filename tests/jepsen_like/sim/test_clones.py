@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
-from jepsen_like.sim.faults_clones import AGE_MAX_MS, CURRENT, DISKS, START_EVERY_MS
-from jepsen_like.sim.plan_extras import CLONE
-from jepsen_like.sim.process import Process
+from jepsen_like.sim.cluster.process import Process
+from jepsen_like.sim.faults.clones import AGE_MAX_MS, CURRENT, DISKS, START_EVERY_MS
+from jepsen_like.sim.plans.extras import CLONE
 from jepsen_like.sim.run import Options, Result, Simulation, plan_of, run_plan, run_seed
-from jepsen_like.sim.script import Schedule, ScriptedRun, quiet_plan
+from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
 from raftstore.members import WITNESS
 
 STOPPED = "clone stopped as a duplicate"

@@ -13,10 +13,10 @@ from click.testing import CliRunner
 from jepsen_like.cli import main
 from jepsen_like.sim import commands
 from jepsen_like.sim.commands import Hunt
-from jepsen_like.sim.findings import FINDINGS, Finding
-from jepsen_like.sim.plan import Plan
+from jepsen_like.sim.detection.findings import FINDINGS, Finding
+from jepsen_like.sim.plans.plan import Plan
 from jepsen_like.sim.run import Options, Simulation, run_seed
-from jepsen_like.sim.script import quiet_plan
+from jepsen_like.sim.schedules.script import quiet_plan
 from raftstore import __version__
 
 pytestmark = pytest.mark.slow

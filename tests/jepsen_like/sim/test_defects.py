@@ -6,13 +6,13 @@ import functools
 
 import pytest
 
-from jepsen_like.sim import defects
-from jepsen_like.sim.defects import attribute, edit, several
-from jepsen_like.sim.findings import FINDINGS, WORDS
+from jepsen_like.sim import patching
+from jepsen_like.sim.detection.findings import FINDINGS, WORDS
+from jepsen_like.sim.detection.replay import replay, share_of
 from jepsen_like.sim.mutants import MUTANTS, SUBJECTS
-from jepsen_like.sim.replay import replay, share_of
+from jepsen_like.sim.patching import attribute, edit, several
 from jepsen_like.sim.schedules import SCHEDULES
-from jepsen_like.sim.script import Schedule, quiet_plan
+from jepsen_like.sim.schedules.script import Schedule, quiet_plan
 from raftstore.store.node.serving.dispatch import Dispatcher
 
 
@@ -40,7 +40,7 @@ def test_every_defect_has_either_a_schedule_or_a_stored_seed():
 
 @functools.cache
 def global_names(code):
-    instructions = (one for part in defects._code_in(code) for one in dis.get_instructions(part))
+    instructions = (one for part in patching._code_in(code) for one in dis.get_instructions(part))
     return {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}
 
 
@@ -55,7 +55,7 @@ def test_every_defect_still_fits_the_source_and_leaves_nothing_behind():
     for name, plant in MUTANTS.items():
         try:
             with plant():
-                assert not any(map(undefined_names, defects._edited_sources))
+                assert not any(map(undefined_names, patching._edited_sources))
         except Exception as problem:
             problem.add_note(f"The defect is {name}.")
             raise

@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 
 from jepsen_like.sim import ending
+from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.ending import WAYS
-from jepsen_like.sim.plan import MAP_CHANGES, RARE_FAULTS, Moment, Plan, draw
+from jepsen_like.sim.machine.virtual_time import MS
+from jepsen_like.sim.plans.plan import MAP_CHANGES, RARE_FAULTS, Moment, Plan, draw
 from jepsen_like.sim.run import Simulation, run_plan
 from jepsen_like.sim.schedules import Schedule, ScriptedRun, quiet_plan
-from jepsen_like.sim.virtual_time import MS
-from jepsen_like.sim.world import World
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 
-from jepsen_like.sim.plan import REVOKE, Plan, draw
+from jepsen_like.sim.plans.plan import REVOKE, Plan, draw
 from jepsen_like.sim.run import run_plan
 from raftstore.protocol.ops import BULK_ENTRY_BYTES_MIN
 

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from jepsen_like.sim.plan import Plan
+from jepsen_like.sim.machine.virtual_time import MS, Scheduler
+from jepsen_like.sim.plans.plan import Plan
 from jepsen_like.sim.run import run_plan
-from jepsen_like.sim.script import Schedule, quiet_plan
-from jepsen_like.sim.virtual_time import MS, Scheduler
+from jepsen_like.sim.schedules.script import Schedule, quiet_plan
 from raftstore.members import LEARNER, MEMBERS_MAX
 
 pytestmark = pytest.mark.slow

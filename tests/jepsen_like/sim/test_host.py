@@ -4,12 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from jepsen_like.sim.bounds import BACKLOG_WORKERS, HOST_BOUNDS
-from jepsen_like.sim.host_program import Server, draw_options
-from jepsen_like.sim.plan import UPGRADE, HostSettings, draw
-from jepsen_like.sim.plan_extras import with_extras
+from jepsen_like.sim.detection.scenes import busy_claimants, busy_enders, busy_servers
+from jepsen_like.sim.hosts.program import Server, draw_options
+from jepsen_like.sim.plans.bounds import BACKLOG_WORKERS, HOST_BOUNDS
+from jepsen_like.sim.plans.extras import with_extras
+from jepsen_like.sim.plans.plan import UPGRADE, HostSettings, draw
 from jepsen_like.sim.run import Options, plan_of, run_plan
-from jepsen_like.sim.scenes import busy_claimants, busy_enders, busy_servers
 from raftstore.protocol.ops import HANDLES_LEVEL
 
 

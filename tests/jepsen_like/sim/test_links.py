@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from jepsen_like.sim.links import SimLinks
-from jepsen_like.sim.network import SimNetwork
-from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimLoop
+from jepsen_like.sim.machine.links import SimLinks
+from jepsen_like.sim.machine.network import SimNetwork
+from jepsen_like.sim.machine.virtual_time import MS, Life, Scheduler, SimLoop
 from raftstore.members import KnownMap
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.hello import LocalIdentity

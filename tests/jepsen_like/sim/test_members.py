@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from jepsen_like.sim.maps import Maps, has_majority
+from jepsen_like.sim.cluster.maps import Maps, has_majority
 from jepsen_like.sim.run import run_plan
-from jepsen_like.sim.script import Schedule, ScriptedRun, quiet_plan
+from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
 from raftstore.members import WITNESS, ClusterMap, Member
 
 FOUNDERS = tuple(Member(f"n{i}", f"10.0.0.{i}:7400", store_id=i) for i in (1, 2, 3))

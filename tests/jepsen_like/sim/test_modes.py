@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
+from jepsen_like.sim.detection.scenes import calm
+from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.run import Options, plan_of, run_plan
-from jepsen_like.sim.scenes import calm
-from jepsen_like.sim.virtual_time import MS
 from raftstore.gateway.reconciler import Reconciler
 
 pytestmark = pytest.mark.slow

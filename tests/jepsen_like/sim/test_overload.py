@@ -4,8 +4,8 @@ import gc
 
 import pytest
 
-from jepsen_like.sim.overload import OverloadLoad
 from jepsen_like.sim.run import Options, plan_of, run_seed
+from jepsen_like.sim.workers.overload import OverloadLoad
 
 
 def run(seed, seconds, mutant=None):

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from jepsen_like.sim import mutants
-from jepsen_like.sim.disk import SimDisk
-from jepsen_like.sim.gateway import DataPaths, EmbedderGateway
-from jepsen_like.sim.network import SimNetwork
-from jepsen_like.sim.plan import FAULT_KINDS, FOUNDING, RARE_FAULTS, RESTORE, REVOKE, UPGRADE, draw, shrink
-from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimClock, SimLoop, Spinning
-from jepsen_like.sim.watch import Held, Promise, Tracker
+from jepsen_like.sim.cluster.watch import Held, Promise, Tracker
+from jepsen_like.sim.machine.data_path import DataPaths, EmbedderGateway
+from jepsen_like.sim.machine.disk import SimDisk
+from jepsen_like.sim.machine.network import SimNetwork
+from jepsen_like.sim.machine.virtual_time import MS, Life, Scheduler, SimClock, SimLoop, Spinning
+from jepsen_like.sim.plans.plan import FAULT_KINDS, FOUNDING, RARE_FAULTS, RESTORE, REVOKE, UPGRADE, draw, shrink
 from raftstore.store.core.lease import Owned
 
 

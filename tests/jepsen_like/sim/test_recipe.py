@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from textwrap import dedent
 
-from jepsen_like.sim import programs
-from jepsen_like.sim.plan import draw
-from jepsen_like.sim.recipe import follow_recipe
+from jepsen_like.sim.callers import programs
+from jepsen_like.sim.callers.recipe import follow_recipe
+from jepsen_like.sim.plans.plan import draw
 from jepsen_like.sim.run import run_plan
 from jepsen_like.sim.schedules import run_schedule
 from raftstore import Rejected, SessionState

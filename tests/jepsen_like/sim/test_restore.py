@@ -9,9 +9,9 @@ from random import Random
 
 import pytest
 
-from jepsen_like.sim.disk import SimDisk
-from jepsen_like.sim.maps import Maps
-from jepsen_like.sim.plan import RESTORE, Moment, draw
+from jepsen_like.sim.cluster.maps import Maps
+from jepsen_like.sim.machine.disk import SimDisk
+from jepsen_like.sim.plans.plan import RESTORE, Moment, draw
 from jepsen_like.sim.run import Options, run_plan
 from raftstore.members import ClusterMap, Member
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_like.sim.bounds import CONSTANTS, RAFT_BOUNDS, small_bounds
-from jepsen_like.sim.plan import draw
+from jepsen_like.sim.plans.bounds import CONSTANTS, RAFT_BOUNDS, small_bounds
+from jepsen_like.sim.plans.plan import draw
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed
 from raftstore.store.ownership import sessions
 from raftstore.store.ownership.machine import StateMachine, Step

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from jepsen_like.sim.attaches import Attaches
+from jepsen_like.sim.gateways.attaches import Attaches
 from jepsen_like.sim.run import Options, plan_of, run_plan
 
 pytestmark = pytest.mark.slow

@@ -2,10 +2,10 @@
 
 import pytest
 
-from jepsen_like.sim.replay import replay
+from jepsen_like.sim.detection.replay import replay
 from jepsen_like.sim.run import Options, plan_of, run_plan, run_seed
-from jepsen_like.sim.schedules_workers import KEPT_ALIVE, LONG_NS, WORKERS, Stage, steady_saves
-from jepsen_like.sim.script import Schedule
+from jepsen_like.sim.schedules.script import Schedule
+from jepsen_like.sim.schedules.workers import KEPT_ALIVE, LONG_NS, WORKERS, Stage, steady_saves
 
 
 def has_workers(seed):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from jepsen_like.sim.disk import SimDisk
+from jepsen_like.sim.machine.disk import SimDisk
 from raftstore.config.tables import AuditTable
 from raftstore.store.audit.lines import parse_line
 from raftstore.store.audit.read import list_files, open_lines

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from jepsen_like.sim import plan as plans
+from jepsen_like.sim.cluster.world import World
+from jepsen_like.sim.plans import plan as plans
 from jepsen_like.sim.run import Simulation
-from jepsen_like.sim.world import World
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
 from raftstore.store.node.disk.persistence import POLLS_PER_S, STALLED_AFTER_S, DiskWatch

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from jepsen_like.sim.run import run_plan
-from jepsen_like.sim.script import Schedule, ScriptedRun, quiet_plan
+from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
 from raftstore.store.node.moves.outages import Outages
 
 pytestmark = pytest.mark.slow

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from jepsen_like.sim.load import Known
-from jepsen_like.sim.process import Process
+from jepsen_like.sim.callers.load import Known
+from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.run import run_plan
-from jepsen_like.sim.script import Schedule, ScriptedRun, Usual, quiet_plan
+from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
 
 pytestmark = pytest.mark.slow
 

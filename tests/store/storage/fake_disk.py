@@ -14,7 +14,15 @@ import errno
 import random
 from collections.abc import Mapping
 
-from jepsen_like.sim.memory_disk import Change, Inode, MemoryDisk, NameChange, apply_change, apply_name, apply_torn
+from jepsen_like.sim.machine.memory_disk import (
+    Change,
+    Inode,
+    MemoryDisk,
+    NameChange,
+    apply_change,
+    apply_name,
+    apply_torn,
+)
 
 
 class PowerLoss(BaseException):

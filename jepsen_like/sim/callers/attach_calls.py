@@ -1,0 +1,174 @@
+"""Records each `attach` call in the history, along with its node's view. `checkers/attach_rules.py` checks them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from random import Random
+from typing import Any
+
+from jepsen_like.history_values import session_value
+from jepsen_like.sim.callers.load import SimLoad, kind_of
+from jepsen_like.sim.cluster.process import Process
+from jepsen_like.sim.machine.virtual_time import MS
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.protocol import ops
+from raftstore.store.node.node import Node
+from raftstore.store.ownership import to_session
+from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event, event_as_dict
+from raftstore.store.ownership.transitions import standing
+from raftstore.types import Reason, Session
+
+KIND_AT = FIELDS.index("event")
+
+
+class AttachCalls:
+    """All calls of one run, and the moves that they may have caused."""
+
+    def __init__(self, load: SimLoad) -> None:
+        self.load = load
+        self.world = load.world
+        self.waiting: dict[tuple[str, str], list[int]] = {}  # calls past their first read, by process and session
+        self._noted: set[tuple[str, int]] = set()  # recorded freezes, by cluster and audit event number
+        if not load.plan.has_gateways and load.plan.host is None:  # Those runs have their own checks.
+            self.world.on_events.append(self._note_freezes)
+
+    def _note_freezes(self, process: Process, events: Sequence[Event]) -> None:
+        if process.core is None:
+            return
+        for event in (event_as_dict(one) for one in events if one[KIND_AT] == EVENT_CODES["Frozen"]):
+            place = process.core.raft.cluster_id, event["number"]
+            if place in self._noted:
+                continue
+            self._noted.add(place)
+            record = process.core.replica.machine.sessions.get(event["session_id"])
+            value = {
+                "to": event["detail"],
+                "version": event["state_version"],
+                "nonce": 0 if record is None else record.nonce,
+                "asked": event["asked_by"] == f"node:{event['detail']}",
+            }
+            self.world.record("observer", "info", "freeze", key=event["session_id"], value=value, node=event["owner"])
+
+
+class AttachCall:
+    """A single `attach` call. Its operations also appear in the history as separate calls."""
+
+    def __init__(self, calls: AttachCalls, process: Process, session_id: str, arguments: dict[str, Any]) -> None:
+        self._load = calls.load
+        self._world = calls.world
+        self._process = process
+        self._session_id = session_id
+        self._arguments = arguments
+        self._waiting = calls.waiting.setdefault((process.name, session_id), [])
+        self._is_blind = False
+        before = self._known()
+        value = None if arguments["value"] is None else arguments["value"].decode()
+        self._entry: dict[str, Any] = {
+            "asked": {**arguments, "binding": arguments["binding"].transport_id, "value": value},
+            "version": 0 if before is None else before["state_version"],
+            "looked": False,
+            "first": None,
+            "steps": [],
+            "end": None,
+        }
+        event = self._world.record(
+            "observer", "info", "attach", key=session_id, value=self._entry, node=process.node_id
+        )
+        self._index: int = event["index"]
+
+    async def run(self, rng: Random) -> Session | None:
+        """Return the session if the call bound it."""
+        process = self._process
+        began_ns = process.loop.clock()
+        counters = process.runtime.counters.copy()
+        snapshots = process.core.raft.snapshots_installed
+        unreleased = self._unreleased()
+        end: dict[str, Any] = {}
+        try:
+            return await _noting(end, self._watched_node(rng).attach(self._session_id, **self._arguments))
+        except (Rejected, Unavailable, OutcomeUnknown):
+            return None
+        finally:
+            if self._entry["looked"]:
+                self._waiting.remove(self._index)
+            if end:  # Otherwise the process has exited.
+                counter = f"refused:{end['reason']}"
+                self._entry["end"] = end | {
+                    "took_ms": (process.loop.clock() - began_ns) // MS,
+                    "last": self._known(),
+                    "counted": process.runtime.counters[counter] > counters[counter],
+                    "unreleased": self._unreleased() > unreleased,
+                    "blind": self._is_blind or process.core.raft.snapshots_installed > snapshots,
+                }
+
+    def _watched_node(self, rng: Random) -> Node:
+        """Return a wrapper of the node that records the reads and operations of this call."""
+        node = self._load.noted(self._process, rng)
+        get, do = node.get, node._do
+
+        async def read(session_id: str, **options: Any) -> Session:
+            has_read = False
+            try:
+                session = await get(session_id, **options)
+                has_read = True
+                return session
+            except Rejected:  # The session does not exist.
+                has_read = True
+                raise
+            finally:
+                self._record_read(has_read)
+
+        def step(op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
+            if op is ops.attach:
+                return do(op, fields, timeout_ms)
+            entry = {
+                "op": kind_of(op),
+                "seen": self._known(),
+                "waiting": [i for i in self._waiting if i != self._index],
+            }
+            entry |= {"outcome": "info", "reason": None, "session": None}
+            self._entry["steps"].append(entry)
+            return _noting(entry, do(op, fields, timeout_ms))
+
+        node.get, node._do = read, step  # type: ignore[method-assign]
+        return node
+
+    def _record_read(self, has_read: bool) -> None:
+        if not has_read:
+            self._is_blind = True
+        elif not self._entry["looked"]:
+            self._entry |= {"looked": True, "first": self._known()}
+            self._waiting.append(self._index)
+
+    def _known(self) -> dict[str, Any] | None:
+        """Return the session as currently stored in the node's replica."""
+        core = self._process.core
+        record = core.replica.machine.sessions.get(self._session_id)
+        if record is None:
+            return None
+        now_ms = max(core.replica.machine.clock_ms, core.cluster_clock.now_ms())
+        lives = standing(core.replica.machine, record, now_ms) is None
+        return _with_settings(to_session(record)) | {"nonce": record.nonce, "lives": lives}
+
+    def _unreleased(self) -> int:
+        """Return the number of failed releases across all programs."""
+        runtimes = [process.runtime for process in self._world.started if process.runtime is not None]
+        return sum(runtime.counters[f"refused:{Reason.NOT_RELEASED}"] for runtime in runtimes)
+
+
+async def _noting(entry: dict[str, Any], call: Awaitable[Session]) -> Session:
+    """Await the call, record its outcome in `entry`, and pass on its result or exception."""
+    try:
+        session = await call
+    except (Rejected, Unavailable, OutcomeUnknown) as problem:
+        shown = problem.session if isinstance(problem, Rejected) else None
+        entry["outcome"] = "info" if isinstance(problem, OutcomeUnknown) else "fail"
+        entry |= {"reason": str(problem.reason), "session": None if shown is None else _with_settings(shown)}
+        raise
+    entry |= {"outcome": "ok", "reason": None, "session": _with_settings(session)}
+    return session
+
+
+def _with_settings(session: Session) -> dict[str, Any]:
+    ttl_ms = session.expires_at_ms - session.created_at_ms  # valid until the first renewal
+    return session_value(session) | {"created_at_ms": session.created_at_ms, "ttl_ms": ttl_ms, "policy": session.policy}

@@ -1,0 +1,88 @@
+"""Tracks which nodes are healthy, and records when one has had time to save a handle's last value.
+
+A history does not show whether a node could commit, so `checkers/handle_writes.py` relies on that record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from jepsen_like.sim.cluster.process import Process
+from jepsen_like.sim.cluster.world import World
+from jepsen_like.sim.hosts.program import Server
+from jepsen_like.sim.machine.virtual_time import MS
+
+MARGIN_NS = 100 * MS  # A node whose own ownership expires sooner than this may fail to renew a deadline in time.
+COMMIT_LEASES = 2  # A node that keeps its lease commits an operation within this many leases.
+POLL_NS = 250 * MS
+
+
+class NodeHealth:
+    """Tracks how long a process has been continuously able to grant deadlines."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._until_ns = 0
+        self._strained_at = 0
+        process.on_event.append(self._poll)
+
+    def _poll(self) -> None:
+        process = self._process
+        previous_ns, self._until_ns = self._until_ns, process.runtime.owned.own_until_ns
+        if min(previous_ns, self._until_ns) < process.loop.clock() + MARGIN_NS:
+            self._strained_at = process.world.scheduler.now
+
+    def is_good_since(self, since: int) -> bool:
+        process, life = self._process, self._process.life
+        if life.is_dead or process.is_stopping or process.runtime is None:
+            return False
+        self._poll()
+        return max(self._strained_at, life.paused_until, life.stalled_until) < since
+
+
+class HostWatch:
+    """Watches all nodes of a run with hosts. `servers` returns the servers that are alive."""
+
+    def __init__(self, world: World, servers: Callable[[], Sequence[Server]]) -> None:
+        self._world = world
+        self._servers = servers
+        self._health: dict[Process, NodeHealth] = {}
+        self.on_started: list[Callable[[Process], None]] = []  # called with each process, before it has a server
+        world.later(POLL_NS, self._poll)
+
+    def started(self, process: Process) -> None:
+        self._health[process] = NodeHealth(process)
+        for callback in self.on_started:
+            callback(process)
+
+    def is_good_since(self, process: Process, since: int) -> bool:
+        """Whether the process has held its lease with some reserve, and has run, at all times since then.
+
+        The checks that need a node to act exempt one that has not.
+
+        Allowed by docs/embed/embed.md, "Why a handle ends": "The node was cut off, paused or blocked for too long."
+        Allowed by docs/embed/embed.md, "Why a handle ends": "The node is shutting down."
+        Allowed by docs/reference/never-two.md, "The lease": "A node may act for its sessions only while its lease is
+        valid, and one lease covers all of them."
+        """
+        return self._health[process].is_good_since(since)
+
+    @property
+    def deadline_max_ns(self) -> int:
+        return self._world.slowest_timing["loop_stall_max_ms"] * MS
+
+    @property
+    def timeout_ns(self) -> int:
+        """How long a healthy node may take to notice that a session needs an operation, and to commit that."""
+        return self.deadline_max_ns + COMMIT_LEASES * self._world.slowest_timing["lease_ttl_ms"] * MS
+
+    def _poll(self) -> None:
+        since = self._world.scheduler.now - self.timeout_ns
+        for server in self._servers():
+            # A worker's fault may keep its last value from the node.
+            # Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the node."
+            # Allowed by `SessionHost.__init__`: "A worker misses its deadline, and the session gets its next handle
+            # before that worker has answered."
+            if server.last_values and server.troubled_until < since and self.is_good_since(server.process, since):
+                server.note_due(since)
+        self._world.later(POLL_NS, self._poll)

@@ -1,0 +1,31 @@
+"""Checks during the run that a node backs off when it repeats a failed `on_release` on its own."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jepsen_like.sim.cluster.process import Process
+from jepsen_like.sim.machine.virtual_time import MS
+from raftstore.store.node.host.entries import HandleEntry
+
+GAPS_MIN_MS = (10_000, 20_000, 40_000, 60_000)  # between the repeats for one handle, by the node's clock
+
+
+class RepeatWatch:
+    """Watches one process. A client's call may ask for the release at any time, so those do not count."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._repeats: dict[HandleEntry, list[int]] = {}
+        bindings: Any = process.node._runtime.bindings
+        self._index = bindings.index
+        self._repeat, bindings.unreleased.repeat = bindings.unreleased.repeat, self._checked_repeat
+
+    def _checked_repeat(self, session_id: str) -> None:
+        process = self._process
+        earlier, now_ms = self._repeats.setdefault(self._index.unreleased[session_id], []), process.loop.clock() // MS
+        if earlier and (gap_ms := now_ms - earlier[-1]) < GAPS_MIN_MS[: len(earlier)][-1]:
+            what = f"{process.name} repeats on_release for {session_id} without backing off"
+            process.world.violation("handles", f"{what}: repeat {len(earlier) + 1} comes after {gap_ms} ms")
+        earlier.append(now_ms)
+        self._repeat(session_id)

@@ -1,0 +1,44 @@
+"""Checks during the run that each handle follows the table in raftstore/store/node/host/states.py."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jepsen_like.sim.cluster.process import Process
+from raftstore.store.node.host.entries import HandleEntry
+from raftstore.store.node.host.states import TRANSITIONS, Event, State
+from raftstore.store.ownership import SessionRecord
+
+
+class StateWatch:
+    """Watches one process. The node would only log a forbidden transition, or fail one call."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        bindings: Any = process.node._runtime.bindings
+        self._index = bindings.index
+        self._advance, self._index.advance = self._index.advance, self._checked_advance
+        self._open, bindings.open = bindings.open, self._checked_open
+
+    def _checked_advance(self, entry: HandleEntry, event: Event) -> None:
+        if event not in TRANSITIONS[entry.state]:
+            self._report(entry, f"and the table forbids {event.name}")
+        if entry.handle.reason is None:
+            self._report(entry, f"and has not ended at {event.name}")
+        if (entry.call is not None) != (entry.state is State.RELEASING):
+            self._report(entry, "which does not match its running release")
+        self._advance(entry, event)
+
+    def _checked_open(self, record: SessionRecord, *more: Any) -> Any:
+        """`checkers/handles.py` reports a release that is still to come or running, because programs can see that."""
+        entry = self._open(record, *more)
+        previous = self._index.unreleased.get(record.session_id)
+        if previous is not None and previous.state in (State.VETOED, State.OVERDUE, State.UNSAVED):
+            self._report(previous, "but the session has got its next handle")
+        return entry
+
+    def _report(self, entry: HandleEntry, problem: str) -> None:
+        process = self._process
+        if not process.life.is_dead:
+            what = f"a handle of {entry.session_id} at {process.name} is {entry.state.name}"
+            process.world.violation("handles", f"{what}, {problem}")

@@ -1,0 +1,198 @@
+"""Records the operations that make up each `SessionHost` call, and the transitions that they cause.
+
+This lets the general checkers treat a host's operations like any other caller's, and shows `checkers/host_rules.py`
+what each login and reconnect did, regardless of the result that its caller received.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence, Set
+from functools import partial
+from typing import Any, cast
+
+from jepsen_like.checkers.models import EFFECTS
+from jepsen_like.checkers.trail import is_transition
+from jepsen_like.sim.callers.load import Done, SimLoad, Taken, kind_of, observe
+from jepsen_like.sim.cluster.process import Process
+from jepsen_like.sim.cluster.world import World
+from jepsen_like.sim.hosts.program import text_of
+from raftstore import Node, RaftstoreError, Rejected
+from raftstore.protocol import ops
+from raftstore.store.core.proposals import Answer, Request, Ticket
+from raftstore.store.node.host.entries import HandleEntry
+from raftstore.store.node.host.writes import may_succeed_later
+from raftstore.store.node.workers.worker import RemoteHandle
+from raftstore.store.ownership import SessionRecord, to_session
+from raftstore.store.ownership.events import Event, event_as_dict
+from raftstore.types import Session
+
+RECORDED = {"create", *EFFECTS} - {"freeze", "transfer", "thaw", "failover"}  # The model lets nodes move sessions.
+RECORDED_IN_PAIRS = RECORDED | {"failover"}  # A client has asked for it.
+RECORDED_FIELDS = ("event", "op", "incarnation", "state_version", "to_state", "detail", "reason")
+
+
+def record_operations(load: SimLoad, process: Process) -> None:
+    """Record the operations of this process's host in the history, with the versions that they expect."""
+    node: Any = process.node
+    node.failover = partial(Node.failover, load.noted(process, process.rng))
+    runtime = node._runtime
+    runtime.execute = partial(_recorded, load, process, runtime.execute)
+    runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
+    runtime.bindings.writes.renew = partial(_renewed, process, runtime.bindings.writes.renew)
+    runtime.bindings.writes.save_last_value = partial(_saved_last, process, runtime.bindings.writes.save_last_value)
+    _PairRecorder(load, process)
+    runtime.releases.failure = partial(_vetoed, process, runtime.releases.failure)
+    runtime.bindings.open = partial(_made, process, runtime.bindings.open)
+
+
+def record_event(process: Process, f: str, session_id: str, **fields: Any) -> dict[str, Any]:
+    """Add an observation of this process to the history, and return the event."""
+    value = {"cluster": process.core.raft.cluster_id, **fields}
+    world = cast("World", process.world)
+    return world.record("observer", "info", f, key=session_id, value=value, node=process.node_id)
+
+
+def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRecord, *more: Any) -> HandleEntry:
+    """Record a handle from the node's side, because its server may get it late or never."""
+    made = record_event(process, "host_made", record.session_id, state_version=record.state_version)
+    entry = make(record, *more)
+    handle = entry.handle
+    if isinstance(handle, RemoteHandle):
+        made["value"]["label"] = f"{handle.worker.requests.asked_by}:{handle.number}"
+    else:
+        process.bound_versions[handle] = record.state_version
+        made["value"]["label"] = f"{process.name}:{record.state_version}"
+    has_ended = False
+
+    def note_end() -> None:
+        nonlocal has_ended
+        if has_ended or process.life.is_dead:
+            return
+        has_ended = True
+        current = process.core.replica.machine.sessions.get(record.session_id) or record
+        fields = {"made": made["index"], "state_version": current.state_version, "is_drained": process.is_drained}
+        record_event(process, "host_ended", record.session_id, **fields)
+
+    handle._waiters.append(note_end)
+    if handle.reason is not None:
+        note_end()
+    return entry
+
+
+def _vetoed(process: Process, failure: Callable[..., Exception], session_id: str, problem: Exception) -> Exception:
+    record_event(process, "host_vetoed", session_id)
+    return failure(session_id, problem)
+
+
+async def _saved_last(
+    process: Process, save: Callable[[HandleEntry, int], Awaitable[None]], entry: HandleEntry, timeout_ms: int
+) -> None:
+    try:
+        await save(entry, timeout_ms)
+    except RaftstoreError as problem:
+        if not isinstance(problem, Rejected) or may_succeed_later(process.runtime, problem):
+            record_event(process, "host_unsaved", entry.session_id, value=text_of(entry.last_value))
+        raise
+
+
+async def _renewed(process: Process, renew: Callable[..., Awaitable[None]], entry: HandleEntry, ttl_ms: int) -> None:
+    renewal = record_event(process, "host_renew", entry.session_id, state_version=entry.bound.state_version, until=None)
+    try:
+        await renew(entry, ttl_ms)
+    finally:
+        renewal["value"]["until"] = process.world.scheduler.now
+
+
+def _note_request(load: SimLoad, process: Process, request: Request, kinds: Set[str]) -> tuple[Taken, Done] | None:
+    """Record that an operation is about to be submitted. Returns None unless it is of one of these kinds."""
+    if request.op in (ops.freeze, ops.reconnect):
+        session_id, version, *_ = request.fields
+        record_event(process, "host_hands_on", session_id, state_version=version)
+    kind = kind_of(request.op)
+    if kind not in kinds:
+        return None
+    asked = {field.name: value for field, value in zip(request.op.fields, request.fields, strict=True)}
+    binding, value = asked.get("binding"), asked.get("value")
+    asked |= {"binding": binding and binding[0], "value": value and value.decode()}
+    asked.pop("token", None)
+    return load.note_call(process, load.known_as(asked["session_id"]), kind, asked, process.rng)
+
+
+async def _recorded(
+    load: SimLoad, process: Process, propose: Callable[..., Awaitable[Answer]], request: Request, **options: Any
+) -> Answer:
+    if (noted := _note_request(load, process, request, RECORDED)) is None:
+        return await propose(request, **options)
+    answers: list[Answer] = []
+
+    async def call() -> Session:
+        answers.append(await propose(request, **options))
+        return to_session(answers[0].record)
+
+    await observe(process, kind_of(request.op), call, *noted)
+    return answers[0]
+
+
+class _PairRecorder:
+    """Records the steps of a pair as two concurrent calls."""
+
+    def __init__(self, load: SimLoad, process: Process) -> None:
+        self._load = load
+        self._process = process
+        self._submitted: dict[Request, tuple[Ticket, Done]] = {}
+        pairs: Any = process.node._runtime.pairs
+        self._submit, pairs._submit = pairs._submit, self._recorded_submit
+        self._execute, pairs.execute = pairs.execute, self._recorded_execute
+
+    def _recorded_submit(self, ticket: Ticket) -> Any:
+        if noted := _note_request(self._load, self._process, ticket.request, RECORDED_IN_PAIRS):
+            self._process.op_taken[asyncio.current_task()], done = noted
+            self._submitted[ticket.request] = ticket, done
+        return self._submit(ticket)
+
+    async def _recorded_execute(self, *steps: Request) -> Any:
+        try:
+            answer = await self._execute(*steps)
+        except (RaftstoreError, asyncio.CancelledError):
+            self._complete(steps)
+            raise
+        self._complete(steps)
+        return answer
+
+    def _complete(self, steps: Sequence[Request]) -> None:
+        for ticket, done in (self._submitted.pop(step) for step in steps if step in self._submitted):
+            answer = ticket.answer
+            if answer is None or ticket.deliver is None:
+                done("info", "CALLER_LEFT", None)
+            elif not answer.decided:
+                done("info", str(answer.reason), None)
+            elif answer.reason is None:
+                done("ok", None, to_session(answer.record))
+            else:
+                done("fail", str(answer.reason), answer.record and to_session(answer.record))
+
+
+class Transitions:
+    """Records each transition of a session once, when the first replica applies it."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._last: dict[str, int] = {}  # the last audit event number, by cluster
+        world.on_events.append(self._applied)
+
+    def _applied(self, process: Process, events: Sequence[Event]) -> None:
+        machine = None if process.core is None else process.core.replica.machine
+        if machine is None or machine.cluster_map is None:
+            return
+        cluster = machine.cluster_map.cluster_id
+        if machine.event_seq <= self._last.get(cluster, 0):
+            return
+        self._last[cluster] = machine.event_seq
+        for line in filter(is_transition, map(event_as_dict, events)):
+            reported = {name: line[name] for name in RECORDED_FIELDS}
+            record = machine.sessions.get(line["session_id"])
+            if record is not None and record.state_version == line["state_version"]:  # The entry may change it again.
+                reported["value"] = None if record.value is None else record.value.decode()
+            value = {"cluster": cluster, **reported}
+            self._world.record("observer", "info", "transition", key=line["session_id"], value=value, node=line["node"])

@@ -1,0 +1,312 @@
+"""Defects in `SessionHost`: its handles, its logins and reconnects, and its callbacks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jepsen_like.sim.patching import Defect, attribute, edit, replaced, several
+from raftstore.errors import Rejected
+from raftstore.protocol import ops
+from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
+from raftstore.store.node.host import binders
+from raftstore.store.node.host.arrivals import Arrivals
+from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconnect
+from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.ending import End
+from raftstore.store.node.host.entries import HandleIndex
+from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.holder import HandleHolder
+from raftstore.store.node.host.new_login import NewLogin
+from raftstore.store.node.host.review import Review
+from raftstore.store.node.host.unreleased import Unreleased
+from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.intake.races import Races
+from raftstore.store.node.moves import hand_over
+from raftstore.store.node.serving.releases import Releases
+from raftstore.store.ownership import transitions
+
+_COMPARES_PROOFS = "asked.spent_proofs not in (None, spent_proofs(record))"
+
+
+def _spares_the_replaced(original: Any) -> Any:
+    def end(self: Any, session_id: str, reason: str) -> bool:
+        if reason == REPLACED:
+            return self.index.live.pop(session_id, None) is not None
+        return bool(original(self, session_id, reason))
+
+    return end
+
+
+def _true_after_a_gap(self: Any) -> bool:
+    return bool(self._owns(self.session_id, self.epoch) and self.reason in (None, LEASE_LAPSED, LOOP_STALLED))
+
+
+def _reconnect_forgets(field: str) -> Any:
+    """Return a mutant whose `reconnect` commits as if the caller had omitted this field."""
+    row = transitions.TABLE[ops.reconnect.number]
+    position = ops.SESSION_ID_AT + [one.name for one in ops.reconnect.fields].index(field)
+
+    def effect(step: Any, actor: Any, op: Any, record: Any) -> Any:
+        return row.effect(step, actor, [*op[:position], None, *op[position + 1 :]], record)
+
+    return lambda: replaced(transitions.TABLE, ops.reconnect.number, row._replace(effect=effect))
+
+
+def _always_fresh(record: Any, nonce: int | None, token: bytes | None) -> None:
+    """No proof is ever stale."""
+
+
+def _any_life(original: Any) -> Any:
+    def check(self: Any, record: Any) -> None:
+        if record is not None:
+            self._created_at_ms = record.created_at_ms
+        original(self, record)
+
+    return check
+
+
+def _any_value(original: Any) -> Any:
+    def check(self: Any, record: Any) -> None:
+        self._expected_value = None
+        original(self, record)
+
+    return check
+
+
+def _leaves_it_to_the_freeze(original: Any) -> Any:
+    async def save_last_value(self: Any, entry: Any, timeout_ms: int) -> None:
+        runtime, record = self._runtime, self._record_for_last_value(entry)
+        if record is None or entry.handle.reason != "MOVED" or entry.session_id not in runtime.releases._running:
+            await original(self, entry, timeout_ms)
+            return
+        write = runtime.requests.make(ops.set_value, (entry.session_id, record.state_version, entry.last_value))
+        vars(runtime).setdefault("last_writes", {})[entry.session_id] = write
+
+    return save_last_value
+
+
+def _pairs_it_with_the_freeze(original: Any) -> Any:
+    def give_up(self: Any, session_id: str, request: Any, propose: Any, stop_timer: Any) -> Any:
+        node = self._node
+
+        async def propose_both(freeze: Any) -> Any:
+            write = vars(node).get("last_writes", {}).pop(session_id, None)
+            if write is None:
+                return await (propose or node.execute)(freeze)
+            freeze.fields = (session_id, write.field("expected_version") + 1, *freeze.fields[2:])
+            answer = await node.pairs.execute(write, freeze)
+            is_only_written = answer.record.state_version == freeze.field("expected_version")
+            return await node.execute(freeze) if is_only_written else answer
+
+        return original(self, session_id, request, propose_both, stop_timer)
+
+    return give_up
+
+
+async def _releases_nothing(self: Any, request: Any) -> bool:
+    return False
+
+
+def _checks_once(original: Any) -> Any:
+    def check(self: Any, record: Any) -> None:
+        if not hasattr(self, "was_free"):
+            original(self, record)
+            self.was_free = True
+
+    return check
+
+
+def _takes_a_timeout_for_success(original: Any) -> Any:
+    async def claim(self: Any) -> bool:
+        try:
+            return bool(await original(self))
+        except Rejected:
+            if not self._is_late():
+                raise
+            return True
+
+    return claim
+
+
+HOST_MUTANTS: dict[str, Defect] = {
+    "replaced-handle-stays-live": Defect(
+        "A reconnect on the same node leaves the previous handle live.",
+        "handles",
+        attribute(Bindings, "end", _spares_the_replaced),
+    ),
+    "handle-ignores-the-lease": Defect(
+        "A handle stays live until the node ends it, even while its process is paused.",
+        "handles",
+        attribute(BaseHandle, "__bool__", lambda _: lambda self: self._is_live),
+    ),
+    "handle-comes-back": Defect(
+        "A handle that ended with the lease becomes live again when the session returns.",
+        "handles",
+        attribute(BaseHandle, "__bool__", lambda _: _true_after_a_gap),
+    ),
+    "lost-handle-never-ends": Defect(
+        "The handle of a lost session is not live, but `wait_ended` does not return.",
+        "handles",
+        attribute(Bindings, "_removed_entry", lambda _: lambda self, session_id: None),
+    ),
+    "bound-before-the-release": Defect(
+        "A reconnect on the same node does not wait for the previous handle's `on_release`.",
+        "handles",
+        attribute(Binder, "_release_previous", lambda _: _releases_nothing),
+    ),
+    "token-not-spent": Defect("A reconnect does not spend its token.", "host_rules", _reconnect_forgets("token")),
+    "counter-not-spent": Defect("A reconnect does not store its counter.", "host_rules", _reconnect_forgets("nonce")),
+    "replay-evicts": Defect(
+        "Only the state machine checks a proof, after the owner has already released the session.",
+        "host_rules",
+        several(
+            attribute(binders, "why_stale", lambda _: _always_fresh),
+            attribute(hand_over, "why_stale", lambda _: _always_fresh),
+        ),
+    ),
+    "reconnect-into-any-life": Defect(
+        "A reconnect continues the session's current life instead of the one that the program verified.",
+        "host_rules",
+        attribute(Reconnect, "_check", _any_life),
+    ),
+    "if-unchanged-ignored": Defect(
+        "A reconnect with `if_unchanged` binds the session although its value has changed.",
+        "handle_values",
+        attribute(Reconnect, "_check", _any_value),
+    ),
+    "login-begins-two-lives": Defect(
+        "A login mistakes the session that it has just created for a previous life, and replaces it.",
+        "host_rules",
+        edit(NewLogin.run, "entry or await", "await"),
+    ),
+    "last-value-dropped": Defect(
+        "The value that `on_release` returns is not saved.",
+        "handle_writes",
+        edit(Unreleased._call, "last_value_from(result, entry.session_id, log)", "None"),
+    ),
+    "last-value-paired-with-the-freeze": Defect(
+        "A last value is proposed together with the freeze, so another write can take its place.",
+        "handle_writes",
+        several(
+            attribute(HandleWrites, "save_last_value", _leaves_it_to_the_freeze),
+            attribute(Releases, "_give_up", _pairs_it_with_the_freeze),
+        ),
+    ),
+    "refused-after-the-release": Defect(
+        "A call is refused if no freeze can commit, although the owner may have ended its handle.",
+        "host_rules",
+        edit(Binder._may_have_begun, " or self._fetch.is_in_doubt", ""),
+    ),
+    "release-skips-the-table": Defect(
+        "A release runs without the transition to RELEASING.",
+        "handles",
+        edit(Unreleased._run_callback, "self._advance(entry, Event.REQUESTED)", "pass"),
+    ),
+    "arrival-not-offered": Defect(
+        "`on_arrival` gets no handle for a session that has arrived or returned.",
+        "arrivals",
+        attribute(Arrivals, "offer", lambda _: lambda self, session_id: None),
+    ),
+    "new-login-drops-its-value": Defect(
+        "The login of an id that the replica does not know creates the session without the caller's value.",
+        "handle_values",
+        edit(HandleHolder.login, "if value is None:", "if True:"),
+    ),
+    "race-loser-binds": Defect(
+        "A reconnect goes on although another node's reconnect has bound the session since its first read.",
+        "races",
+        edit(Reconnect._check, "self._rivals.reconnects != self._rivals_before", "False"),
+    ),
+    "race-loser-names-its-own-counter": Defect(
+        "A request with a counter names only its own, so a loser with a higher one evicts the winner.",
+        "races",
+        several(
+            edit(Reconnect._check, "record.nonce + 1", "self._nonce"),
+            edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is not None and {_COMPARES_PROOFS}"),
+        ),
+    ),
+    "race-winner-trusts-a-token": Defect(
+        "A node that has just won a race hands the session over for a loser's token.",
+        "races",
+        edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is None and {_COMPARES_PROOFS}"),
+    ),
+    "second-loser-skips-the-read": Defect(
+        "A call does not read again after another one's request, and the owner ignores which proofs it saw.",
+        "races",
+        several(
+            edit(Reconnect._step, "self._rivals.requests != self._requests_before", "False"),
+            edit(hand_over._why_kept, _COMPARES_PROOFS, "False"),
+        ),
+    ),
+    "move-taken-for-a-rival": Defect(
+        "A reconnect gets OWNERSHIP_CONFLICT because another node has saved or moved the session.",
+        "races",
+        edit(Races.note, "event[_OP_AT] == ops.reconnect.number and event[_KIND_AT] == _REATTACHED", "True"),
+    ),
+    "takeover-forgotten": Defect(
+        "A session that the node has taken over counts as a low-level caller's, and stays attached without a handle.",
+        "arrivals",
+        edit(Bindings._is_claimed, "has_callback and not", "not"),
+    ),
+    "closed-binding-comes-back": Defect(
+        "A node forgets that the program has closed a binding, and offers it to `on_arrival` after an outage.",
+        "arrivals",
+        attribute(HandleIndex, "close", lambda _: lambda self, record, reason: None),
+    ),
+    "late-take-up-abandoned": Defect(
+        "A node handles the late commit of its own take-up like that of a login, and detaches the session.",
+        "arrivals",
+        edit(Bindings.note_binding, "if not request.is_upkeep:", "if True:"),
+    ),
+    "release-repeated-steadily": Defect(
+        "A node repeats a failed `on_release` every five seconds, without backing off.",
+        "handles",
+        edit(Review.back_off, "note.vetoes += 1", "pass"),
+    ),
+}
+
+_CLAIM_DOES_NOT_WAIT = attribute(FirstLogin, "_why_too_early", lambda _: Login._why_too_early)
+
+CLAIM_MUTANTS: dict[str, Defect] = {
+    "claim-evicts": Defect(
+        "A login with `replace=False` takes a detached session for a free id, and ends it.",
+        "host_rules",
+        several(
+            edit(FirstLogin._check, "record is not None", "record is not None and record.state == ATTACHED"),
+            _CLAIM_DOES_NOT_WAIT,
+        ),
+    ),
+    "claim-checks-once": Defect(
+        "A login with `replace=False` checks the id only at its first read, so it replaces a faster rival.",
+        "host_rules",
+        several(attribute(FirstLogin, "_check", _checks_once), _CLAIM_DOES_NOT_WAIT),
+    ),
+    "claim-refuses-an-ended-id": Defect(
+        "A login with `replace=False` takes a tombstone for a life.",
+        "host_rules",
+        attribute(FirstLogin, "_is_over", lambda _: lambda self, record: False),
+    ),
+}
+
+END_MUTANTS: dict[str, Defect] = {
+    "end-skips-the-fence": Defect(
+        "`end` returns at once for a life that has ended, although its last owner may not know that.",
+        "ends",
+        edit(End._require_stop, "not await self._has_fence_passed(tombstone)", "False"),
+    ),
+    "end-takes-any-life": Defect(
+        "`end` terminates the session's current life instead of the one that it found.",
+        "ends",
+        attribute(End, "_of_found_life", lambda _: lambda self, record: record),
+    ),
+    "end-skips-the-release": Defect(
+        "`end` terminates a session at its owner without waiting for `on_release`.",
+        "ends",
+        edit(End._terminate, "self._was_never_served(record)", "True"),
+    ),
+    "end-gives-up-quietly": Defect(
+        "`end` returns when its time has run out.",
+        "ends",
+        attribute(End, "_claim", _takes_a_timeout_for_success),
+    ),
+}

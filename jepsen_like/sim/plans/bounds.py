@@ -1,0 +1,151 @@
+"""Internal limits of the product that no test load would reach, unless a seed makes them very small.
+
+The behavior beyond each limit is defined, so every guarantee must also hold with these values. The constants are
+patched for the duration of one run. This also works in a compiled build, except that the Raft limits keep their
+defaults there.
+
+tests/jepsen_like/sim/test_bounds.py fails if a limit is neither listed here nor exempt there. Add a new one at
+the end of `HOST_BOUNDS`, because any other change alters the run of every seed with small bounds.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from importlib import import_module
+from random import Random
+from types import ModuleType
+from typing import Any
+
+from jepsen_like.sim.patching import patched
+from raftstore.store.core import core
+
+CONSTANTS: dict[str, tuple[int, ...]] = {  # the dotted path of each constant, and the small values to choose from
+    "raftstore.store.ownership.sessions.UNPACKED_KEPT": (0, 1, 3),
+    "raftstore.store.ownership.sessions.PACK_MIN": (1,),
+    "raftstore.store.ownership.sessions.MERGE_MIN": (1,),
+    "raftstore.store.ownership.sessions.MERGE_PER_PACKED": (0, 1),
+    "raftstore.store.ownership.events.RECENT_EVENTS_MAX": (1, 5),
+    "raftstore.store.ownership.due_calendar.EMPTY_SLOTS_MAX": (1, 2),
+    "raftstore.store.ownership.sweep.VISITS_MAX": (2, 5),
+    "raftstore.store.core.proposals.GROUPS_IN_FLIGHT_MAX": (1, 2),
+    "raftstore.store.core.replica.LATE_BINDINGS_MAX": (0, 1),
+    "raftstore.store.core.replica.TRIES_AT_ONCE_MAX": (1,),
+    "raftstore.store.core.leader.ENTRIES_IN_FLIGHT_MAX": (1, 2),
+    "raftstore.store.core.leader.FORWARDED_GROUPS_MAX": (1, 2),
+    "raftstore.store.node.intake.session_lists.SESSIONS_AT_ONCE": (1,),
+    "raftstore.store.node.intake.session_lists.SCAN_BATCH": (1,),
+    "raftstore.store.core.proposals.DECIDED_OPS_MAX": (1,),
+    "raftstore.store.core.peer_exchange.READS_WAITING_MAX": (1, 3),
+    "raftstore.store.core.replica.COMPARE_EVERY_MS": (100, 60_000),
+    "raftstore.store.core.agreement.SUMS_KEPT": (1, 3),
+    "raftstore.store.raft.messages.HELD_MESSAGES_MAX": (10, 30),  # an election sends one to each peer
+}
+RAFT_BOUNDS: dict[str, tuple[int, ...]] = {  # fields of `RaftTiming`
+    "apply_entries_max": (1, 2, 3),
+    "apply_bytes_max": (1, 500),
+    "inflight_appends_max": (1, 2),
+    "lone_entry_bytes_max": (0, 100_000),
+    "reads_max": (1, 3),
+    "snapshot_chunk_bytes": (100, 512),
+    "snapshot_window_chunks": (1, 2),
+}
+BACKLOG_WORKERS = "raftstore.store.node.host.backlog.BACKLOG_WORKERS_MAX"
+UNSENT_BYTES = "raftstore.store.node.workers.wire.WORKER_UNSENT_BYTES_MAX"
+LIMITS = "limits."  # the prefix of a key in `cluster.conf`, which `Plan.config` applies
+HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only seeds with hosts choose from
+    BACKLOG_WORKERS: (1, 1, 2, 4),
+    UNSENT_BYTES: (4_096,),
+    "raftstore.store.node.workers.wire.WORKER_CALLS_MAX": (3, 8),
+    "raftstore.store.node.workers.worker.WORKER_LOGOUTS_MAX": (1,),
+    "raftstore.store.node.workers.worker.WORKER_EVENTS_MAX": (1, 2),
+    "raftstore.store.node.workers.queues.WORKER_STARTS_MAX": (1, 2),
+    "raftstore.store.node.host.slots.CALL_SLOTS_MAX": (1, 4),
+    "raftstore.store.node.host.holder.SESSION_CALLS_MAX": (1, 2),
+    "raftstore.store.node.host.backlog.SLICE_HANDLES_MAX": (1, 2),
+    "raftstore.store.node.serving.pacing.CALLBACKS_AT_ONCE_MAX": (1, 2),
+    "raftstore.store.node.host.writes.HANDLE_SAVES_MAX": (1, 2),
+    "raftstore.store.node.intake.bridge.INBOX_MAX": (4, 16),
+    "raftstore.store.node.moves.bulk_moves.BULK_SESSIONS_MAX": (1, 3),
+    "raftstore.store.node.moves.drain.PARTS_AT_ONCE": (1,),
+    "raftstore.store.node.moves.takeover.BULKS_AT_ONCE": (1,),
+    "raftstore.store.node.intake.listing.LISTINGS_MAX": (1,),
+    "raftstore.store.node.intake.listing.IDS_AT_ONCE": (1, 3),
+    "raftstore.store.node.intake.listing.RECORDS_AT_ONCE": (1, 3),
+    "raftstore.store.node.intake.listing.EVENTS_AT_ONCE_MAX": (1, 3),
+    "raftstore.store.node.serving.releases.UNRELEASED_SHOWN_MAX": (1,),
+    "raftstore.store.node.event_log.SECURITY_EVENTS_MAX": (1,),
+    "raftstore.store.core.membership.REQUESTS_MAX": (1,),
+    "raftstore.store.core.peer_exchange.HAND_OVERS_MAX": (1, 2),
+    "raftstore.store.core.proposals.UNKNOWN_OPS_MAX": (2, 8),
+    "raftstore.store.core.proposals.UPKEEP_OPS_MAX": (2, 8),
+    "raftstore.store.ownership.sessions.PAGE_IDS_MAX": (2, 4),
+    "raftstore.store.ownership.sessions.CHANGED_MAX": (1, 4),
+    "raftstore.store.ownership.snapshot.SLICE_RECORDS": (1, 5),
+    "raftstore.store.frozen_map.RECENT_CHANGES_MAX": (1, 2),
+    "raftstore.store.audit.trail.GROUP_EVENTS": (1, 8),
+    "raftstore.store.audit.trail.GROUP_EVENTS_MAX": (8, 32),
+    "raftstore.store.audit.lines.RENDER_SLICE_EVENTS": (1, 3),
+    "raftstore.store.storage.worker.BACKLOG_BYTES_MAX": (2_000, 20_000),
+    "inflight_bytes_max": (1, 2_000),
+    "limits.pending_ops_max": (4, 16),
+    "limits.batch_ops_max": (1, 3),
+    "raftstore.store.node.host.slots.CALL_WAKES_MAX": (1, 2),
+    "raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": (1, 2),
+    "raftstore.client.worker.calls.WORKER_READS_SENT_MAX": (1,),
+    "raftstore.client.worker.calls.WORKER_WAITING_MAX": (1, 4),
+    "raftstore.store.node.host.unreleased.REPEATS_AT_ONCE_MAX": (1,),
+    "raftstore.store.node.workers.window.WINDOW_MIN": (1,),
+    "raftstore.store.node.host.refusals.REFUSAL_LINES_MAX": (1,),
+    "raftstore.store.node.host.review.DETACHES_AT_ONCE_MAX": (1,),
+    "raftstore.store.node.intake.throttle.THROTTLE_STARTS_MAX": (1, 2),
+    "raftstore.store.node.host.slots.HAND_OVER_SLOTS_MAX": (1, 4),
+    "raftstore.store.node.workers.window.WINDOW_MAX": (1, 2),
+    "raftstore.store.node.moves.bulk_moves.GATHER_ITERATIONS_MAX": (1,),
+    "raftstore.store.node.host.slots.END_SLOTS_MAX": (1, 2),
+    "raftstore.client.worker.calls.WORKER_ENDS_SENT_MAX": (1,),
+}
+# Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
+KEPT_COPIES = ("raftstore.store.node.serving.comeback.LATE_BINDINGS_MAX",)
+USUAL = {
+    "raftstore.store.core.replica.COMPARE_EVERY_MS": 2_000
+}  # applied to all seeds, because runs last less than a minute
+CHANCE = 0.3  # probability that a given bound is small, in a seed that has small bounds
+
+
+def draw_bounds(rng: Random, choices: Mapping[str, tuple[int, ...]] = CONSTANTS | RAFT_BOUNDS) -> dict[str, int]:
+    """Choose some of the bounds, and a small value for each."""
+    return {name: rng.choice(values) for name, values in choices.items() if rng.random() < CHANCE}
+
+
+@contextmanager
+def small_bounds(bounds: Mapping[str, int]) -> Iterator[None]:
+    """Temporarily apply these bounds to the product."""
+    bounds = {name: value for name, value in {**USUAL, **bounds}.items() if not name.startswith(LIMITS)}
+    of_raft = {name: value for name, value in bounds.items() if "." not in name}
+    usual = vars(core)["raft_timing"]
+
+    def raft_timing(*configs: Any) -> Any:
+        return replace(usual(*configs), **of_raft)
+
+    with ExitStack() as stack:
+        for name in bounds.keys() - of_raft.keys():
+            module, _, constant = name.rpartition(".")
+            for holder in _holders(import_module(module), constant):
+                stack.enter_context(patched(holder, constant, bounds[name]))
+        if of_raft:
+            stack.enter_context(patched(core, "raft_timing", raft_timing))
+        yield
+
+
+def _holders(origin: ModuleType, constant: str) -> list[ModuleType]:
+    """Return the module that defines a constant, and the product's modules that have imported it by name."""
+    return [
+        module
+        for name, module in list(sys.modules.items())
+        if name.startswith("raftstore.")
+        and vars(module).get(constant) is getattr(origin, constant)
+        and f"{name}.{constant}" not in KEPT_COPIES
+    ]
