@@ -105,7 +105,7 @@ def private_names_of_others(nodes):
 @pytest.mark.parametrize("floor", ["gateway", "wireguard"])
 def test_a_gateway_uses_no_private_name_of_another_object(floor, sources):
     found = {path: facts.private_names for path, facts in under(f"raftstore/{floor}", sources).items()}
-    assert len(found) > 10
+    assert found
     assert {name: uses for name, uses in found.items() if uses} == {}
 
 

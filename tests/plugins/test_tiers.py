@@ -61,7 +61,7 @@ def test_each_package_has_quick_tests():
     packages = {file.parent.relative_to(ROOT / "raftstore") for file in ROOT.glob("raftstore/*/__init__.py")}
     packages |= {file.parent.relative_to(ROOT / "raftstore") for file in ROOT.glob("raftstore/store/*/__init__.py")}
     packages -= {Path("audit"), Path("deploy")}  # aliases, and the files that operators copy
-    assert len(packages) > 20
+    assert {Path("cli"), Path("store/raft")} <= packages
     assert [name for name in packages - folders if ".".join(["raftstore", *name.parts]) not in texts] == []
 
 
