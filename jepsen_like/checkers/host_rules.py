@@ -257,8 +257,8 @@ def _explains(story: SessionHistory, call: Event, end: Event) -> bool:
     # handle alone, unless its session has ended."
     if call["value"].get("reason") == "SESSION_TERMINATED":
         return True
-    # Allowed by docs/embed/embed.md, "Results and errors": "Three things can still end a handle without moving its
-    # session: a release that fails, an owner older than 0.7.0, and a refused low-level `attach` or `migrate`."
+    # Allowed by docs/embed/embed.md, "Results and errors": "Two things can still end a handle without moving its
+    # session: a release that fails, and a refused low-level `attach` or `migrate`."
     vetoes = (veto for veto in story.vetoes if veto["node"] == end["node"] and veto["index"] > end["index"])
     return call["value"]["call"] == "migrate" or any(_was_in_flight(call, veto, 0) for veto in vetoes)
 
