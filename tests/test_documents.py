@@ -18,6 +18,7 @@ import pytest
 from jepsen_like.sim.checks import CHECKS
 from jepsen_like.sim.mutants import MUTANTS
 from raftstore.cli.main import LazyCommand, main
+from raftstore.members.cluster_map import MEMBERS_MAX
 
 ROOT = Path(__file__).parents[1]
 LISTS = runpy.run_path(str(ROOT / "docs/extensions/lists.py"))
@@ -63,7 +64,7 @@ def test_the_list_of_constants_has_their_values_and_comments() -> None:
     """The site generates it. A comment may be above its constant or beside it."""
     source = "# One,\n# two.\nA_MAX: int = 1  # Three.\nB_MAX = '#'\n\n# not of C\n\nC_S = 2  # four\n"
     assert list(LISTS["commented_names"](source)) == [("A_MAX", "One, two. Three."), ("C_S", "four")]
-    assert LISTS["constants"]()
+    assert ("MEMBERS_MAX", f"{MEMBERS_MAX:,}") in [(one.name, one.value) for one in LISTS["constants"]()]
     assert [one.name for one in LISTS["constants"]() if one.comment.startswith("...")] == []
 
 

@@ -66,6 +66,10 @@ def test_the_search_finds_the_shortest_cycle():
     assert [cycle_through(start, imports.get) for start in "ae"] == ["a imports d imports a", None]
 
 
+def test_the_search_reads_the_imports_of_a_module():
+    assert "raftstore.version" in imports_of("raftstore")
+
+
 def test_an_import_for_annotations_counts():
     assert IMPORT.findall("if TYPE_CHECKING:\n    from raftstore.types import Reason\n") == [
         ("raftstore.types", "Reason", "")

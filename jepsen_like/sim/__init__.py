@@ -26,3 +26,4 @@ line builds on those above it, and the docstring of each folder leads to its fil
 from jepsen_like.sim import old_names
 
 old_names.install()
+__getattr__ = old_names.moved_module

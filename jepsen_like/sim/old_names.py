@@ -6,6 +6,7 @@ An old name yields the same module as the new one, so classes stay identical, an
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -131,11 +132,37 @@ class _OldNames(MetaPathFinder, Loader):
         package, _, name = fullname.rpartition(".")
         return ModuleSpec(fullname, self) if package == PACKAGE and name in MOVED else None
 
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        """Use no placeholder, because another thread that imports the same name would keep it."""
+        module = moved_module(spec.name.rpartition(".")[2])
+        spec.loader_state = module.__spec__
+        return module
+
     def exec_module(self, module: ModuleType) -> None:
-        """The import statement returns whatever is in `sys.modules` afterwards."""
-        name = module.__name__.rpartition(".")[2]
-        sys.modules[module.__name__] = import_module(f"{PACKAGE}.{MOVED[name]}")
+        """Python has just given the module the spec of its old name, so put its own back."""
+        assert module.__spec__ is not None
+        module.__spec__ = module.__spec__.loader_state
 
 
 def install() -> None:
     sys.meta_path.append(_OldNames())
+
+
+def moved_module(name: str) -> ModuleType:
+    """Return the module that had this name. It is the `__getattr__` of the package too."""
+    if name not in MOVED:
+        raise AttributeError(f"module {PACKAGE!r} has no attribute {name!r}")
+    return import_module(f"{PACKAGE}.{MOVED[name]}")
+
+
+def names_in(package: str, *modules: str) -> Callable[[str], object]:
+    """Return the `__getattr__` for a package that was one module, whose names are in these modules now."""
+
+    def find(name: str) -> object:
+        for module in modules:
+            names = vars(import_module(f"{package}.{module}"))
+            if name in names:
+                return names[name]
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    return find

@@ -6,6 +6,11 @@ from raftstore.wireguard import refresher
 from raftstore.wireguard.refresher import refresh_addresses
 
 
+def test_the_rate_stays_below_what_arp_inspection_allows():
+    """A switch may shut the port at 15 packets a second."""
+    assert refresher.REFRESHES_PER_S_MAX < 15
+
+
 async def test_each_announcement_is_followed_by_a_pause_and_a_lost_client_gets_none(monkeypatch):
     steps, owned = [], {"alice", "bob", "routed"}
 

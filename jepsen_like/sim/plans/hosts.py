@@ -5,9 +5,9 @@ These choices have their own random generators. They apply only to plans with a 
 The seed decides whether the servers use `keep_alive`, `on_arrival` and `on_release`. Most servers are *varied*
 (`hosts/writes.py`), and may use `release_veto=False`. Some of those seeds have dozens of clients, shrink further
 limits, or start at protocol level 3 and are upgraded. Others are *write-heavy*: their disks are slow, their TTLs are
-short, and `value_traffic.py` adds load.
+short, and `hosts/value_traffic.py` adds load.
 
-Independently of that, reconnects may race (`race_traffic.py`), some clients may leave and never return, and
+Independently of that, reconnects may race (`hosts/race_traffic.py`), some clients may leave and never return, and
 `on_release` may take two or six seconds each time for some clients.
 """
 
@@ -97,7 +97,7 @@ def with_ends(plan: Plan, rng: Random) -> Plan:
 
 
 def with_overload(plan: Plan, rng: Random) -> Plan:
-    """Let three nodes with the default timing serve a crowd (`overload.py`), without the plan's calls and faults."""
+    """Let three nodes with the default timing serve the crowd of `workers/overload.py`, and no other load or faults."""
     assert plan.host is not None
     costs = Costs(rng.choice(HANDLE_MS), rng.choice(CALL_MS), rng.choice(CALLBACK_MS))
     timing = {key: getattr(TimingTable(), key) for key in plan.timing}

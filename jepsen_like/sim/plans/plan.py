@@ -123,11 +123,11 @@ class HostSettings(NamedTuple):
     has_on_arrival: bool = False
     workers: int = 0  # worker processes per node; with 0, the server runs in the node's process
     is_varied: bool = False  # whether each server draws its own options, and overlaps and repeats its calls
-    costs: Costs | None = None  # set in a run of `overload.py`; otherwise work takes no time
-    is_write_heavy: bool = False  # whether the run has `value_traffic.py`, and reconnects with `if_unchanged`
-    has_claims: bool = False  # whether the run has `claim_traffic.py`
-    has_ends: bool = False  # whether the run has `end_traffic.py`
-    has_races: bool = False  # whether the run has `race_traffic.py`
+    costs: Costs | None = None  # set in a run of `workers/overload.py`; otherwise work takes no time
+    is_write_heavy: bool = False  # whether the run has `hosts/value_traffic.py`, and reconnects with `if_unchanged`
+    has_claims: bool = False  # whether the run has `hosts/claim_traffic.py`
+    has_ends: bool = False  # whether the run has `hosts/end_traffic.py`
+    has_races: bool = False  # whether the run has `hosts/race_traffic.py`
     leavers: float = 0.0  # the share of clients that stop calling at some time, and never return
     slow_releases: float = 0.0  # the share of clients for which `on_release` is slow each time
 

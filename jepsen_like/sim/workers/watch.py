@@ -95,7 +95,7 @@ class WorkerWatch:
         record = process.core.replica.machine.sessions.get(session_id)
         if record is None or not is_same_binding(record, entry.bound):
             return
-        # A move or a call has ended the handle first, and has then failed. With `on_arrival`, see `arrival_watch.py`.
+        # A move or a call has ended the handle first, and has then failed. See also `hosts/arrival_watch.py`.
         # Allowed by `SessionHost.__init__`: "Omit it if only the client can open a connection; such sessions then wait
         # for `reconnect`."
         if handle.reason not in (None, WORKER_LOST):
