@@ -300,11 +300,10 @@ def _may_not_be_bound(process: Process, record: SessionRecord) -> bool:
     # until its lease has expired, not even the new process (`OWNER_STILL_LIVE`)."
     if record.state != SessionState.RECOVERING and record.owner_inc != runtime.incarnation and not record.transferred:
         return True
-    # A node that has lost the session in a stall takes it back only when it has a leader.
+    # A node that does not act for the session, as after a stall or a detach, needs a leader to bind it again.
     # Allowed by docs/embed/embed.md, "Results and errors": "A node that is cut off from the majority refuses
     # immediately."
-    is_lost = record.state == SessionState.ATTACHED and record.session_id not in runtime.owned
-    if is_lost and not process.core.raft.has_quorum:
+    if record.session_id not in runtime.owned and not process.core.raft.has_quorum:
         return True
     # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "The old owner stops acting before it
     # asks the cluster to hand the session over."

@@ -45,22 +45,49 @@ def logged_in(run):
     return owner, other
 
 
+def taken_over(run):
+    """Let an operator take the client's session over from a dead node, while no worker has `on_arrival`."""
+    stage, key = Stage(run), run.load.clients[0].key
+    taker = stage.distant.process
+    run.world.kill(stage.node.machine)
+    run.wait(2 * run.world.plan.timing["lease_ttl_ms"])
+    version = taker.core.replica.machine.sessions.get(key).state_version
+    run.world.steer(taker, lambda: taker.node.failover(key, expected_version=version))
+    run.until("it is taken over", lambda: taker.core.replica.machine.sessions.get(key).reason == "FAILOVER")
+    return stage, key
+
+
+def start_taker(stage):
+    return stage.load.start_worker(stage.distant.process, stage.distant.options._replace(has_on_arrival=True))
+
+
 def test_a_session_that_an_operator_has_taken_over_must_be_offered():
     def takeover(run):
-        stage, key = Stage(run), run.load.clients[0].key
-        taker = stage.distant.process
-        run.world.kill(stage.node.machine)
-        run.wait(2 * LEASE_MS)
-        version = taker.core.replica.machine.sessions.get(key).state_version
-        run.world.steer(taker, lambda: taker.node.failover(key, expected_version=version))
-        run.until("it is taken over", lambda: taker.core.replica.machine.sessions.get(key).reason == "FAILOVER")
-        worker = stage.load.start_worker(taker, stage.distant.options._replace(has_on_arrival=True))
+        stage, key = taken_over(run)
+        worker = start_taker(stage)
         run.until("it has arrived", lambda: worker.arrivals[key] > 0)
 
     forgets_failovers = attribute(review, "_CLIENT_MAY_STAY", lambda reasons: reasons - {"FAILOVER"})
     assert found_by(takeover, plan=WORKERS) == ()
     [(check, error)] = found_by(takeover, forgets_failovers, plan=WORKERS)
     assert check == "arrivals" and "(FAILOVER)" in error
+
+
+def test_an_arrival_that_needs_a_commit_waits_only_while_its_node_is_cut_off():
+    def worker_during_a_partition(run):
+        stage, key = taken_over(run)
+        heal = run.cut(stage.distant.process)
+        run.until("it has noticed", lambda: not stage.distant.process.core.raft.has_quorum)
+        worker = start_taker(stage)
+        run.wait(WAIT_MS)
+        assert stage.distant.process.runtime.bindings.review._has_lease() and worker.arrivals[key] == 0
+        heal()
+        run.until("it has arrived", lambda: worker.arrivals[key] > 0)
+
+    plan = replace(WORKERS, timing=WORKERS.timing | {"lease_ttl_ms": 10_000})
+    never_looks_again = attribute(review.Review, "_begin_round", lambda _: lambda self: None)
+    assert found_by(worker_during_a_partition, plan=plan) == ()
+    assert [check for check, _ in found_by(worker_during_a_partition, never_looks_again, plan)] == ["arrivals"]
 
 
 def test_the_failover_of_a_reconnect_that_fails_halfway_is_left_to_its_client():
