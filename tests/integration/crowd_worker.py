@@ -7,7 +7,7 @@ from collections import Counter
 
 import uvloop
 
-from raftstore import Binding, WorkerHost
+from raftstore import Binding, WorkerHost, calm_collector
 
 LOGINS_AT_ONCE = 200
 BINDING = Binding("t1", "udp", "198.51.100.7:1000")
@@ -46,10 +46,11 @@ async def main(socket):
             match line.split():
                 case ["login", prefix, count]:
                     await worker.log_in(prefix, count)
-                case ["stop"]:
-                    await worker.host.stop()
+                case ["stop", limit_s]:
+                    await worker.host.stop(release_timeout_ms=int(limit_s) * 1_000)
             print(json.dumps(worker.counts), flush=True)
 
 
 if __name__ == "__main__":
+    calm_collector()
     uvloop.run(main(sys.argv[1]))

@@ -1,6 +1,7 @@
 """Three real nodes with workers and the default timing, of which the leader has 50,000 clients.
 
 Whatever happens to that node, all its sessions arrive elsewhere, and the other nodes' clients keep their handles.
+The limit of a stop and the workers' garbage collectors are set as docs/embed/workers.md advises for so many clients.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from raftstore.testing.waiting import until
 CLIENTS = 50_000
 BYSTANDERS = 1_000  # at each other node
 PATIENCE_S = 240
+RELEASES_S = 120  # Two CPUs may release only 1,200 sessions a second, so the default of 25 s would test their speed.
 PROGRAM = Path(__file__).with_name("crowd_worker.py")
 
 pytestmark = [
@@ -77,7 +79,8 @@ class Site:
 
 
 @pytest.fixture
-async def site():
+async def site(monkeypatch):
+    monkeypatch.setenv("RAFTSTORE_RELEASE_TIMEOUT", str(RELEASES_S))
     async with AsyncExitStack() as stack:
         site = Site()
         await site.start(stack)
@@ -102,7 +105,7 @@ async def test_a_graceful_stop_loses_nothing(site):
 
 
 async def test_a_worker_stops_gracefully_and_loses_nothing(site):
-    assert (await site.worker.ask("stop"))["released"] == CLIENTS
+    assert (await site.worker.ask(f"stop {RELEASES_S}"))["released"] == CLIENTS
     site.cluster.processes[site.crowded].send_signal(signal.SIGTERM)
     assert await site.all_arrive() == {"arrived": CLIENTS, "arrived with last value": CLIENTS}
     assert await site.elections() == 1
