@@ -43,6 +43,7 @@ class LastReleases:
         self._unfinished: set[str] = set()
         self._finished: set[str] = set()
         self.has_given_up = False  # whether the limit, or a callback that hangs, has left releases undone
+        self._has_timed_out = False
 
     async def run(self) -> bool:
         """Return whether the application has released all sessions.
@@ -59,6 +60,7 @@ class LastReleases:
                 return await self._release_all()
         except TimeoutError:
             self.has_given_up = True
+            self._has_timed_out = True
             return False
         finally:
             node.core.is_still_serving = False
@@ -126,6 +128,13 @@ class LastReleases:
                 "%s is stopping, and skipped %s after it had released %s, because %s",
                 node.node_id,
                 counted(skipped, "release"),
+                counted(released, "session"),
+                self._why_skipped(),
+            )
+        elif self._has_timed_out:  # A worker has released the rest on its own, perhaps too late to save anything.
+            log.warning(
+                "%s is stopping, and released %s, but may have lost last values, because %s",
+                node.node_id,
                 counted(released, "session"),
                 self._why_skipped(),
             )

@@ -170,6 +170,16 @@ def test_a_stop_that_runs_out_of_time_says_how_many_it_skipped(is_worker, stops,
         assert 0 < released <= site.last_values() < CLIENTS
 
 
+def test_a_stop_that_runs_out_of_time_names_its_limit_although_a_worker_releases_the_rest(caplog):
+    with site_with(is_worker=True) as site, caplog.at_level(logging.INFO):
+        stopping = site.threads.submit(site.node.stop, release_timeout_ms=1_000)
+        wait_until(lambda: not site.handles[NAMES[-1]])
+        site.release_s = 0
+        stopping.result()
+        assert sorted(site.released) == NAMES
+        assert any("raise release_timeout_ms" in line for line in messages(caplog, logging.WARNING)), caplog.text
+
+
 @both_hosts
 def test_the_limit_does_not_cover_the_drain(is_worker):
     with site_with(is_worker) as site:
