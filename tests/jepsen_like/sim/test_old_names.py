@@ -33,12 +33,19 @@ print(issubclass(Faults, NetworkFaults), plan.Plan.__name__, jepsen_like.sim.wor
 
 def test_a_thread_that_joins_an_import_gets_the_real_module() -> None:
     program = """
-import sys, threading, time
+import sys, threading
 
-first = threading.Thread(target=__import__, args=["jepsen_like.sim.world"])
-first.start()
-while first.is_alive() and "jepsen_like.sim.cluster.world" not in sys.modules:
-    time.sleep(0.001)
+has_begun = threading.Event()
+
+
+def notice(event, arguments):
+    if event == "import" and arguments[0].startswith("jepsen_like.sim.cluster."):
+        has_begun.set()
+
+
+sys.addaudithook(notice)
+threading.Thread(target=__import__, args=["jepsen_like.sim.world"]).start()
+assert has_begun.wait(60)
 from jepsen_like.sim.world import World
 
 print(World.__name__)
