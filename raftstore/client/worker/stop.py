@@ -41,6 +41,7 @@ class Stop:
         self._begun_ns = self._heard_ns = self._now_ns()
         self._confirmed_before = held.confirmed
         self._unstarted_before = dispatcher.unstarted_releases
+        self._is_flushed = False
 
     def patience_s(self) -> float:
         """Return how much longer the stop may wait without progress. Any thread may call this."""
@@ -61,7 +62,7 @@ class Stop:
         if limit.expired():
             why = f"the releases may take only {timeout_ms / 1_000:g} s; raise release_timeout_ms of its stop"
             await self._give_up(link)
-        self._log_summary(why)
+        self._log_summary(why, link)
 
     async def _release_all(self, link: NodeLink | None) -> None:
         left = None if link is None else link.ask({"op": "leave"})
@@ -71,7 +72,7 @@ class Stop:
         if left is not None:
             await left  # Arrivals that were on their way have been read by then, and are released too.
         await self._until(lambda: not self._held.releasing)
-        await _flush(link)
+        await self._flush(link)
 
     def _has_room(self) -> bool:
         """Return whether one more release would start soon. A blocking host's pacer keeps two batches going."""
@@ -93,21 +94,25 @@ class Stop:
         self._application.cancel()
         with suppress(TimeoutError):
             async with asyncio.timeout(WORKER_LAST_ANSWER_S):
-                await _flush(link)
+                await self._flush(link)
 
-    def _log_summary(self, why_skipped: str) -> None:
+    async def _flush(self, link: NodeLink | None) -> None:
+        """Return when the node has read all confirmations, or the connection has ended."""
+        if link is not None and link.is_connected:
+            await link.ask({"op": "leave"})
+        self._is_flushed = True
+
+    def _log_summary(self, why_skipped: str, link: NodeLink | None) -> None:
         unstarted = self._dispatcher.unstarted_releases - self._unstarted_before
         released = max(0, self._held.confirmed - self._confirmed_before - unstarted)
         sessions = counted(released, "session")
+        has_unread = not self._is_flushed and link is not None and link.is_connected  # Closing it may discard them.
         if skipped := self._held.unreleased + unstarted:
             message = "this worker is stopping, and skipped %s after it had released %s, because %s"
             log.warning(message, counted(skipped, "release"), sessions, why_skipped)
+        elif released and has_unread and self._application.has_on_release:
+            message = "this worker is stopping, and released %s, but may have lost last values, because %s"
+            log.warning(message, sessions, "its node has not answered")
         elif released:
             took_s = (self._now_ns() - self._begun_ns) / 1e9
             log.info("this worker is stopping, and released %s in %.1f s", sessions, took_s)
-
-
-async def _flush(link: NodeLink | None) -> None:
-    """Return when the node has read all confirmations."""
-    if link is not None and link.is_connected:
-        await link.ask({"op": "leave"})

@@ -131,7 +131,7 @@ class LastReleases:
                 counted(released, "session"),
                 self._why_skipped(),
             )
-        elif self._has_timed_out:  # A worker has released the rest on its own, perhaps too late to save anything.
+        elif self._has_timed_out:  # The rest was released after the limit, perhaps too late to save anything.
             log.warning(
                 "%s is stopping, and released %s, but may have lost last values, because %s",
                 node.node_id,

@@ -91,10 +91,10 @@ def messages(caplog, level):
 
 
 @all_stops
-def test_a_stop_saves_every_last_value(is_worker, stops):
+def test_a_stop_saves_every_last_value(is_worker, stops, caplog):
     with site_with(is_worker) as site:
         getattr(site, stops).stop()
-        assert sorted(site.released) == NAMES
+        assert sorted(site.released) == NAMES and "may have lost" not in caplog.text
         wait_until(lambda: site.last_values() == CLIENTS)
 
 
@@ -178,6 +178,19 @@ def test_a_stop_that_runs_out_of_time_names_its_limit_although_a_worker_releases
         stopping.result()
         assert sorted(site.released) == NAMES
         assert any("raise release_timeout_ms" in line for line in messages(caplog, logging.WARNING)), caplog.text
+
+
+@pytest.mark.parametrize("limit_ms", [1_000, None])
+def test_a_worker_warns_if_its_node_has_not_read_the_last_values(limit_ms, caplog):
+    with site_with(is_worker=True) as site:
+        site.release_s = 0
+        is_stalled, has_stopped = threading.Event(), threading.Event()
+        site.node._node._runtime.post(lambda: (is_stalled.set(), has_stopped.wait(PATIENCE_MS / 1_000)))
+        wait_until(is_stalled.is_set)
+        site.host.stop(release_timeout_ms=limit_ms)
+        has_stopped.set()
+        assert sorted(site.released) == NAMES
+        assert any("its node has not answered" in line for line in messages(caplog, logging.WARNING)), caplog.text
 
 
 @both_hosts
