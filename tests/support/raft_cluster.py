@@ -228,6 +228,7 @@ class Cluster:
         self.generation: dict[tuple[str, str], int] = {}
         self.generations = 0
         self.bytes_per_s: dict[str, int] = {}  # The rate of the links to a member. Others have no limit.
+        self.burst_bytes = 0  # A traffic shaper lets so much pass at full speed before that rate applies.
         self.carried: Counter[str] = Counter()  # How many bytes were put on the links to each member.
         self.reorder = False
         self.late = False  # Whether messages of replaced connections still arrive.
@@ -331,7 +332,7 @@ class Cluster:
         if not self.reorder and queue:
             at = max(at, queue[-1][0])
         self.carried[b] += len(data)
-        if b in self.bytes_per_s:
+        if b in self.bytes_per_s and self.carried[b] > self.burst_bytes:
             at += len(data) * 1000 * MS // self.bytes_per_s[b]
         queue.append((at, generation, data))
         if self.reorder and self.rng.random() < 0.05:

@@ -40,6 +40,7 @@ class Piece(NamedTuple):
     sent_ns: int
     size_bytes: int
     queue_bytes: int  # what was in transit once it had been sent, including itself
+    window_bytes: int  # the window at that time
     is_alone: bool  # whether it is small, and the window was too small for another one
 
 
@@ -69,7 +70,7 @@ class Pacer:
         """Record that a message with this much data was sent."""
         is_alone = not self._pieces and self._window_bytes == PIECE_BYTES_MIN and size_bytes <= FAR.first_bytes
         self._transit_bytes += size_bytes
-        self._pieces.append(Piece(now_ns, size_bytes, self._transit_bytes, is_alone))
+        self._pieces.append(Piece(now_ns, size_bytes, self._transit_bytes, self._window_bytes, is_alone))
 
     def answered(self, sent_ns: int, now_ns: int, *, is_heartbeat: bool, queue_max_ns: int) -> None:
         """Handle the response to a message of `sent_ns`, and aim at a queue that takes `queue_max_ns` to drain.
@@ -129,7 +130,9 @@ class Pacer:
         """Move the window to what the link delivers in `wanted_ns`. It grows only as far as it has been used."""
         factor = min(wanted_ns / trip_ns, self._ramp.growth_max)
         if factor >= 1:
-            self._window_bytes = max(self._window_bytes, int(piece.queue_bytes * factor))
+            # A large entry overshoots the window. If that counted, the window would open faster than its ramp.
+            used_bytes = min(piece.queue_bytes, piece.window_bytes)
+            self._window_bytes = max(self._window_bytes, int(used_bytes * factor))
             return
         # The pieces of one step may have arrived together, because TLS delivers only whole records.
         queue_bytes = max(other.queue_bytes for other in (piece, *self._pieces) if other.sent_ns == piece.sent_ns)

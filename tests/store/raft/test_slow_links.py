@@ -38,12 +38,12 @@ def compact(cluster, leader):
     cluster.run_ms(2 * STEP_MS, STEP_MS)
 
 
-def catch_up(cluster, leader, limit_ms, each_step=lambda: None):
+def catch_up(cluster, leader, limit_ms, each_step=lambda: None, step_ms=STEP_MS):
     def has_caught_up():
         each_step()
         return cluster[FAR].journal.durable_index == leader.journal.last_index
 
-    cluster.run_until(has_caught_up, limit_ms, STEP_MS)
+    cluster.run_until(has_caught_up, limit_ms, step_ms)
 
 
 @by_snapshot_or_log
@@ -77,6 +77,21 @@ def test_a_leader_whose_majority_needs_the_slow_follower_stays_leader(is_compact
     cluster.connect_all()
     cluster.crash("b")
     catch_up(cluster, leader, 30_000)
+    assert (cluster.leaders(), leader.raft.term) == ([leader.id], term)
+
+
+@pytest.mark.parametrize("entry_bytes", [10_000, 16_000, 24_000])
+@pytest.mark.parametrize("burst_bytes", [32 << 10, 64 << 10])
+def test_large_entries_that_pass_in_a_shapers_burst_cause_no_election(entry_bytes, burst_bytes):
+    cluster, leader = behind(0, is_compacted=False)
+    for _ in range(300_000 // entry_bytes):
+        leader.raft.propose(bytes(entry_bytes))
+    cluster.run_until(lambda: leader.raft.last_applied == leader.journal.last_index, step_ms=STEP_MS)
+    term = leader.raft.term
+    cluster.bytes_per_s[FAR], cluster.burst_bytes = MBIT, burst_bytes
+    cluster.connect_all()
+    cluster.crash("b")
+    catch_up(cluster, leader, 30_000, step_ms=2)  # A round trip takes two steps, so the follower is near.
     assert (cluster.leaders(), leader.raft.term) == ([leader.id], term)
 
 
