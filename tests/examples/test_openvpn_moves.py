@@ -56,6 +56,8 @@ async def test_a_client_leaves_a_gateway_whose_script_reaches_neither_node_nor_h
     async with Unprivileged(UDP) as site:
         site.hosts["vpn-1"].processes[-1].kill()
         site.start_server("vpn-1", UDP._replace(settings="setenv RAFTSTORE_SOCKET /etc/raftstore/missing.sock"))
+        note = f"vpn-1.openvpn@*.{site.hosts['vpn-1'].processes[-1].pid}"
+        await until(lambda: any(site.directory.glob(note)), "the hook has found the new instance")
         device = site.new_device()
         log = site.start_client(device)
         async with Traffic(site, {"alice": device}) as traffic:
