@@ -130,9 +130,9 @@ class Pacer:
         """Move the window to what the link delivers in `wanted_ns`. It grows only as far as it has been used."""
         factor = min(wanted_ns / trip_ns, self._ramp.growth_max)
         if factor >= 1:
-            # A large entry overshoots the window. If that counted, the window would open faster than its ramp.
-            used_bytes = min(piece.queue_bytes, piece.window_bytes)
-            self._window_bytes = max(self._window_bytes, int(used_bytes * factor))
+            # A large entry overshoots the window, which must still open no faster than its ramp.
+            grown_bytes = min(piece.queue_bytes * factor, piece.window_bytes * self._ramp.growth_max)
+            self._window_bytes = max(self._window_bytes, int(grown_bytes))
             return
         # The pieces of one step may have arrived together, because TLS delivers only whole records.
         queue_bytes = max(other.queue_bytes for other in (piece, *self._pieces) if other.sent_ns == piece.sent_ns)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftstore.store.raft import pacing
 from raftstore.store.raft.journal import DiskState
 from raftstore.store.raft.seams import RaftTiming
 from tests.support.raft_cluster import MS, Cluster
@@ -145,6 +146,16 @@ def test_a_long_fast_link_is_filled_as_quickly_as_tcp_fills_it(is_compacted):
     cluster, leader = behind(2_000_000, is_compacted=is_compacted, delay_ms=30)
     cluster.connect_all()
     catch_up(cluster, leader, 11 * 60)
+
+
+def test_a_large_entry_that_arrives_just_in_time_opens_the_window_at_the_rate_of_its_ramp():
+    """Otherwise a long link would carry only one such entry in each round trip."""
+    pacer = pacing.Pacer()
+    pacer.answered(0, 80 * MS, is_heartbeat=True, queue_max_ns=75 * MS)
+    first_bytes = pacer.piece_bytes
+    pacer.sent(10 * pacing.FAR.first_bytes, 80 * MS)
+    pacer.answered(80 * MS, 230 * MS, is_heartbeat=False, queue_max_ns=75 * MS)
+    assert pacer.piece_bytes == first_bytes * pacing.FAR.growth_max
 
 
 def test_a_route_that_becomes_longer_is_not_taken_for_a_queue():
