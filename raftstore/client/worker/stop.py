@@ -106,7 +106,8 @@ class Stop:
         unstarted = self._dispatcher.unstarted_releases - self._unstarted_before
         released = max(0, self._held.confirmed - self._confirmed_before - unstarted)
         sessions = counted(released, "session")
-        has_unread = not self._is_flushed and link is not None and link.is_connected  # Closing it may discard them.
+        # Closing the connection discards the confirmations that the node has not read.
+        has_unread = link is not None and (link.has_given_up or (link.is_connected and not self._is_flushed))
         if skipped := self._held.unreleased + unstarted:
             message = "this worker is stopping, and skipped %s after it had released %s, because %s"
             log.warning(message, counted(skipped, "release"), sessions, why_skipped)

@@ -75,8 +75,8 @@ class Site:
 
 
 @contextmanager
-def site_with(is_worker, **options):
-    with blocking_local_cluster(3, timing=CALM) as nodes, ExitStack() as stack:
+def site_with(is_worker, timing=CALM, **options):
+    with blocking_local_cluster(3, timing=timing) as nodes, ExitStack() as stack:
         yield Site(nodes, stack, is_worker, options)
 
 
@@ -180,9 +180,11 @@ def test_a_stop_that_runs_out_of_time_names_its_limit_although_a_worker_releases
         assert any("raise release_timeout_ms" in line for line in messages(caplog, logging.WARNING)), caplog.text
 
 
-@pytest.mark.parametrize("limit_ms", [1_000, None])
-def test_a_worker_warns_if_its_node_has_not_read_the_last_values(limit_ms, caplog):
-    with site_with(is_worker=True) as site:
+@pytest.mark.parametrize(
+    ("limit_ms", "timing"), [(1_000, CALM), (None, CALM), (None, {})], ids=["limit", "no progress", "hung up"]
+)
+def test_a_worker_warns_if_its_node_has_not_read_the_last_values(limit_ms, timing, caplog):
+    with site_with(is_worker=True, timing=timing) as site:
         site.release_s = 0
         is_stalled, has_stopped = threading.Event(), threading.Event()
         site.node._node._runtime.post(lambda: (is_stalled.set(), has_stopped.wait(PATIENCE_MS / 1_000)))
