@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 CLEANUP_MAX_S = 5  # After SIGTERM or SIGHUP, a command that has not cleaned up within this time ends anyway.
@@ -28,6 +29,7 @@ def ending_like_ctrl_c() -> Iterator[None]:
             _press_ctrl_c()
 
     numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) is signal.SIG_DFL]
+    logging.getLogger("asyncio").addFilter(_is_worth_logging)
     try:
         for number in numbers:
             signal.signal(number, interrupt)
@@ -35,6 +37,7 @@ def ending_like_ctrl_c() -> Iterator[None]:
     finally:
         if received is not None:
             _die_of(received)
+        logging.getLogger("asyncio").removeFilter(_is_worth_logging)
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
 
@@ -44,6 +47,19 @@ def _press_ctrl_c() -> None:
     if not callable(signal.getsignal(signal.SIGINT)):  # A script's background job ignores it.
         raise KeyboardInterrupt
     signal.raise_signal(signal.SIGINT)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Drop the traceback of a harmless race in asyncio's handler for Ctrl-C.
+
+    It may cancel a future just after a callback has found it pending. Setting the result then fails.
+    """
+    import asyncio  # It is slow to import, and some commands do without it.
+
+    if record.exc_info and isinstance(record.exc_info[1], asyncio.InvalidStateError):
+        with suppress(RuntimeError):  # No loop is running.
+            return not any(task.cancelling() for task in asyncio.all_tasks())
+    return True
 
 
 def _die_of(number: int) -> NoReturn:

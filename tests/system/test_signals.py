@@ -55,3 +55,38 @@ def test_a_task_is_cancelled_unless_sigint_is_ignored(on_sigint, raised):
     command = [sys.executable, "-c", IN_A_TASK.format(on_sigint=on_sigint)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout.strip()) == (-signal.SIGTERM, raised)
+
+
+IN_A_CALLBACK = """
+import asyncio, signal
+from raftstore.system import signals
+def answer(future):
+    if not future.done():
+        {between}
+        future.set_result(None)
+async def work():
+    future = asyncio.get_running_loop().create_future()
+    future.get_loop().call_soon(answer, future)
+    await future
+signal.signal(signal.SIGINT, signal.default_int_handler)
+with signals.ending_like_ctrl_c():
+    try:
+        asyncio.run(work())
+    except KeyboardInterrupt:
+        print("aborted", flush=True)
+"""
+
+
+def run_with(between):
+    command = [sys.executable, "-c", IN_A_CALLBACK.format(between=between)]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM"])
+def test_a_signal_that_meets_an_arriving_answer_leaves_no_traceback(name):
+    done = run_with(f"signal.raise_signal(signal.{name})")
+    assert (done.stdout, done.stderr) == ("aborted\n", "")
+
+
+def test_a_future_that_is_settled_twice_is_still_reported():
+    assert "InvalidStateError" in run_with("future.set_result(None)").stderr
