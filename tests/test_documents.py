@@ -95,7 +95,8 @@ def test_the_manual_names_every_logger() -> None:
     """The code spells each name out, so that moving a module breaks nobody's filter."""
     section = (ROOT / "docs/run/monitor.md").read_text().partition("## Loggers")[2].partition("\n## ")[0]
     listed = re.findall(r"`(raftstore[\w.]*)`", section)
-    assert {f'"{name}"' for name in listed} == set(re.findall(r"getLogger\(([^)]+)\)", code()))
+    used = set(re.findall(r"getLogger\(([^)]+)\)", code())) - {'"asyncio"'}  # Commands only filter that one.
+    assert {f'"{name}"' for name in listed} == used
 
 
 def test_every_planted_defect_names_a_check_that_exists() -> None:
