@@ -169,6 +169,7 @@ _Move = tuple[_Link | None, Any]  # None: the model moves on its own
 def _moves(head: _Link, state: Any, model: Model) -> tuple[list[_Move], Step | None]:
     """Return what may happen next, the most likely last, and the first step that must already have happened."""
     found: list[_Move] = []
+    deferred: list[_Move] = []
     first: Step | None = None
     link = head.next
     while link is not None:
@@ -181,15 +182,17 @@ def _moves(head: _Link, state: Any, model: Model) -> tuple[list[_Move], Step | N
         if new is not None:
             if step.is_read:
                 return [(link, new)], step
-            found.append((link, new))
+            (deferred if step.is_deferred else found).append((link, new))
         link = link.next
     if first is None:
-        return found, None
+        return deferred + found, None
     version = model.version(state)
     if version > first.before:
         return [], first
     by_itself: list[_Move] = [(None, new) for new in model.internal(state)] if version < first.before else []
-    return by_itself + found[::-1], first
+    if first.before == UNBOUNDED:  # The model could move on its own forever, so that is the last resort.
+        return by_itself + deferred + found[::-1], first
+    return deferred + by_itself + found[::-1], first
 
 
 def _chain(steps: Iterable[Step]) -> _Link:

@@ -71,6 +71,7 @@ class Step(NamedTuple):
     is_read: bool = False  # does not change the state
     before: int = UNBOUNDED  # the highest version at which it can take effect
     shows_version: bool = True  # If not, `before` may lie far beyond the version at which it took effect.
+    is_deferred: bool = False  # It fits at any version, and most likely took effect at a late one.
 
 
 class Model(Protocol):
@@ -295,7 +296,11 @@ class Session:
             new = bound(begun, op.node, binding_of(op.args.get("binding")))
             return None if seen is not None and new[: len(seen)] != seen else new
 
-        return Step(op.call, op.ret, apply, op, before=UNBOUNDED if seen is None else seen[0])
+        if seen is not None:
+            return Step(op.call, op.ret, apply, op, before=seen[0])
+        # If nothing shows the floor at this birth, a guess that is too low leads through every path up to the version
+        # that is seen next. One that is too high fails immediately.
+        return Step(op.call, op.ret, apply, op, is_deferred=births is None)
 
     def _begun(self, op: Op) -> Step:
         """Return the freeze that a migration may have made before it was refused. The node then thaws the session."""

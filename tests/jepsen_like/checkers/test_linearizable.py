@@ -405,3 +405,24 @@ def test_a_wrong_guess_before_a_missing_session_costs_little() -> None:
     keys = by_key(pair(writer.history))
     model = Session(("n1", "n2", "n3"), transfers=True, floor=700, births={"s": [1, 3]})
     assert linearizable.check_ops(keys, model, {"linearizable_steps_max": 1_000}).valid is True
+
+
+@pytest.mark.parametrize(("version", "epoch"), [(214, 212), (3, 1)])
+def test_a_birth_that_nobody_saw_costs_little(version, epoch) -> None:
+    """The answer to a `create` is lost, and so is its audit event. Only a later read shows how high the floor was."""
+    writer = HistoryWriter()
+    writer.answer(writer.invoke("create", binding="t1"), "info")
+    writer.do("get", session(version, "FROZEN", epoch=epoch))
+    model = Session(("n1", "n2", "n3"), transfers=True, floor=457, births=None)
+    verdict = linearizable.check_ops(by_key(pair(writer.history)), model, {"linearizable_steps_max": 1_000})
+    assert verdict.valid is True
+
+
+def test_an_unseen_birth_is_found_before_an_answer_without_a_version() -> None:
+    """No version limits the floor then, so the search must not wait for it to stop rising."""
+    writer = HistoryWriter()
+    writer.answer(writer.invoke("create", binding="t1"), "info")
+    writer.do("terminate", None)
+    model = Session(floor=457, births=None)
+    verdict = linearizable.check_ops(by_key(pair(writer.history)), model, {"linearizable_steps_max": 1_000})
+    assert verdict.valid is True
