@@ -7,7 +7,7 @@ matter (`_Over`). Sessions are independent, so each is searched separately.
 
 An indeterminate op has no end, so it may take effect at any later time, or never. When a read fits, the search takes it
 immediately and tries no alternative, because a read changes nothing. The model's internal steps are tried only while
-the first unexplained response shows a later version. If the search exhausts its budget, the verdict is "unknown".
+all answered ops in progress show a later version. If the search exhausts its budget, the verdict is "unknown".
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from __future__ import annotations
 import time
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from jepsen_like.checkers.eras import first_state
@@ -56,7 +57,7 @@ class Budget:
 class SearchResult(NamedTuple):
     """The result of one search.
 
-    `stuck` is the first response that cannot be linearized. `state` and `last` show how far the longest attempt got.
+    `stuck` is the response that cannot be linearized. `state` and `last` show how far the longest attempt got.
     """
 
     valid: bool
@@ -167,9 +168,10 @@ _Move = tuple[_Link | None, Any]  # None: the model moves on its own
 
 
 def _moves(head: _Link, state: Any, model: Model) -> tuple[list[_Move], Step | None]:
-    """Return what may happen next, the most likely last, and the first step that must already have happened."""
+    """Return what may happen next, the most likely last, and the step that is due before the search can go on."""
     found: list[_Move] = []
     deferred: list[_Move] = []
+    answered: list[Step] = []  # These must take effect, so the version must not pass that of any.
     first: Step | None = None
     link = head.next
     while link is not None:
@@ -178,6 +180,8 @@ def _moves(head: _Link, state: Any, model: Model) -> tuple[list[_Move], Step | N
         if not link.bit:
             first = step
             break
+        if step.ret is not None:
+            answered.append(step)
         new = step.apply(state)
         if new is not None:
             if step.is_read:
@@ -187,10 +191,13 @@ def _moves(head: _Link, state: Any, model: Model) -> tuple[list[_Move], Step | N
     if first is None:
         return deferred + found, None
     version = model.version(state)
-    if version > first.before:
-        return [], first
-    by_itself: list[_Move] = [(None, new) for new in model.internal(state)] if version < first.before else []
-    if first.before == UNBOUNDED:  # The model could move on its own forever, so that is the last resort.
+    lowest = min(first, *answered, key=attrgetter("before"))
+    if version > lowest.before:
+        return [], lowest
+    if version == lowest.before:
+        return deferred + found[::-1], lowest
+    by_itself: list[_Move] = [(None, new) for new in model.internal(state)]
+    if lowest.before == UNBOUNDED:  # The model could move on its own forever, so that is the last resort.
         return by_itself + deferred + found[::-1], first
     return deferred + by_itself + found[::-1], first
 

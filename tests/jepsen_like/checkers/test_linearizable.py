@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Any
 
@@ -426,3 +427,28 @@ def test_an_unseen_birth_is_found_before_an_answer_without_a_version() -> None:
     model = Session(floor=457, births=None)
     verdict = linearizable.check_ops(by_key(pair(writer.history)), model, {"linearizable_steps_max": 1_000})
     assert verdict.valid is True
+
+
+def test_a_late_answer_limits_the_version_of_an_unseen_birth() -> None:
+    """The first life ends early, but that is answered only after the second life has begun at a high floor."""
+    writer = HistoryWriter()
+    writer.answer(writer.invoke("create", binding="t1"), "info")
+    ending = writer.invoke("terminate", expected_version=1)
+    writer.do("create", session(320, epoch=320, binding="t2"), binding="t2")
+    writer.answer(ending, "ok", session(2, "TERMINATED"))
+    model = Session(("n1", "n2", "n3"), transfers=True, floor=457, births=None)
+    verdict = linearizable.check_ops(by_key(pair(writer.history)), model, {"linearizable_steps_max": 1_000})
+    assert verdict.valid is True
+
+
+def test_a_stale_read_is_blamed_instead_of_an_answer_that_overlaps_it() -> None:
+    writer = HistoryWriter()
+    writer.do("create", session(1, binding="t1"), binding="t1")
+    writer.do("reattach", session(2, binding="t2"), binding="t2", expected_version=1)
+    stale = writer.invoke("get")
+    writer.do("terminate", session(4, "TERMINATED"))  # The node has detached the session on its own.
+    writer.answer(stale, "ok", session(1, binding="t1"))
+    model = Session()
+    steps = [step for op in pair(writer.history) for step in model.steps(op)]
+    outcome = linearizable.search(model, steps, linearizable.Budget(1_000, math.inf))
+    assert not outcome.valid and outcome.stuck.op.f == "get"
