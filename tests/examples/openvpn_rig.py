@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -164,6 +165,25 @@ class OpenVpnGateways(LocalProcesses):
         """Return what the instances of a gateway have logged."""
         logs = sorted(self.directory.glob(f"openvpn-{self.hosts[node_id].pid}-*.log"))
         return "".join(log.read_text(errors="replace") for log in logs)
+
+    async def freeze_between_calls(self, node_id: str) -> None:
+        """Freeze a node while it runs no program. A hook that it had started would go on without it."""
+        threads = Path(f"/proc/{self.processes[node_id].pid}/task")
+
+        def has_stopped() -> bool:
+            with suppress(FileNotFoundError, ProcessLookupError):  # A thread has just ended.
+                return all("(stopped)" in status.read_text() for status in threads.glob("*/status"))
+            return False
+
+        def is_frozen_alone() -> bool:
+            self.freeze(node_id)
+            wait_until(has_stopped)
+            if any(children.read_text() for children in threads.glob("*/children")):
+                self.thaw(node_id)
+                return False
+            return True
+
+        await until(is_frozen_alone, f"{node_id} runs no program")
 
     def new_device(self) -> Namespace:
         return self.net.add_host(outer=next(self._device_numbers))

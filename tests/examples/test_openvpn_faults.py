@@ -65,7 +65,7 @@ async def test_a_client_whose_renegotiation_has_failed_is_stopped_before_another
 @either_user
 async def test_of_two_logins_that_wait_for_the_hook_only_the_pending_one_attaches(gateways):
     async with gateways(UDP, size=1, timing={"lease_ttl_ms": 30_000}) as site:
-        site.freeze("vpn-1")  # Its lease keeps the gate open meanwhile.
+        await site.freeze_between_calls("vpn-1")  # Its lease keeps the gate open meanwhile.
         for note in site.directory.glob("vpn-1.openvpn@*.*"):
             note.unlink()
         devices = {name: site.new_device() for name in ("ended", "pending")}
