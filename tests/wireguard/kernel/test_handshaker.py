@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+from pathlib import Path
 
 import pytest
 
@@ -57,14 +58,39 @@ def test_the_window_prevents_the_cookie_replies_that_a_burst_of_responses_trigge
         wait_until(lambda: crowd.tally().shaken == count, poll_s=0.05)
         assert (crowd.tally().initiations, crowd.tally().cookie_replies) == (count, 0)
 
-        crowd.begin()
-        crowd.delay(quiet_s=600)
         fix_window(monkeypatch, count)
-        serve_all(gateway, endpoints)
-        wait_until(lambda: crowd.tally().initiations >= count, poll_s=0.05)
-        crowd.delay()
-        wait_until(lambda: crowd.tally().cookie_replies, poll_s=0.05)
+        wait_until(lambda: is_overloaded_by_a_burst(gateway, crowd, endpoints))
         wait_until(lambda: gateway.run(gateway.path._watch_endpoints()) or window(gateway).overloaded_until_s)
+
+
+def is_overloaded_by_a_burst(gateway, crowd, endpoints):
+    """Make all clients respond at once. Returns False if part of the burst never reached the device.
+
+    That happens when the device gets no CPU during the burst. Its socket then keeps about 250 responses and drops the
+    others, and the device can work through that many without ever counting as overloaded.
+    """
+    count, dropped_before = len(endpoints), dropped_packets(gateway)
+    crowd.begin()
+    crowd.delay(quiet_s=600)
+    serve_all(gateway, endpoints)
+    wait_until(lambda: crowd.tally().initiations >= count, poll_s=0.05)
+    crowd.delay()
+
+    def has_ended():
+        tally = crowd.tally()
+        return tally.cookie_replies or tally.shaken + dropped_packets(gateway) - dropped_before >= count
+
+    wait_until(has_ended, poll_s=0.05)
+    if crowd.tally().cookie_replies:
+        return True
+    assert dropped_packets(gateway) > dropped_before, "the device kept up with the whole burst"
+    return False
+
+
+def dropped_packets(gateway):
+    """Return how many packets have been dropped at the gateway's UDP sockets, which is the last column."""
+    _, *sockets = Path(f"/proc/{gateway.device.process.pid}/net/udp").read_text().splitlines()
+    return sum(int(line.split()[-1]) for line in sockets)
 
 
 def window(gateway):
