@@ -30,6 +30,7 @@ async def fill(node: Node) -> None:
 
 
 async def owners(node: Node) -> dict[str, Session]:
+    await node.read_table()  # A listing is local, and this node may not have applied what another has announced.
     return {session.session_id: session for session in await node.list_sessions()}
 
 
@@ -75,6 +76,7 @@ async def test_sessions_that_follow_an_anchor_come_in_few_operations(entry_bytes
             node.on_assigned(heard.append)
         await asyncio.gather(*(nodes["vpn-3"].create(name, binding=BINDING) for name in (*names, "anchor")))
         await nodes["vpn-3"].detach("c0", expected_version=1)
+        start = nodes["vpn-3"].audit_end()  # While the cluster starts, a slow join may expire and be refused.
         nodes["vpn-3"].isolate({"vpn-1", "vpn-2"})
         await until(lambda: len(heard) == len(names) + 1)
         assert heard[0].session_id == "anchor"
@@ -82,7 +84,7 @@ async def test_sessions_that_follow_an_anchor_come_in_few_operations(entry_bytes
         assert all(successor.owns(name, 2) for name in names[1:]) and not successor.owns("c0")
         assert {session.session_id: session for session in heard} == await owners(successor)
         events = []
-        async for event in successor.events():
+        async for event in successor.events(after=start):
             events += [event] if event["event"] in ("OwnerChanged", "Refused") else []
             if event["number"] == successor.audit_end():
                 break
