@@ -14,6 +14,7 @@ from tests.store.node.host.rig import (
     SHORT_DEADLINE,
     Server,
     both_hosts,
+    has_value,
     is_in_state,
     lose_all,
     paused,
@@ -44,6 +45,8 @@ async def test_a_failed_logout_can_be_repeated(is_worker, on_release):
         with pytest.raises(Unavailable):
             await handle.logout()
         await is_in_state(server, SessionState.RECOVERING)
+        if on_release:
+            await has_value(server, b"last")  # The handle can still save while its callback runs.
         assert await refusal_of(handle.save(b"late")) is Reason.OWNERSHIP_CONFLICT
         await handle.logout()
         assert await refusal_of(server.host.get("alice")) is Reason.SESSION_TERMINATED
