@@ -76,7 +76,7 @@ async def test_sessions_that_follow_an_anchor_come_in_few_operations(entry_bytes
             node.on_assigned(heard.append)
         await asyncio.gather(*(nodes["vpn-3"].create(name, binding=BINDING) for name in (*names, "anchor")))
         await nodes["vpn-3"].detach("c0", expected_version=1)
-        start = nodes["vpn-3"].audit_end()  # While the cluster starts, a slow join may expire and be refused.
+        start = nodes["vpn-3"].audit_end()  # Skip the startup, in which a slow join may expire and be refused.
         nodes["vpn-3"].isolate({"vpn-1", "vpn-2"})
         await until(lambda: len(heard) == len(names) + 1)
         assert heard[0].session_id == "anchor"

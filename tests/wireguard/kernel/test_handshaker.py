@@ -88,7 +88,7 @@ def is_overloaded_by_a_burst(gateway, crowd, endpoints):
 
 
 def dropped_packets(gateway):
-    """Return how many packets have been dropped at the gateway's UDP sockets, which is the last column."""
+    """Return how many packets the gateway's UDP sockets have dropped. The count is the table's last column."""
     _, *sockets = Path(f"/proc/{gateway.device.process.pid}/net/udp").read_text().splitlines()
     return sum(int(line.split()[-1]) for line in sockets)
 
