@@ -22,6 +22,7 @@ RELEASES = [
     Release("ecaf262", has_new_data_format=False, has_workers=True),
     Release("176ffd0", has_new_data_format=False, has_workers=True),
     Release("4fed2fd", has_new_data_format=False, has_workers=True),
+    Release("4dc3fff", has_new_data_format=False, has_workers=True),
 ]
 
 # Up to 0.6.0, a module was public even if the manual named it only as a logger. Those releases keep that promise.

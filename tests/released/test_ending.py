@@ -1,6 +1,8 @@
-"""A new node ends the sessions of a released one, and a released node says that it cannot."""
+"""A new node ends the sessions of a released one. The reverse works from 0.9.0 on, and earlier nodes say so."""
 
 import asyncio
+import contextlib
+import itertools
 
 import pytest
 
@@ -10,6 +12,8 @@ from tests.released.cluster import Cluster
 from tests.released.releases import WITH_WORKERS
 from tests.released.trees import PRESENT
 
+BEFORE_0_9_0 = WITH_WORKERS[:5]
+SINCE_0_9_0 = WITH_WORKERS[5:]
 WIFI = Binding("t1", "udp", "198.51.100.7:51820")
 
 
@@ -42,12 +46,34 @@ async def end_both_ways(directory):
         assert await new_client.end("vetoed", force=True) is True
 
 
-@pytest.mark.parametrize("release", WITH_WORKERS)
-def test_only_the_new_node_ends_sessions(release, tree_of):
-    released = tree_of(release)
+async def end_at_the_other_node(directory):
+    async with (
+        WorkerHost(f"{directory}/run/vpn-1.sock", on_release=release_slowly) as released,
+        WorkerHost(f"{directory}/run/vpn-2.sock", on_release=release_slowly) as new,
+    ):
+        for number, (owner, caller) in enumerate(itertools.permutations([released, new])):
+            handle = await owner.login(f"user-{number}", binding=WIFI)
+            assert await caller.end(handle.session_id, reason="UNPAID") is True
+            assert not handle.is_live
+
+
+@contextlib.contextmanager
+def one_new_node_among(released):
     with Cluster(released) as cluster:
         cluster.begin(released)
         cluster.stop("vpn-2")
         cluster.start(PRESENT, "vpn-2")
         cluster.wait_ready(*cluster.ids)
+        yield cluster
+
+
+@pytest.mark.parametrize("release", BEFORE_0_9_0)
+def test_only_the_new_node_ends_sessions(release, tree_of):
+    with one_new_node_among(tree_of(release)) as cluster:
         asyncio.run(end_both_ways(cluster.directory))
+
+
+@pytest.mark.parametrize("release", SINCE_0_9_0)
+def test_each_node_ends_the_sessions_of_the_other(release, tree_of):
+    with one_new_node_among(tree_of(release)) as cluster:
+        asyncio.run(end_at_the_other_node(cluster.directory))
