@@ -2,6 +2,9 @@
 
 A process that trusts its callbacks serves only the packets that it reads before they run. So the ping must be queued
 before the process resumes, and be read while the probe still waits. The kernel shows both, in /proc/net.
+
+A probe may also answer early because the process has closed the connection. That ping has had its chance however late
+it was read, because nothing can follow the close.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 TABLES = ("udp", "udp6", "tcp", "tcp6")
+FIN_WAIT = ("04", "05")  # the states of a TCP socket whose own process has ended the stream
 POLL_S = 0.002
 PING_WAIT_MIN_S = 0.1  # A probe waits at least this long for a reply. A ping that is read later may prove nothing.
 SEND_S = 0.03  # how long a probe gets to send its ping to a paused process that has no socket for clients
@@ -38,7 +42,7 @@ class ReceiveQueues:
                 self._inodes[table] = found
 
     def sizes(self) -> dict[int, int]:
-        """Return how much is queued at each socket that is still open."""
+        """Return how much is queued at each socket that its process has not closed."""
         return {
             one.inode: one.queued
             for table, inodes in self._inodes.items()
@@ -61,7 +65,9 @@ def _sockets(table: str) -> Iterator[_Socket]:
     except FileNotFoundError:  # The kernel has no IPv6.
         return
     for line in lines:
-        _slot, local, remote, _state, queues, _timer, _retransmits, _user, _timeout, inode, *_ = line.split()
+        _slot, local, remote, state, queues, _timer, _retransmits, _user, _timeout, inode, *_ = line.split()
+        if state in FIN_WAIT:
+            continue
         ports = frozenset(int(address.partition(":")[2], 16) for address in (local, remote))
         yield _Socket(int(inode), ports, int(queues.partition(":")[2], 16))
 
@@ -98,11 +104,12 @@ async def resume_with_ping(
         return False
     was_read_at_once = read_s - unsent_s < PING_WAIT_MIN_S
     has_waited_longer = time.monotonic() - read_s > PING_WAIT_MIN_S
-    return was_read_at_once or has_waited_longer
+    was_closed = grown.isdisjoint(queues.sizes())
+    return was_read_at_once or has_waited_longer or was_closed
 
 
 async def _time_of_reading(queues: ReceiveQueues, inodes: set[int], pinging: asyncio.Future[None]) -> float | None:
-    """Return when these sockets were first seen empty, or None if the probe answered before that."""
+    """Return when these sockets were first seen empty or closed, or None if the probe answered before that."""
     while True:
         sizes = queues.sizes()
         if not any(sizes.get(inode) for inode in inodes):

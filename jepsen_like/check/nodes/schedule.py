@@ -35,7 +35,10 @@ STEP_TRIES = 10  # If a step of `check --node` has had no chance to show a bug s
 NOT_IN_PLACE = "no client reattached at the node that served it"
 NO_TAKEOVER = "the client's session stayed at the faulty node"
 NOT_JUDGED = "the session moved again while its former owner was pinged"
-TOO_LATE = "the resumed process did not read a ping before the probe gave up, so let the probe wait longer"
+TOO_LATE = (
+    "the probe answered before the resumed process had time to serve its ping. "
+    "Let the probe wait longer, even after the server has refused the packet"
+)
 
 Step = Callable[[], Awaitable[str | None]]  # returns what kept it from showing a bug, if anything
 

@@ -24,11 +24,12 @@ class Scene:
         self.now_s = 0.0
         self.queued = 0
         self.queued_at_resume = None
+        self.is_closed = False
         self._looks = 0
 
     def sizes(self):
         self._looks += 1
-        return {1: self.queued}
+        return {} if self.is_closed else {1: self.queued}
 
     async def spend(self, seconds):
         """Let the time pass, and the check look at the queue."""
@@ -70,6 +71,49 @@ async def test_a_ping_counts_if_it_is_read_while_the_probe_waits(
 
     assert await resume_with_ping(scene, ping, scene.resume) is is_in_time
     assert scene.queued_at_resume == 1
+
+
+@pytest.mark.parametrize("reads_first", [False, True])
+async def test_a_late_ping_counts_if_the_server_has_closed_its_connection(scene, reads_first):
+    async def ping():
+        scene.queued = 1
+        await until(lambda: scene.queued_at_resume is not None, poll_s=0)
+        await scene.spend(LATE_S)
+        if reads_first:
+            scene.queued = 0
+            await scene.spend(0)
+        scene.is_closed = True
+
+    assert await resume_with_ping(scene, ping, scene.resume)
+
+
+async def test_a_close_after_the_probe_has_given_up_does_not_count(scene):
+    async def ping():
+        scene.queued = 1
+
+    async def resume():
+        scene.is_closed = True
+
+    assert not await resume_with_ping(scene, ping, resume)
+
+
+@pytest.mark.parametrize(
+    ("end", "action", "is_open"),
+    [("server", "close", False), ("server", "shutdown", False), ("client", "close", True)],
+)
+def test_a_connection_is_open_until_the_server_ends_it(end, action, is_open):
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as client:
+        server, _ = listener.accept()
+        with server:
+            inode = os.fstat(server.fileno()).st_ino
+            queues = ReceiveQueues([os.getpid()], peer_ports=[])
+            assert inode in queues.sizes()
+            ending = server if end == "server" else client
+            if action == "close":
+                ending.close()
+            else:
+                ending.shutdown(socket.SHUT_WR)
+            assert (inode in queues.sizes()) is is_open
 
 
 @pytest.mark.parametrize("waits_for_resume", [False, True])
