@@ -1,27 +1,38 @@
-"""The process of the user's probe, which acts as one client. Each request and each response is one line."""
+"""The process of the user's probe, which acts as one client. Each request and each response is one line.
+
+The words `yes`, `no` and `wrong:` may have any case. A byte order mark and surrounding white space are ignored.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+from jepsen_like.check.journal import now_ns
+from jepsen_like.check.nodes.story import Broken, reported
 from jepsen_like.check.user_code import CouldNotCheck
 from raftstore.testing.child import dies_with_parent, python_environment
 from raftstore.testing.processes import LOG_SHOWN_CHARS
+from raftstore.wireguard.clients.entry import printable
 
 PROBE_ANSWER_WAIT_S = 30.0  # If a probe takes longer to answer, there is no verdict.
-ANSWER_BYTES_MAX = 1_024  # A longer answer also means no verdict.
+ANSWER_BYTES_MAX = 1_024  # A probe's longer answer means no verdict, except that a `wrong:` is cut short.
 YES = "yes"
 NO = "no"
+WRONG = re.compile(r"wrong:(?:\s+|$)", re.IGNORECASE)  # A session id may contain a colon, but no space.
 
 
 class Probe:
-    """Supports one request at a time. All methods raise CouldNotCheck if the probe violates its protocol."""
+    """Supports one request at a time.
+
+    Each request raises Broken if the probe answers `wrong: TEXT`, and CouldNotCheck if it violates its protocol.
+    """
 
     def __init__(self, client: str, process: asyncio.subprocess.Process, log: Path) -> None:
         self._client = client
@@ -57,7 +68,7 @@ class Probe:
     async def attach(self, address: str) -> str | None:
         """Log in or reattach at this address. Returns the session id, or None on failure."""
         answer = await self._ask(f"attach {address}")
-        return None if answer == NO else answer
+        return None if answer.lower() == NO else answer
 
     async def ping(self, address: str) -> bool:
         """Return whether the node at this address serves the client."""
@@ -69,27 +80,49 @@ class Probe:
 
     async def _ask_yes_or_no(self, verb: str, *arguments: str) -> bool:
         answer = await self._ask(" ".join([verb, *arguments]))
-        if answer not in (YES, NO):
+        if answer.lower() not in (YES, NO):
             raise self._failed(f"must answer `{verb}` with {YES} or {NO}, but answered {answer!r}")
-        return answer == YES
+        return answer.lower() == YES
 
     async def _ask(self, question: str) -> str:
         assert self._process.stdin is not None and self._process.stdout is not None
         self._process.stdin.write(f"{question}\n".encode())
         try:
             async with asyncio.timeout(PROBE_ANSWER_WAIT_S):
-                line = await self._process.stdout.readline()
+                line, is_whole = await _read_line(self._process.stdout)
         except TimeoutError:
             advice = "It needs a timeout of its own, and must flush its output after each line"
             raise self._failed(f"did not answer `{question}` within {PROBE_ANSWER_WAIT_S:g} s. {advice}") from None
-        except ValueError:
-            raise self._failed(f"answered `{question}` with more than {ANSWER_BYTES_MAX:,} bytes") from None
         if not line:
             raise self._failed(f"exited without answering `{question}`. It must keep reading until end of input")
-        return line.decode(errors="replace").strip()
+        answer = line.decode("utf-8-sig", errors="replace").strip()
+        if wrong := WRONG.match(answer):
+            text = answer[wrong.end() :] + ("" if is_whole else "...")
+            raise Broken(reported(self._client, now_ns(), text))
+        if not is_whole:
+            raise self._failed(f"answered `{question}` with more than {ANSWER_BYTES_MAX:,} bytes")
+        return answer
 
     def _failed(self, what: str) -> CouldNotCheck:
-        errors = self._log.read_text(errors="replace")[-LOG_SHOWN_CHARS:].strip()
+        errors = _end_of(self._log)
         return CouldNotCheck(
             f"the probe of {self._client} {what}." + (f" Its error output:\n{errors}" if errors else "")
         )
+
+
+async def _read_line(output: asyncio.StreamReader) -> tuple[bytes, bool]:
+    """Return the next line or its beginning, and whether that is all of it. It is empty at the end of the output."""
+    try:
+        return await output.readuntil(), True
+    except asyncio.IncompleteReadError as end:
+        return end.partial, True
+    except asyncio.LimitOverrunError:
+        return await output.read(ANSWER_BYTES_MAX), False
+
+
+def _end_of(log: Path) -> str:
+    """Return the last lines of a log, with control characters escaped."""
+    with log.open("rb") as file:
+        file.seek(max(log.stat().st_size - LOG_SHOWN_CHARS, 0))
+        text = file.read(LOG_SHOWN_CHARS).decode(errors="replace")
+    return "\n".join(printable(line) for line in text.expandtabs().strip().splitlines())

@@ -24,6 +24,7 @@ NON_OWNER = "a node served a client that another one owned"
 TWO_BINDINGS = "one session had two live bindings"
 ENDED = "an ended session was served"
 UNSERVED = "a client was not served in the end"
+REPORTED = "a probe saw something wrong"
 
 ASK_OWNS = (
     "Check the session's handle, or `owns()`, for each packet. Callbacks are not enough, because after a pause "
@@ -43,6 +44,11 @@ TAKE_UP = (
     "Serve every handle passed to `on_arrival`, or every session passed to `on_assigned`, even after a lease gap. If "
     "your clients must reconnect on their own, pass --reattach."
 )
+ASK_THE_PROBE = (
+    "Only the probe can tell. If state went back, continue from `handle.value` rather than `session.value`, and "
+    "`handle.save` whatever must survive a crash. If a packet reached an ended connection, check the handle also for "
+    "each packet towards the client."
+)
 
 
 class Broken(Exception):  # noqa: N818 - an outcome
@@ -51,6 +57,11 @@ class Broken(Exception):  # noqa: N818 - an outcome
     def __init__(self, finding: Finding) -> None:
         super().__init__(finding.sentence)
         self.finding = finding
+
+
+def reported(client: str, at_ns: int, text: str) -> Finding:
+    """Return the finding that this client's probe has reported. Quoting keeps control characters off the terminal."""
+    return Finding(REPORTED, client, at_ns, f"{client} reported {text!r}", ASK_THE_PROBE)
 
 
 class Read(NamedTuple):
