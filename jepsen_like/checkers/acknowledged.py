@@ -17,8 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jepsen_like.checkers.trail import Trail, is_transition, merged, op_id, trails_of
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.trail import Trail, is_transition, merged, op_id, op_name, trails_of
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import BINDS, Event, Finals, Op, binding_of, finals_of, pair
 
 NAME = "acknowledged"
@@ -37,7 +37,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
     The verdict is "unknown" if no node left a trail, and "not checked" if no change was requested.
     """
-    errors = Errors(MISSING, REFUSED, TWICE, LATE)
+    errors = Comparisons(MISSING, REFUSED, TWICE, LATE)
     trails = trails_of(finals_of(history, finals))
     ops = [op for op in pair(history) if not op.is_read and op.key is not None]
     stats = {kind: sum(op.type == kind for op in ops) for kind in ("ok", "fail", "info")}
@@ -55,7 +55,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     stats["strays"] = _strays(ops, log, made, errors)
     stats["transitions"] = len(log.transitions)
     stats["unknown_happened"] = len({op.index for op in made.values() if op.type == "info"})
-    return errors.verdict(NAME, stats, not_checked="" if ops else "no change was requested")
+    return errors.verdict(NAME, stats, not_checked="no requested change could be looked up in the audit trail")
 
 
 class _Entry(NamedTuple):
@@ -95,16 +95,18 @@ class _Log:
 # -- what was acknowledged ---------------------------------------------------------------------------------------------
 
 
-def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
+def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Comparisons) -> None:
     """Check an acknowledged op: every node must have its transitions, each of them once."""
     entries = [entry for one_id in op.op_ids for entry in log.by_id(one_id)]
     for one_id in op.op_ids:
         count = len(log.by_id(one_id))
+        _count_search(count, log, errors)
         if count > 1 or (not count and log.is_whole):
             errors.add(TWICE if count else MISSING, f"{op}: acknowledged, but has {count} transitions under {one_id}")
     versions = _versions(op)
     for name, version in versions:
         found = log.by_version(str(op.key), version)
+        _count_search(len(found), log, errors)
         if len(found) != 1:
             if found or log.is_whole:
                 message = f"{op}: acknowledged, but version {version} has {len(found)} transitions in the log"
@@ -120,6 +122,13 @@ def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
             errors.add(MISSING, f"{op}: acknowledged, but audit event {number} is missing on {', '.join(missing)}")
 
 
+def _count_search(found: int, log: _Log, errors: Comparisons) -> None:
+    """Count a search for an acknowledged transition. Finding none in a trail with gaps says nothing."""
+    if found or log.is_whole:
+        errors.looked_for(MISSING)
+        errors.looked_for(TWICE)
+
+
 def _versions(op: Op) -> list[tuple[str, int]]:
     """The transitions that an acknowledged op made, according to its result."""
     if op.session is None:
@@ -130,15 +139,10 @@ def _versions(op: Op) -> list[tuple[str, int]]:
     return [(op.f, version)]
 
 
-def _name(event: Event) -> str:
-    """Return the op that produces this transition. The log has other names for a session with a value."""
-    return str(event["op"]).removesuffix("_with_value")
-
-
-def _is_mine(op: Op, name: str, event: Event, errors: Errors) -> None:
+def _is_mine(op: Op, name: str, event: Event, errors: Comparisons) -> None:
     """Check that the transition at an op's version was really made by that op."""
     what = f"{op}: version {event['state_version']} was made by {event['op']} of {event['node']}"
-    if _name(event) != name or (op.node is not None and event["node"] != op.node):
+    if op_name(event) != name or (op.node is not None and event["node"] != op.node):
         errors.add(MISSING, what)
     elif op.op_ids and op_id(event) not in op.op_ids and op.f != "migrate":
         errors.add(MISSING, f"{what} under {op_id(event)}, the op is {', '.join(op.op_ids)}")
@@ -147,10 +151,13 @@ def _is_mine(op: Op, name: str, event: Event, errors: Errors) -> None:
 # -- what was not ------------------------------------------------------------------------------------------------------
 
 
-def _by_id(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
+def _by_id(op: Op, log: _Log, made: dict[int, Op], errors: Comparisons) -> None:
     """Check an op that was refused or has no known outcome, by its id."""
     for one_id in op.op_ids:
         entries = log.by_id(one_id)
+        errors.looked_for(TWICE)
+        if op.type == "fail":
+            errors.looked_for(REFUSED)
         for entry in entries:
             made.setdefault(entry.place, op)
             if op.type == "fail" and not (op.f == "migrate" and entry.event["op"] in UNDONE):
@@ -161,7 +168,7 @@ def _by_id(op: Op, log: _Log, made: dict[int, Op], errors: Errors) -> None:
             errors.add(TWICE, f"{op}: {len(entries)} transitions under {one_id}")
 
 
-def _late_outcomes(history: Iterable[Event], log: _Log, errors: Errors) -> int:
+def _late_outcomes(history: Iterable[Event], log: _Log, errors: Comparisons) -> int:
     """Check the outcomes that nodes reported later. Returns how many of them were known."""
     count = 0
     for event in history:
@@ -172,22 +179,29 @@ def _late_outcomes(history: Iterable[Event], log: _Log, errors: Errors) -> int:
         found = len(log.by_id(one_id))
         count += outcome != "unknown"
         what = f"event {event.get('index')}: {event['node']} reports that {one_id} is {outcome}"
-        if outcome == "committed" and not found and log.is_whole:
-            errors.add(MISSING, f"{what}, but it has no transition")
-        elif outcome in ("rejected", "unavailable") and found:
-            errors.add(REFUSED, f"{what}, but it has audit event {log.by_id(one_id)[0].event['number']}")
+        if outcome == "committed" and log.is_whole:
+            errors.looked_for(MISSING)
+            if not found:
+                errors.add(MISSING, f"{what}, but it has no transition")
+        elif outcome in ("rejected", "unavailable"):
+            errors.looked_for(REFUSED)
+            if found:
+                errors.add(REFUSED, f"{what}, but it has audit event {log.by_id(one_id)[0].event['number']}")
     return count
 
 
-def _in_time(op: Op, event: Event, errors: Errors) -> None:
+def _in_time(op: Op, event: Event, errors: Comparisons) -> None:
     """Check that an op was not applied after its deadline."""
     deadline_ms = op.field("deadline_ms")
-    if deadline_ms is not None and event["at_ms"] > deadline_ms:
+    if deadline_ms is None:  # The HTTP API does not tell it.
+        return
+    errors.looked_for(LATE)
+    if event["at_ms"] > deadline_ms:
         stamped = f"audit event {event['number']} is stamped {event['at_ms']} ms"
         errors.add(LATE, f"{op}: {stamped}, after the deadline {deadline_ms} ms")
 
 
-def _strays(ops: Sequence[Op], log: _Log, made: dict[int, Op], errors: Errors) -> int:
+def _strays(ops: Sequence[Op], log: _Log, made: dict[int, Op], errors: Comparisons) -> int:
     """Find the ops behind transitions that are not in `made` yet, and return how many transitions have none.
 
     It is an error if only refused ops could have caused one. Indeterminate ops that could have are added to `made`.
@@ -197,12 +211,14 @@ def _strays(ops: Sequence[Op], log: _Log, made: dict[int, Op], errors: Errors) -
         if op.type != "ok" and not op.op_ids:
             for name, version in _asked(op):
                 asked.setdefault((op.key, version, op.node, name), []).append(op)
+                if op.type == "fail":
+                    errors.looked_for(REFUSED)
     strays = 0
     for place, event in log.transitions:
         if place in made:
             continue
-        version = 1 if _name(event) == "create" else event["state_version"]  # `create` names no version
-        at = (event["session_id"], version, event["node"], _name(event))
+        version = 1 if op_name(event) == "create" else event["state_version"]  # `create` names no version
+        at = (event["session_id"], version, event["node"], op_name(event))
         fits = [] if _moved_by_node(event, log) else [op for op in asked.get(at, ()) if _fits(op, event)]
         strays += not fits
         unknown = [op for op in fits if op.type == "info"]

@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
 from jepsen_like.history import Event, Finals
 
 NAME = "attach_rules"
@@ -46,7 +46,6 @@ OF_A_RACE = (
 GRAIN_MS = 2  # Timeouts are rounded down to whole milliseconds.
 
 Fields = Mapping[str, Any]
-Finding = tuple[str, str]  # the kind of error, and what the call did
 
 
 class Call:
@@ -93,7 +92,7 @@ class Call:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all calls of `attach`. "not checked" if none was recorded."""
-    errors = Errors(UNDID_AN_END, IGNORED_ARGUMENTS, WRONG_WINNER, WRONG_ANSWER, NO_TRACE)
+    errors = Comparisons(UNDID_AN_END, IGNORED_ARGUMENTS, WRONG_WINNER, WRONG_ANSWER, NO_TRACE)
     moves = [event for event in history if event["process"] == "observer" and event["f"] == "freeze"]
     freezes: dict[tuple[str, str], list[Fields]] = {}  # by session and target
     for move in moves:
@@ -113,19 +112,21 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         findings = [*_ends(call), *_arguments(call), *_steps_in_a_race(call, calls)]
         if call.end:
             findings += [*_first_read(call), *_answer(call), *_trace(call)]
-        for kind, what in findings:
-            errors.add(kind, f"{call} {what}")
-    for move in moves:
-        if move["value"]["asked"] and not any(_explains(call, move) for call in calls.values()):
+        errors.extend(findings, f"{call} ")
+    for move in (one for one in moves if one["value"]["asked"]):
+        errors.looked_for(WRONG_WINNER)
+        if not any(_explains(call, move) for call in calls.values()):
             what = f"{move['key']} was handed over to {move['value']['to']} (event {move['index']})"
             errors.add(WRONG_WINNER, f"{what}, but each call there was refused, had finished or had a used nonce")
     stats = {"calls": len(calls), "moves": len(moves)}
-    return errors.verdict(NAME, stats, not_checked="" if calls else "no attach call was recorded")
+    return errors.verdict(NAME, stats, not_checked="no attach call was recorded")
 
 
 def _ends(call: Call) -> Iterator[Finding]:
     """A call never undoes a termination that it waited for, and with `create=False` it undoes none at all."""
     has_lived = call.first is not None and call.first["lives"]
+    if has_lived or not call.asked["create"]:
+        yield UNDID_AN_END, LOOKED
     for step in call.steps:
         if step["op"] in BEGINS and not call.asked["create"]:
             yield UNDID_AN_END, f"asked for a {step['op']}, although it had create=False"
@@ -143,11 +144,14 @@ def _arguments(call: Call) -> Iterator[Finding]:
     may_lack_value = call.end.get("blind", True)  # A snapshot keeps no value of a session that has ended since.
     for step in call.steps:
         if step["op"] in BEGINS and step["outcome"] == "ok":
+            yield IGNORED_ARGUMENTS, LOOKED
             for name in ("ttl_ms", "policy") if may_lack_value else ("ttl_ms", "policy", "value"):
                 if call.asked[name] not in (None, step["session"].get(name)):
                     yield IGNORED_ARGUMENTS, f"created a session with the {name} {step['session'].get(name)}"
-    if call.outcome == "ok" and call.end["session"]["binding"] != call.asked["binding"]:
-        yield IGNORED_ARGUMENTS, f"returned the binding {call.end['session']['binding']}"
+    if call.outcome == "ok":
+        yield IGNORED_ARGUMENTS, LOOKED
+        if call.end["session"]["binding"] != call.asked["binding"]:
+            yield IGNORED_ARGUMENTS, f"returned the binding {call.end['session']['binding']}"
 
 
 def _first_read(call: Call) -> Iterator[Finding]:
@@ -155,12 +159,16 @@ def _first_read(call: Call) -> Iterator[Finding]:
     first = call.first
     is_refused_at_once = call.outcome == "fail" and not call.steps
     is_wrong_epoch = first is not None and call.asked["expected_epoch"] not in (None, first["epoch"])
-    if is_wrong_epoch and not is_refused_at_once:
-        yield IGNORED_ARGUMENTS, f"proceeded, although it expected epoch {call.asked['expected_epoch']}"
+    if is_wrong_epoch:
+        yield IGNORED_ARGUMENTS, LOOKED
+        if not is_refused_at_once:
+            yield IGNORED_ARGUMENTS, f"proceeded, although it expected epoch {call.asked['expected_epoch']}"
     if call.reason == "EPOCH_MISMATCH" and not is_wrong_epoch:
         yield WRONG_ANSWER, "found the epoch that it expected"
-    if call.is_used_up(first) and not call.is_repeated(first) and not is_refused_at_once:
-        yield WRONG_WINNER, "proceeded, although its nonce was used up at its first read"
+    if call.is_used_up(first) and not call.is_repeated(first):
+        yield WRONG_WINNER, LOOKED
+        if not is_refused_at_once:
+            yield WRONG_WINNER, "proceeded, although its nonce was used up at its first read"
     if call.reason == "REPLAY_DETECTED" and not call.is_used_up(first):
         yield WRONG_ANSWER, "had a fresh nonce at its first read"
     if call.reason == "REPLAY_DETECTED" and call.is_repeated(first) and call.end["last"] == first:
@@ -174,6 +182,7 @@ def _steps_in_a_race(call: Call, calls: Mapping[int, Call]) -> Iterator[Finding]
     has_begun = False
     for step in call.steps:
         seen = step["seen"]
+        yield WRONG_WINNER, LOOKED
         if call.is_used_up(seen) and not call.is_repeated(seen):
             yield WRONG_WINNER, f"asked for a {step['op']}, although its nonce was used up"
         has_begun |= seen is not None and any(freeze["version"] <= seen["state_version"] for freeze in call.freezes)
@@ -191,6 +200,8 @@ def _answer(call: Call) -> Iterator[Finding]:
     end = call.end
     may_have_acted = any(step["outcome"] != "fail" for step in call.steps)
     has_lost = call.is_used_up(end["last"])
+    if call.outcome != "ok":
+        yield WRONG_ANSWER, LOOKED
     if call.promises_no_effect and may_have_acted:
         yield WRONG_ANSWER, "was refused, although one of its steps was not"
     if call.reason == "DEADLINE_PASSED" and call.had_time:
@@ -208,8 +219,10 @@ def _answer(call: Call) -> Iterator[Finding]:
 def _trace(call: Call) -> Iterator[Finding]:
     """A refused operation is audited or counted automatically. The call must count any other refusal."""
     is_of_a_step = any(step["reason"] == call.reason for step in call.steps)
-    if call.outcome == "fail" and not is_of_a_step and not call.end["counted"]:
-        yield NO_TRACE, "left no trace"
+    if call.outcome == "fail" and not is_of_a_step:
+        yield NO_TRACE, LOOKED
+        if not call.end["counted"]:
+            yield NO_TRACE, "left no trace"
 
 
 def _explains(call: Call, move: Event) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals, pair
 
 NAME = "availability"
@@ -80,7 +80,7 @@ def _details(event: Event) -> Mapping[str, Any]:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Measure the outages of a run. "not checked", with the statistics, unless the test sets `recovery_max_ms`."""
-    errors = Errors(TOO_LONG)
+    errors = Comparisons(TOO_LONG)
     ops = [op for op in pair(history) if op.f != "get-local"]
     good = sorted(op.completion["time"] for op in ops if op.type == "ok" and op.completion is not None)
     asked = sorted(op.invoke["time"] for op in ops)
@@ -90,7 +90,12 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     for fault in faults(history):
         figures = _figures(fault, good, end)
         per_fault.append(figures)
-        if limit is not None and fault.end is not None and _too_long(fault.end, good, asked, end, limit * MS):
+        if limit is None or fault.end is None:
+            continue
+        if _has_recovered(fault.end, good, limit * MS):
+            errors.looked_for(TOO_LONG)
+        elif _had_to_recover(fault.end, asked, end, limit * MS):
+            errors.looked_for(TOO_LONG)
             healed = f"after it was healed at {fault.end / 1e9:.3f} s"
             errors.add(TOO_LONG, f"{fault.kind}: no success within {limit} ms {healed}")
     recoveries = [figures["recovery_ms"] for figures in per_fault if figures["recovery_ms"] is not None]
@@ -101,7 +106,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         "recovery_max_ms": max(recoveries, default=None),
         "faults": per_fault[:FAULTS_MAX],
     }
-    why = "statistics only: this run sets no limit for them" if limit is None else ""
+    why = "statistics only: this run sets no limit for them" if limit is None else "no op followed a healed fault"
     return errors.verdict(NAME, stats, not_checked=why)
 
 
@@ -133,9 +138,12 @@ def _longest_gap(good: Sequence[int], begin: int, end: int) -> int:
     return max(later - earlier for earlier, later in pairwise(edges))
 
 
-def _too_long(healed: int, good: Sequence[int], asked: Sequence[int], end: int, limit_ns: int) -> bool:
-    """Whether nothing succeeded in the time allowed, although that time elapsed and ops were invoked."""
+def _has_recovered(healed: int, good: Sequence[int], limit_ns: int) -> bool:
+    """Whether an op succeeded in the time allowed."""
     first = _next(good, healed)
-    if end < healed + limit_ns or (first is not None and first <= healed + limit_ns):
-        return False
-    return bisect_right(asked, healed + limit_ns) > bisect_left(asked, healed)
+    return first is not None and first <= healed + limit_ns
+
+
+def _had_to_recover(healed: int, asked: Sequence[int], end: int, limit_ns: int) -> bool:
+    """Whether the time allowed has elapsed, and ops were invoked in it."""
+    return end >= healed + limit_ns and bisect_right(asked, healed + limit_ns) > bisect_left(asked, healed)

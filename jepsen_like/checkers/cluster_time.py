@@ -6,7 +6,8 @@ by no more than `clock_resume_max_ms`.
 
 A session expires exactly at its TTL. After that no caller may change it, and no sweep may end it earlier. The
 checker computes the end itself, from the `ttl_ms` that callers asked for when they created or renewed the session, and
-from the stamps of the entries that did so. For that it needs a trail without gaps.
+from the stamps of the entries that did so. For that it needs a trail without gaps. It finds such an entry by the op's
+id, or by the version in its result, because a success over HTTP has no id.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
-from jepsen_like.checkers.trail import are_all, is_transition, merged, op_id, trails_of
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.trail import are_all, is_transition, merged, op_id, op_name, trails_of
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals, Op, finals_of, pair
 
 NAME = "cluster_time"
@@ -27,15 +28,18 @@ NOT_FROZEN = "a freeze timed out that had already ended"
 MILLION = 1_000_000
 JUMP = "ClockResumed"
 STAMP_SLACK_MS = 1_000  # a history may begin after the cluster's first entry
+RESUME_MAX_MS = 86_400_000  # the default of `clock_resume_max_ms`
 SETS_TTL = ("create", "revive", "login", "renew", "reconnect")
 KEEPS_TTL = -1  # what a `reconnect` without `ttl_ms` asks for
 ENDS_BY_TTL = "TTL_EXPIRED"
 ENDS_A_FREEZE = ("FREEZE_TIMEOUT", "RESUME_TIMEOUT")
 
+Mark = str | tuple[str | None, int]  # identifies a transition: the id of its op, or its session and version
+
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check the timestamps of all audit events, and when sessions ended. "unknown" if no node left a trail."""
-    errors = Errors(WENT_BACK, TOO_FAST, WRONG_END, NOT_FROZEN)
+    errors = Comparisons(WENT_BACK, TOO_FAST, WRONG_END, NOT_FROZEN)
     events = merged(trails_of(finals_of(history, finals)))
     lasted_ms = max((event["time"] for event in history), default=0) // MILLION
     jumps = _passes(events, test, lasted_ms, errors)
@@ -45,14 +49,15 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     return errors.verdict(NAME, stats, unknown="" if events else "no node left an audit trail")
 
 
-def _passes(events: Sequence[Event], test: Mapping[str, Any], lasted_ms: int, errors: Errors) -> int:
+def _passes(events: Sequence[Event], test: Mapping[str, Any], lasted_ms: int, errors: Comparisons) -> int:
     """Check that cluster time never went backward or ran too fast. Returns how often it jumped.
 
     An event that is missing from every trail may have been a jump, so the time between its neighbors is ignored.
     """
     jumps = passed_ms = 0
-    limit_ms = test.get("clock_resume_max_ms")
+    limit_ms = test.get("clock_resume_max_ms", RESUME_MAX_MS)
     for before, event in pairwise(events):
+        errors.looked_for(WENT_BACK)
         if event["at_ms"] < before["at_ms"]:
             errors.add(WENT_BACK, f"audit event {event['number']} is stamped before event {before['number']}")
         if event["number"] == before["number"] + 1:
@@ -60,13 +65,15 @@ def _passes(events: Sequence[Event], test: Mapping[str, Any], lasted_ms: int, er
         if event["event"] == JUMP:
             jumps = jumps + 1
             jump_ms = int(event["detail"])
-            if limit_ms is not None and jump_ms > limit_ms:
+            errors.looked_for(TOO_FAST)
+            if jump_ms > limit_ms:
                 errors.add(
                     TOO_FAST,
                     f"audit event {event['number']}: cluster time jumped by {jump_ms} ms, the limit is {limit_ms}",
                 )
     drift_ppm = test.get("max_clock_drift_ppm")
-    if events and drift_ppm is not None:
+    if len(events) > 1 and drift_ppm is not None:
+        errors.looked_for(TOO_FAST)
         allowed_ms = lasted_ms * (MILLION + drift_ppm) // MILLION + STAMP_SLACK_MS
         if passed_ms > allowed_ms:
             passed = f"cluster time advanced by {passed_ms} ms, excluding jumps"
@@ -74,7 +81,7 @@ def _passes(events: Sequence[Event], test: Mapping[str, Any], lasted_ms: int, er
     return jumps
 
 
-def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], errors: Errors) -> int:
+def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], errors: Comparisons) -> int:
     """Look for sessions that changed after expiring, or ended too early. Returns how many expiry times were known."""
     if not are_all(events):
         return 0  # the missing events may include a renewal
@@ -86,14 +93,18 @@ def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], e
         at_ms = event["at_ms"]
         end_ms = ends_ms.get(session_id)
         what = f"{session_id}: audit event {event['number']} ({event['event']}) at {at_ms} ms"
-        if end_ms is not None and at_ms >= end_ms and event["op"] != "sweep":
-            errors.add(WRONG_END, f"{what}, but its TTL expired at {end_ms} ms")
-        if end_ms is not None and at_ms < end_ms and event["reason"] == ENDS_BY_TTL:
-            errors.add(WRONG_END, f"{what}: it was expired, but its TTL runs until {end_ms} ms")
+        if end_ms is not None and event["op"] != "sweep":
+            errors.looked_for(WRONG_END)
+            if at_ms >= end_ms:
+                errors.add(WRONG_END, f"{what}, but its TTL expired at {end_ms} ms")
+        if end_ms is not None and event["reason"] == ENDS_BY_TTL:
+            errors.looked_for(WRONG_END)
+            if at_ms < end_ms:
+                errors.add(WRONG_END, f"{what}: it was expired, but its TTL runs until {end_ms} ms")
         if event["to_state"] == "TERMINATED":
             ends_ms.pop(session_id, None)  # The id may begin a new life.
-        ttl_ms = asked.get(op_id(event))
-        if event["op"] in SETS_TTL and ttl_ms != KEEPS_TTL:
+        ttl_ms = asked.get(op_id(event), asked.get((session_id, event["state_version"])))
+        if op_name(event) in SETS_TTL and ttl_ms != KEEPS_TTL:
             ends_ms.pop(session_id, None)
             if ttl_ms is not None:
                 ends_ms[session_id] = at_ms + ttl_ms
@@ -101,17 +112,20 @@ def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], e
     return known
 
 
-def _freezes(events: Sequence[Event], errors: Errors) -> None:
+def _freezes(events: Sequence[Event], errors: Comparisons) -> None:
     """Look for sweeps that ended a freeze of a session that was not frozen."""
     for event in events:
-        if event["op"] == "sweep" and event["reason"] in ENDS_A_FREEZE and event["from_state"] != "FROZEN":
+        if event["op"] != "sweep" or event["reason"] not in ENDS_A_FREEZE:
+            continue
+        errors.looked_for(NOT_FROZEN)
+        if event["from_state"] != "FROZEN":
             what = f"{event['session_id']}: audit event {event['number']} has the reason {event['reason']}"
             errors.add(NOT_FROZEN, f"{what}, but the session was {event['from_state']}")
 
 
-def _asked(ops: Sequence[Op], default_ms: int | None) -> dict[str, int]:
-    """Return the TTL that each creation and each renewal asked for, by the id of the op."""
-    found: dict[str, int] = {}
+def _asked(ops: Sequence[Op], default_ms: int | None) -> dict[Mark, int]:
+    """Return the TTL that each creation and each renewal asked for, by what identifies its transition."""
+    found: dict[Mark, int] = {}
     for op in ops:
         if op.f not in SETS_TTL:
             continue
@@ -119,5 +133,11 @@ def _asked(ops: Sequence[Op], default_ms: int | None) -> dict[str, int]:
         if ttl_ms is None:
             ttl_ms = KEEPS_TTL if op.f == "reconnect" else default_ms
         if ttl_ms is not None:
-            found.update(dict.fromkeys(op.op_ids, int(ttl_ms)))
+            found.update(dict.fromkeys(_marks(op), int(ttl_ms)))
     return found
+
+
+def _marks(op: Op) -> Sequence[Mark]:
+    if op.op_ids or op.type != "ok" or op.session is None:
+        return op.op_ids
+    return [(op.key, op.session["state_version"])]

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals
 
 NAME = "dual_owner"
@@ -50,9 +50,11 @@ class Sighting(NamedTuple):
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Look for two nodes that acted for one session. "unknown" if ownership was never observed."""
-    errors = Errors(AT_ONCE, SAME_EPOCH, WENT_ON)
+    errors = Comparisons(AT_ONCE, SAME_EPOCH, WENT_ON)
     sights = gather(history, int(test.get("clock_uncertainty_ms", 0)) * 1_000_000)
     for key, its_sights in sights.items():
+        if any(sight.is_exact for sight in its_sights):  # Two moments never prove an overlap.
+            errors.looked_for(AT_ONCE, len(its_sights))
         for first, second in at_once(its_sights):
             errors.add(AT_ONCE, f"{key}: two owners at once: {first} and {second}")
         _epochs(key, its_sights, errors)
@@ -125,12 +127,13 @@ def _inside(sights: Sequence[Sighting]) -> Iterator[tuple[Sighting, Sighting]]:
                 yield interval, sight
 
 
-def _epochs(key: str, sights: Iterable[Sighting], errors: Errors) -> None:
+def _epochs(key: str, sights: Iterable[Sighting], errors: Comparisons) -> None:
     """Look for an epoch with two nodes, and for a node that acted after a higher epoch had begun."""
     numbered = [sight for sight in sights if sight.epoch is not None]
     owners: dict[int, Sighting] = {}
     for sight in numbered:
         assert sight.epoch is not None
+        errors.looked_for(SAME_EPOCH)
         other = owners.setdefault(sight.epoch, sight)
         if other.node != sight.node:
             errors.add(SAME_EPOCH, f"{key}: two nodes under one epoch: {other} and {sight}")
@@ -142,7 +145,10 @@ def _epochs(key: str, sights: Iterable[Sighting], errors: Errors) -> None:
             if highest is None or (by_end[over].epoch or 0) > (highest.epoch or 0):
                 highest = by_end[over]
             over += 1
-        if highest is not None and (sight.epoch or 0) < (highest.epoch or 0):
+        if highest is None:
+            continue
+        errors.looked_for(WENT_ON)
+        if (sight.epoch or 0) < (highest.epoch or 0):
             errors.add(WENT_ON, f"{key}: an epoch went back: {sight} after {highest}")
 
 

@@ -24,8 +24,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from jepsen_like.checkers.handles import Handle, has_let_go_by
-from jepsen_like.checkers.host_rules import Finding, SessionHistory, is_end, stories_of
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.host_rules import SessionHistory, is_end, stories_of
+from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
 from jepsen_like.history import Event, Finals
 
 NAME = "ends"
@@ -38,20 +38,19 @@ WRONG_RESULT = "end said wrongly whether there was a session"
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded calls of `end`. "not checked" if there are none."""
-    errors = Errors(STILL_LIVE, LATER_LIFE, GOES_ON, NOT_RELEASED, WRONG_RESULT)
+    errors = Comparisons(STILL_LIVE, LATER_LIFE, GOES_ON, NOT_RELEASED, WRONG_RESULT)
     returns = {event["value"]["ends_with"]: event for event in history if event["f"] == "end_returned"}
     faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
     stories = stories_of(history)
     calls = [(story, call) for story in stories for call in story.calls if is_end(call)]
     for story, call in calls:
-        findings = list(_terminations(story, call))
+        errors.extend(_terminations(story, call))
         returned = returns.get(call["value"]["ends_with"])
         if returned is not None and not _has_rotted(call, returned, faults):
-            findings += (*_survivors(story, call, returned, stories), *_result(story, call, returned))
-        for kind, what in findings:
-            errors.add(kind, what)
+            errors.extend(_survivors(story, call, returned, stories))
+            errors.extend(_result(story, call, returned))
     stats = {"calls": len(calls), "returns": len(returns)}
-    return errors.verdict(NAME, stats, not_checked="" if calls else "no call of end was recorded")
+    return errors.verdict(NAME, stats, not_checked="no call of end was recorded")
 
 
 def _survivors(
@@ -59,6 +58,7 @@ def _survivors(
 ) -> Iterator[Finding]:
     """No handle that the call covers is live at its return, or afterwards."""
     for handle in _covered(story, call, stories):
+        yield STILL_LIVE, LOOKED
         if handle.was_live and (handle.turned_false is None or handle.turned_false["index"] > returned["index"]):
             how = "became live after" if handle.opened["index"] > returned["index"] else "was still live when"
             yield STILL_LIVE, f"{handle} {how} {_words(call)} had returned (event {returned['index']})"
@@ -83,6 +83,8 @@ def _result(story: SessionHistory, call: Event, returned: Event) -> Iterator[Fin
     found, had_session = story.found_life(call), returned["value"]["had_session"]
     own = [one for one in story.transitions if one["index"] < returned["index"] and _life(story, one) == found]
     end = next((one for one in own if one["value"]["to_state"] == "TERMINATED"), None)
+    yield GOES_ON, LOOKED
+    yield WRONG_RESULT, LOOKED
     if end is None and (own or call["value"]["was_living"]):
         yield GOES_ON, f"{_words(call)} returned, but the life that began at version {found} had not ended"
     elif had_session and (end is None or end["index"] < call["index"]):
@@ -95,6 +97,7 @@ def _terminations(story: SessionHistory, call: Event) -> Iterator[Finding]:
     """A call terminates only the life that it found, and only after the release of its last handle."""
     for end in (one for one in story.transitions if one["value"]["reason"] == call["value"]["ends_with"]):
         life, found = _life(story, end), story.found_life(call)
+        yield LATER_LIFE, LOOKED
         if life != found:
             yield LATER_LIFE, f"{_words(call)} found the life of version {found}, but terminated that of version {life}"
         # Allowed by docs/embed/operate.md, "End an account's sessions": "It ends the session from another node, and
@@ -102,7 +105,10 @@ def _terminations(story: SessionHistory, call: Event) -> Iterator[Finding]:
         if call["value"]["force"] and end["value"]["detail"] == "OPERATOR":
             continue
         last = max((one for one in story.handles if story.life_of(one) == life), key=lambda one: one.made, default=None)
-        if last is not None and not has_let_go_by(last, end):
+        if last is None:
+            continue
+        yield NOT_RELEASED, LOOKED
+        if not has_let_go_by(last, end):
             what = f"{_words(call)} terminated the session (event {end['index']})"
             yield NOT_RELEASED, f"{what} before {last} was released"
 

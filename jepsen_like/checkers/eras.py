@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals, finals_of, pair, sessions_of
 
 NAME = "eras"
@@ -96,18 +96,21 @@ def _number(line: Mapping[str, Any]) -> int:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Compare the eras of a run with each other. "not checked" if there was no restore."""
-    errors = Errors(NOT_ABOVE, FORGOTTEN, NOT_SAVED, REVIVED)
+    errors = Comparisons(NOT_ABOVE, FORGOTTEN, NOT_SAVED, REVIVED)
     eras = split(history, finals)
     highest = (0, "")
     for number, era in enumerate(eras):
         if number:
             _kept(eras[number - 1].history, era.history[0], errors)
         seen = list(_numbers(era))
+        if highest[0]:
+            errors.looked_for(NOT_ABOVE, len(seen))
         for value, what in seen:
             if value <= highest[0]:
                 errors.add(NOT_ABOVE, f"{what} saw {value} after a restore, but {highest[1]} saw {highest[0]} earlier")
         highest = max([highest, *seen])
-    return errors.verdict(NAME, {"eras": len(eras)}, not_checked="" if len(eras) > 1 else "no cluster was restored")
+    why = "no cluster was restored" if len(eras) == 1 else "the lost cluster had no sessions"
+    return errors.verdict(NAME, {"eras": len(eras)}, not_checked=why)
 
 
 def _numbers(era: Era) -> Iterator[tuple[int, str]]:
@@ -132,13 +135,16 @@ def _of(seen: Mapping[str, Any], who: str) -> Iterator[tuple[int, str]]:
             yield seen[name], who
 
 
-def _kept(before: Iterable[Event], restore: Event, errors: Errors) -> None:
+def _kept(before: Iterable[Event], restore: Event, errors: Comparisons) -> None:
     """Check what was saved, and that the new cluster starts with all of it."""
     value = restore["value"]
     saved = sessions_of(value["saved"])
     begun = sessions_of(value)
     for session_id, session in saved.items():
         now = begun.get(session_id)
+        errors.looked_for(FORGOTTEN)
+        if session["state"] == "TERMINATED":
+            errors.looked_for(REVIVED)
         if now is None or now["owner"] != session["owner"]:
             errors.add(FORGOTTEN, f"{session_id} was saved as {dict(session)}, but the new cluster starts with {now}")
         elif session["state"] == "TERMINATED" and now["state"] != "TERMINATED":
@@ -149,6 +155,7 @@ def _kept(before: Iterable[Event], restore: Event, errors: Errors) -> None:
         if op.type != "ok" or op.session is None or op.f == "get-local":
             continue
         version = saved[str(op.key)]["state_version"] if op.key in saved else value["saved"]["floor"]
+        errors.looked_for(NOT_SAVED)
         if version < op.session["state_version"]:
             errors.add(
                 NOT_SAVED, f"{op}: returned version {op.session['state_version']}, but version {version} was saved"

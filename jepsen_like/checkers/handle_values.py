@@ -23,7 +23,7 @@ from typing import Any
 from jepsen_like.checkers.handles import Handle
 from jepsen_like.checkers.host_rules import BIRTHS, SessionHistory, stories_of
 from jepsen_like.checkers.values import BEGIN, LOGIN, READ, WRITE, Operation, violations
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals
 
 NAME = "handle_values"
@@ -43,12 +43,13 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     for story in stories_of(history):
         for first in (*story.calls, *story.transitions, *story.made)[:1]:
             operations[_place(first)] = list(_operations(story, direct[_place(first)]))
-    errors = Errors(NOT_LINEARIZABLE)
+    errors = Comparisons(NOT_LINEARIZABLE)
     for place, own in operations.items():
+        errors.looked_for(NOT_LINEARIZABLE, sum(one.kind in (READ, BEGIN) for one in own))  # Only a read can be wrong.
         for what in violations([*own, *_restorable(operations, place)]):
             errors.add(NOT_LINEARIZABLE, what)
     count = sum(map(len, operations.values()))
-    return errors.verdict(NAME, {"operations": count}, not_checked="" if count else "no value was recorded")
+    return errors.verdict(NAME, {"operations": count}, not_checked="no value was read")
 
 
 def _place(event: Event) -> Place:

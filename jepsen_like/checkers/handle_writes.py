@@ -29,9 +29,9 @@ from math import inf
 from typing import Any
 
 from jepsen_like.checkers.handles import Handle
-from jepsen_like.checkers.host_rules import Finding, SessionHistory, stories_of
+from jepsen_like.checkers.host_rules import SessionHistory, stories_of
 from jepsen_like.checkers.lost_owners import ends_its_session
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
 from jepsen_like.history import WRITES, Event, Finals, pair
 
 NAME = "handle_writes"
@@ -67,8 +67,8 @@ class Traces:
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
-    """Check the writes of all handles. "not checked" if there are no handles."""
-    errors = Errors(VALUE_LOST, STILL_ALIVE, STARVED)
+    """Check the writes of all handles. "not checked" if no handle wrote anything."""
+    errors = Comparisons(VALUE_LOST, STILL_ALIVE, STARVED)
     faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
     rots = [fault for fault in faults if fault["value"].get("kind") == "rot"]
     losses = list(filter(ends_its_session, history))
@@ -82,10 +82,9 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             *_logouts(story),
             *_starved_calls(story, renewals),
         )
-        for kind, what in findings:
-            errors.add(kind, what)
+        errors.extend(findings)
     saves = sum(len(handle.saves) for story in stories for handle in story.handles)
-    return errors.verdict(NAME, {"saves": saves}, not_checked="" if stories else "no handle was recorded")
+    return errors.verdict(NAME, {"saves": saves}, not_checked="no last value, logout or series of saves was recorded")
 
 
 def _version(event: Event) -> int:
@@ -118,6 +117,7 @@ def _starved_calls(story: SessionHistory, renewals: Sequence[Event]) -> Iterator
             ahead = [save for change, save in stored if call["index"] < change["index"] and change["time"] < until]
             if call["f"] == "host_save":  # Its worker may read the response after later saves have committed.
                 ahead = [save for save in ahead if save["index"] < call["index"]]
+            yield STARVED, LOOKED
             if len(ahead) > COMMITS_AHEAD_MAX:
                 what = f"{call['f'].removeprefix('host_')} (event {call['index']}) of {handle}"
                 yield STARVED, f"the {what} waited for {len(ahead)} commits of the handle's own saves"
@@ -176,6 +176,7 @@ def _overtaken_last_values(story: SessionHistory, rots: Sequence[Event], traces:
         leaving, before = by_version.get(version), by_version.get(version - 1)
         if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:
             continue
+        yield VALUE_LOST, LOOKED
         found = before["value"].get("value", last_value)
         if found == last_value or _was_settled(story, handle, leaving, traces):
             continue
@@ -232,6 +233,7 @@ def _overdue_last_values(
             continue
         if _has_ended_with_owner(handle, due, losses) or last_value in traces.refused_as_expired:
             continue
+        yield VALUE_LOST, LOOKED
         own = {_version(change) for change, _ in _stored_saves(story, handle)}
         since = _transitions_until(story, handle, due)
         changes = (one for one in since if one["value"]["event"] not in ("Renewed", "Detached"))
@@ -287,6 +289,7 @@ def _logouts(story: SessionHistory) -> Iterator[Finding]:
             fields = logout["value"]
             if fields["outcome"] != "ok" and fields["reason"] != "SESSION_TERMINATED":
                 continue
+            yield STILL_ALIVE, LOOKED
             if any(one["value"]["to_state"] == "TERMINATED" and one["time"] <= fields["until"] for one in later):
                 continue
             following = next((one for one in later if one["time"] > fields["until"]), None)

@@ -33,7 +33,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
 from jepsen_like.history import Event, Finals
 
 NAME = "handles"
@@ -122,7 +122,7 @@ def handles_of(history: Sequence[Event]) -> dict[str, Handle]:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all handles."""
-    errors = Errors(TWO_LIVE, TRUE_AGAIN, NEVER_ENDED, WRONG_RELEASE, LOST_WITHOUT_CAUSE)
+    errors = Comparisons(TWO_LIVE, TRUE_AGAIN, NEVER_ENDED, WRONG_RELEASE, LOST_WITHOUT_CAUSE)
     handles = handles_of(history)
     timeout_ms = int(test.get("lease_ttl_ms", 0)) + END_SLACK_MS
     live: dict[str, dict[str, Handle]] = {}  # by session and name
@@ -132,22 +132,28 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         value, others = event["value"], live.setdefault(event["key"], {})
         handle = handles[value["handle"]]
         if value.get("live"):
+            errors.looked_for(TWO_LIVE)
             for other in others.values():
                 errors.add(TWO_LIVE, f"{other} and {handle} are both live at event {event['index']}")
             if event["f"] == "handle_turned":
                 errors.add(TRUE_AGAIN, f"{handle} is true again at event {event['index']}")
             others[value["handle"]] = handle
         elif value.get("live") is False:
+            # From now on it must stay false, and end in time.
+            errors.looked_for(TRUE_AGAIN)
+            errors.looked_for(NEVER_ENDED)
             others.pop(value["handle"], None)
         elif value["handle"] in others:
             errors.add(TRUE_AGAIN, f"{handle} is still true at event {event['index']} ({event['f']})")
-        elif value.get("reason") == "WORKER_LOST" and not _may_be_lost(handle, event):
-            errors.add(LOST_WITHOUT_CAUSE, f"{handle} was taken from a worker whose deadline had not passed")
+        elif value.get("reason") == "WORKER_LOST":
+            errors.looked_for(LOST_WITHOUT_CAUSE)
+            if not _may_be_lost(handle, event):
+                errors.add(LOST_WITHOUT_CAUSE, f"{handle} was taken from a worker whose deadline had not passed")
         elif value.get("false_ms", 0) > timeout_ms:
             errors.add(NEVER_ENDED, f"{handle} has been false for {value['false_ms']} ms at event {event['index']}")
-    for what in (*_wrong_releases(list(handles.values())), *_early_successors(list(handles.values()), history)):
-        errors.add(WRONG_RELEASE, what)
-    return errors.verdict(NAME, {"handles": len(handles)}, not_checked="" if handles else "no handle was recorded")
+    errors.extend(_wrong_releases(list(handles.values())))
+    errors.extend(_early_successors(list(handles.values()), history))
+    return errors.verdict(NAME, {"handles": len(handles)}, not_checked="no handle was recorded")
 
 
 def _may_be_lost(handle: Handle, event: Event) -> bool:
@@ -159,29 +165,35 @@ def _may_be_lost(handle: Handle, event: Event) -> bool:
     return handle.has_lapsed_by(event)
 
 
-def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
+def _wrong_releases(handles: Sequence[Handle]) -> Iterator[Finding]:
     """A release is repeated only after a failure, and has run before the process gets the session's next handle."""
     previous: dict[tuple[str, str], Handle] = {}  # by process and session
     for handle in handles:
+        if handle.releases:
+            yield WRONG_RELEASE, LOOKED
         if any(map(_has_succeeded_in_time, handle.releases[:-1])):
-            yield f"{handle} was released again after on_release had succeeded"
+            yield WRONG_RELEASE, f"{handle} was released again after on_release had succeeded"
         if len(handle.releases) > 1 and not handle.opened["value"]["release_veto"]:
-            yield f"{handle} was released again, although its server has no veto"
+            yield WRONG_RELEASE, f"{handle} was released again, although its server has no veto"
         place = (handle.server, handle.opened["key"])
         before, previous[place] = previous.get(place), handle
         if before is not None and not _was_released_by(before, handle.opened["time"]):
-            yield f"{handle} was opened before on_release had ended for {before}"
+            yield WRONG_RELEASE, f"{handle} was opened before on_release had ended for {before}"
 
 
-def _early_successors(handles: Sequence[Handle], history: Sequence[Event]) -> Iterator[str]:
+def _early_successors(handles: Sequence[Handle], history: Sequence[Event]) -> Iterator[Finding]:
     """A session leaves a server only after `on_release`. Servers may get handles out of the order of their making."""
     ends = [event for event in history if event["f"] == "transition" and event["value"]["to_state"] == "TERMINATED"]
     previous: dict[str, Handle] = {}  # by session
     for handle in sorted(handles, key=lambda one: one.made):
         session_id = handle.opened["key"]
         before, previous[session_id] = previous.get(session_id), handle
-        if before is not None and not _may_follow(before, handle, ends):
-            yield f"{handle} was opened while the server of {before} had its deadline or lease, and had not released it"
+        if before is None or not before.opened["value"]["has_on_release"]:
+            continue
+        yield WRONG_RELEASE, LOOKED
+        if not _may_follow(before, handle, ends):
+            what = f"the server of {before} had its deadline or lease, and had not released it"
+            yield WRONG_RELEASE, f"{handle} was opened while {what}"
 
 
 def has_let_go_by(handle: Handle, event: Event) -> bool:

@@ -34,7 +34,7 @@ from itertools import pairwise
 from typing import Any
 
 from jepsen_like.checkers.handles import Handle, handles_of
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
 from jepsen_like.history import Event, Finals
 
 NAME = "host_rules"
@@ -53,8 +53,6 @@ UNASKED_MOVES = ("DRAIN", "AUTOMATIC_FAILOVER")  # reasons for a session to move
 AFTERMATH_NS = (
     5_000_000_000  # For this long, a call with an unknown outcome may still make an owner release the session.
 )
-
-Finding = tuple[str, str]
 
 
 class SessionHistory:
@@ -151,15 +149,15 @@ def stories_of(history: Sequence[Event]) -> list[SessionHistory]:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded calls of hosts. "not checked" if there are none."""
-    errors = Errors(
+    errors = Comparisons(
         PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED, REFUSAL_EVICTED, CLAIM_EVICTED, TWO_WINNERS, NOT_TAKEN
     )
     stories = stories_of(history)
     for story in stories:
-        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story), *_refusals(story), *_claims(story)):
-            errors.add(kind, what)
+        for rule in (_proofs, _logins, _evictions, _refusals, _claims):
+            errors.extend(rule(story))
     calls = sum(len(story.calls) for story in stories)
-    return errors.verdict(NAME, {"calls": calls}, not_checked="" if calls else "no call of a host was recorded")
+    return errors.verdict(NAME, {"calls": calls}, not_checked="no call of a host was recorded")
 
 
 def _words(call: Event) -> str:
@@ -188,9 +186,11 @@ def _proofs(story: SessionHistory) -> Iterator[Finding]:
     counted: list[tuple[int, Event]] = []
     for transition, life, calls in story.reconnects:
         what = f"{_words(calls[-1])} made version {transition['value']['state_version']}"
-        for earlier_life, earlier in counted:
-            if earlier_life == life and spends(earlier, calls[0]):
+        for earlier in (call for its_life, call in counted if its_life == life):
+            yield PROOF_TWICE, LOOKED
+            if spends(earlier, calls[0]):
                 yield PROOF_TWICE, f"{what}, although {_words(earlier)} had spent its proof"
+        yield OTHER_LIFE, LOOKED
         if all(story.verified_life(call) != life for call in calls):
             yield OTHER_LIFE, f"{what} in the life that began at version {life}"
         counted.append((life, calls[0]))
@@ -199,6 +199,7 @@ def _proofs(story: SessionHistory) -> Iterator[Finding]:
         fields = call["value"]
         if fields["call"] == "reconnect" and fields["outcome"] == "ok":
             unclaimed[fields["binding"]] -= 1
+            yield PROOF_TWICE, LOOKED
             if unclaimed[fields["binding"]] < 0:
                 yield PROOF_TWICE, f"{_words(call)} got a handle without a transition that spent its proof"
 
@@ -213,6 +214,7 @@ def _logins(story: SessionHistory) -> Iterator[Finding]:
         fields = call["value"]
         if fields["call"] != "login":
             continue
+        yield WRONG_LOGIN, LOOKED
         if births[fields["binding"]] not in {"ok": (1,), "fail": (0,), "info": (0, 1)}[fields["outcome"]]:
             yield WRONG_LOGIN, f"{_words(call)} began {births[fields['binding']]} lives, and ended {fields['outcome']}"
         elif fields["outcome"] == "ok" and fields["got_value"] != fields["value"]:
@@ -227,6 +229,7 @@ def _evictions(story: SessionHistory) -> Iterator[Finding]:
         end = handle.turned_false if handle.was_live else handle.ended_at_node
         if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
             continue
+        yield EVICTED, LOOKED
         strays = [call for call in fresh if not story.may_end(call, handle)]
         suspects = [call for call in (*strays, *stale) if _was_in_flight(call, end, AFTERMATH_NS)]
         if suspects and not any(_may_evict(call, end) for call in fresh if story.may_end(call, handle)):
@@ -240,6 +243,7 @@ def _refusals(story: SessionHistory) -> Iterator[Finding]:
         end = handle.ended_at_node
         if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
             continue
+        yield REFUSAL_EVICTED, LOOKED
         able = [call for call in fresh if story.may_end(call, handle)]
         suspects = [call for call in able if _is_refused(call) and _was_in_flight(call, end, AFTERMATH_NS)]
         if suspects and not any(_explains(story, call, end) for call in able):
@@ -302,6 +306,7 @@ def _winners(story: SessionHistory) -> Iterator[Finding]:
     ends = [one for one in story.transitions if one["value"]["to_state"] == "TERMINATED"]
     for (first, born), (second, reborn) in pairwise(story.births.items()):
         if first in claims and second in claims:
+            yield TWO_WINNERS, LOOKED
             between = (end for end in ends if born["index"] < end["index"] < reborn["index"])
             if all(_claim_behind(story, end) for end in between):
                 yield TWO_WINNERS, f"{_words(claims[first])} and {_words(claims[second])} both won one vacancy"
@@ -310,6 +315,7 @@ def _winners(story: SessionHistory) -> Iterator[Finding]:
 def _claimed_lives(story: SessionHistory) -> Iterator[Finding]:
     """The only transition of a claim is the birth of its own life."""
     for transition in story.transitions:
+        yield CLAIM_EVICTED, LOOKED
         if claim := _claim_behind(story, transition):
             fields = transition["value"]
             what = f"made version {fields['state_version']} ({fields['event']})"
@@ -356,6 +362,7 @@ def _claimed_handles(story: SessionHistory) -> Iterator[Finding]:
         if end is None or handle.reason not in EVICTIONS or _has_other_cause(handle, end):
             continue
         able = [call for call in story.calls if story.may_end(call, handle)]
+        yield CLAIM_EVICTED, LOOKED
         if claim := _only_claims_explain(story, able, end):
             what = f"{handle} ended with {handle.reason} for {_words(claim)}"
             yield CLAIM_EVICTED, f"{what}, although it may replace nothing"
@@ -364,9 +371,10 @@ def _claimed_handles(story: SessionHistory) -> Iterator[Finding]:
 def _refused_claims(story: SessionHistory) -> Iterator[Finding]:
     """A claim gets SESSION_EXISTS only if the id had a life at some time during the call."""
     for claim in story.claims:
-        if claim["value"].get("reason") != "SESSION_EXISTS" or not _was_vacant(story, claim):
+        if claim["value"].get("reason") != "SESSION_EXISTS":
             continue
-        if not any(_was_in_flight(claim, birth, 0) for birth in story.births.values()):
+        yield NOT_TAKEN, LOOKED
+        if _was_vacant(story, claim) and not any(_was_in_flight(claim, birth, 0) for birth in story.births.values()):
             yield NOT_TAKEN, f"{_words(claim)} got SESSION_EXISTS, although the id had no life during the call"
 
 

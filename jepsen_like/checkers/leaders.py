@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals
 
 NAME = "leaders"
@@ -20,7 +20,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
     A cluster that was restored and then lost again may never have had one.
     """
-    errors = Errors(TWO_LEADERS)
+    errors = Comparisons(TWO_LEADERS)
     leaders: dict[int, tuple[str, int]] = {}
     heard = 0
     for position, event in enumerate(history):
@@ -28,6 +28,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         if event["f"] != "role" or not isinstance(value, Mapping) or value.get("role") != "leader":
             continue
         heard += 1
+        errors.looked_for(TWO_LEADERS)
         node, index = leaders.setdefault(value["term"], (event["node"], position))
         if node != event["node"]:
             two = f"{node} (event {index}) and {event['node']} (event {position})"

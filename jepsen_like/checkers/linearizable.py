@@ -22,7 +22,7 @@ from jepsen_like.checkers.eras import first_state
 from jepsen_like.checkers.lost_owners import final_losses
 from jepsen_like.checkers.models import UNBOUNDED, Model, Session, State, Step, seen_of
 from jepsen_like.checkers.trail import Trail, are_all, floor_after, merged, trails_of
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals, Op, by_key, finals_of, pair, sessions_of
 
 NAME = "linearizable"
@@ -306,7 +306,7 @@ def check_ops(
     keys: Mapping[str, Sequence[Op]], model: Model, test: Mapping[str, Any], known: Mapping[str, Any] = NOTHING_KNOWN
 ) -> Verdict:
     """Search for a linearization of each key's ops on any model. `known` holds non-default initial states."""
-    errors = Errors(UNEXPLAINED)
+    errors = Comparisons(UNEXPLAINED)
     until = time.monotonic() + float(test.get("linearizable_seconds_max", SECONDS_MAX))
     steps_max = int(test.get("linearizable_steps_max", STEPS_MAX))
     unknown: list[str] = []
@@ -321,11 +321,12 @@ def check_ops(
             unknown.append(key)
             continue
         turns += steps_max - budget.left
+        errors.looked_for(UNEXPLAINED, sum(step.ret is not None for step in steps))
         if not outcome.valid:
             errors.add(UNEXPLAINED, _explain(key, outcome, model))
     stats = {"keys": len(keys), "ops": ops, "turns": turns, "unknown": len(unknown)}
     why = f"out of budget for {len(unknown)} of {len(keys)} sessions: {', '.join(unknown[:5])}" if unknown else ""
-    return errors.verdict(NAME, stats, unknown=why, not_checked="" if ops else "no session was accessed")
+    return errors.verdict(NAME, stats, unknown=why, not_checked="no op on a session got an answer that tells its state")
 
 
 def _explain(key: str, outcome: SearchResult, model: Model) -> str:

@@ -20,7 +20,7 @@ from typing import Any
 
 from jepsen_like.checkers.dual_owner import gather, last_moment
 from jepsen_like.checkers.trail import is_transition, merged, trails_of
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
 from jepsen_like.history import Event, Finals, Op, by_key, finals_of, pair
 
 NAME = "lost_owners"
@@ -38,7 +38,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
     The verdict is "not checked" unless test["records_losses"] is set and a session has lost its owner.
     """
-    errors = Errors(SURVIVED, ACTED, STALE_READ, UNFOUNDED)
+    errors = Comparisons(SURVIVED, ACTED, STALE_READ, UNFOUNDED)
     if not test.get("records_losses"):
         return errors.verdict(NAME, {}, not_checked="only the simulator records when an owner is lost")
     losses = [event for event in history if event["f"] == "owner_lost"]
@@ -46,10 +46,10 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     ops = by_key(pair(history))
     sights = gather(history, 0)
     for (key, _), loss in final.items():
-        for kind, what in _answers(loss, ops.get(key, ())):
-            errors.add(kind, f"{_words(loss)}, but {what}")
-        for sight in sights.get(key, ()):
-            if sight.epoch == loss["value"]["epoch"] and last_moment(sight) > loss["time"]:
+        errors.extend(_answers(loss, ops.get(key, ())), f"{_words(loss)}, but ")
+        for sight in (one for one in sights.get(key, ()) if one.epoch == loss["value"]["epoch"]):
+            errors.looked_for(ACTED)
+            if last_moment(sight) > loss["time"]:
                 errors.add(ACTED, f"{_words(loss)}, but {sight} acts for it")
     causes = losses + [{**event, "f": "owner_lost"} for event in history if event["f"] == RECOVERED_LOSS]
     ended = final_losses(causes)
@@ -57,12 +57,16 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     for event in filter(is_transition, merged(trails_of(finals_of(history, finals)))):
         before = (event["session_id"], event["state_version"] - 1)
         what = f"audit event {event['number']} is {event['event']}"
+        if before in final:
+            errors.looked_for(SURVIVED)
+        if event["reason"] == OWNER_LOST:
+            errors.looked_for(UNFOUNDED)
         if before in final and event["to_state"] != "TERMINATED":
             errors.add(SURVIVED, f"{_words(final[before])}, but {what}")
         elif event["reason"] == OWNER_LOST and before not in ended and (*before, event["index"]) not in in_entry:
             errors.add(UNFOUNDED, f"{event['session_id']}: {what} with {OWNER_LOST}, but {event['owner']} was not lost")
     stats = {"losses": len(losses), "final_losses": len(final)}
-    return errors.verdict(NAME, stats, not_checked="" if losses else "no session with that policy has lost its owner")
+    return errors.verdict(NAME, stats, not_checked="no session with that policy has lost its owner")
 
 
 def final_losses(history: Sequence[Event]) -> dict[tuple[str, int], Event]:
@@ -75,17 +79,22 @@ def final_losses(history: Sequence[Event]) -> dict[tuple[str, int], Event]:
     return final
 
 
-def _answers(loss: Event, ops: Sequence[Op]) -> Iterator[tuple[str, str]]:
-    """Yield the answers that show the session alive after this loss."""
+def _answers(loss: Event, ops: Sequence[Op]) -> Iterator[Finding]:
+    """Look for answers that show the session alive after this loss."""
     version = loss["value"]["state_version"]
     for op in ops:
         session = op.session
-        if session is None or session["state"] == "TERMINATED":
+        if session is None:
             continue
+        is_alive = session["state"] != "TERMINATED"
         if session["state_version"] == version + 1:
-            yield SURVIVED, f"{op} returned {op.answer}"
-        elif op.f == "get" and op.index > loss["index"] and session["state_version"] == version:
-            yield STALE_READ, f"{op} returned {op.answer}"
+            yield SURVIVED, LOOKED
+            if is_alive:
+                yield SURVIVED, f"{op} returned {op.answer}"
+        if op.f == "get" and op.index > loss["index"]:
+            yield STALE_READ, LOOKED
+            if is_alive and session["state_version"] == version:
+                yield STALE_READ, f"{op} returned {op.answer}"
 
 
 def _words(loss: Event) -> str:

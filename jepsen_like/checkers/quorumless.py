@@ -17,11 +17,10 @@ for longer, so it is not checked.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals, Op, pair
 
 NAME = "quorumless"
@@ -32,13 +31,15 @@ SLOW = "a node without a majority took too long to refuse"
 MS = 1_000_000
 ANSWER_DELAY_MS = 250
 DEAF_SLACK_MS = 100
+NO_RESPONSE = ("UNREACHABLE", "NO_ANSWER")  # The node was stopped or paused, so it decided nothing.
 DEFAULTS_MS = {"election_timeout_max_ms": 600, "lease_ttl_ms": 3_000}
 
 
 class QuorumTimeline:
     """When each node lacked a majority, or any other boolean condition that the `f` events record."""
 
-    def __init__(self, history: Iterable[Event], f: str = "quorum") -> None:
+    def __init__(self, history: Sequence[Event], f: str = "quorum") -> None:
+        self._end: int = history[-1]["time"] if history else 0
         self._times: dict[str, list[int]] = {}
         self._states: dict[str, list[bool]] = {}
         for event in history:
@@ -59,22 +60,18 @@ class QuorumTimeline:
             place -= 1
         return times[place]
 
-    def longest_ns(self, end: int) -> int:
-        """Return the longest time for which any node lacked a majority, in a history that ends at `end`."""
-        longest = 0
-        for node, times in self._times.items():
-            for time, until in pairwise([*times, end]):
-                since = self.lacking_since(node, time)
-                longest = longest if since is None else max(longest, until - since)
-        return longest
+    def lasts(self, node: str, since: int, duration_ns: int) -> bool:
+        """Return whether the node, which lost its majority at `since`, lacked it for longer than this."""
+        until = since + duration_ns
+        return until < self._end and self.lacking_since(node, until) == since
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check that nodes without a majority stopped in time.
 
-    The verdict is "not checked" if every node had its majority all the time, or lost it too briefly to have to stop.
+    The verdict is "not checked" unless a node was observed while it lacked a majority for long enough to have to stop.
     """
-    errors = Errors(ACTED, ANSWERED, IN_DOUBT, SLOW)
+    errors = Comparisons(ACTED, ANSWERED, IN_DOUBT, SLOW)
     minority = QuorumTimeline(history)
     allowed_ns = sum(int(test.get(name, value)) for name, value in DEFAULTS_MS.items()) * MS
     late_ns = allowed_ns + int(test.get("answer_delay_max_ms", ANSWER_DELAY_MS)) * MS
@@ -87,16 +84,17 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     doubtful = _in_doubt(history, test, errors)
     refused.sort()
     limit = test.get("refusal_max_ms")
-    if limit is not None and refused and refused[-1] > limit:
-        errors.add(SLOW, f"a refusal without quorum took {refused[-1]:.1f} ms, the limit is {limit} ms")
-    had_to_stop = minority.longest_ns(history[-1]["time"] if history else 0) > allowed_ns
-    why = "" if had_to_stop or doubtful else "no node lacked a majority for longer than its lease may last"
+    if limit is not None and refused:
+        errors.looked_for(SLOW, len(refused))
+        if refused[-1] > limit:
+            errors.add(SLOW, f"a refusal without quorum took {refused[-1]:.1f} ms, the limit is {limit} ms")
+    why = "no node was observed while it lacked a majority for longer than its lease may last"
     stats = {"answers_without_quorum": len(refused), "deaf": doubtful, **_quantiles(refused)}
     return errors.verdict(NAME, stats, not_checked=why)
 
 
 def _judge(
-    op: Op, minority: QuorumTimeline, allowed_ns: int, late_ns: int, answered: list[float], errors: Errors
+    op: Op, minority: QuorumTimeline, allowed_ns: int, late_ns: int, answered: list[float], errors: Comparisons
 ) -> None:
     """Check one op. If its node lacked a majority and had to refuse, record how long the refusal took."""
     if op.completion is None or op.f == "get-local":
@@ -104,13 +102,17 @@ def _judge(
     begin = op.invoke["time"]
     end = op.completion["time"]
     since = minority.lacking_since(op.node, end)
-    if op.type == "ok" and since is not None and begin > since and end > since + late_ns:
-        errors.add(ANSWERED, f"{op}: succeeded {(end - since) / MS:.0f} ms after {op.node} lost the majority")
-    elif op.type != "ok" and since is not None and begin > since + allowed_ns:
+    if since is None:
+        return
+    if begin > since and end > since + late_ns and op.reason not in NO_RESPONSE:
+        errors.looked_for(ANSWERED)
+        if op.type == "ok":
+            errors.add(ANSWERED, f"{op}: succeeded {(end - since) / MS:.0f} ms after {op.node} lost the majority")
+    if op.type != "ok" and begin > since + allowed_ns:
         answered.append((end - begin) / MS)
 
 
-def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Errors) -> int:
+def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Comparisons) -> int:
     """Look for ops that a node accepted while isolated. Returns how many ops were sent to such nodes."""
     turned = [{**event, "value": not event["value"]} for event in history if event["f"] == "deaf"]
     deaf = QuorumTimeline(turned, "deaf")
@@ -123,6 +125,7 @@ def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Errors)
         if since is None or op.invoke["time"] <= since + allowed_ns or op.f == "migrate":
             continue
         count += 1
+        errors.looked_for(IN_DOUBT)
         if op.type == "info" and op.completion is not None and op.reason != "CALLER_LEFT":
             deaf_ms = (op.invoke["time"] - since) / MS
             errors.add(
@@ -131,14 +134,16 @@ def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Errors)
     return count
 
 
-def _data_path(event: Event, position: int, minority: QuorumTimeline, allowed_ns: int, errors: Errors) -> None:
-    """Check one proof that a node acted for a session: the node must not have lacked a majority for too long."""
+def _data_path(event: Event, position: int, minority: QuorumTimeline, allowed_ns: int, errors: Comparisons) -> None:
+    """Check one observation of a data path: a node that acts must not have lacked a majority for too long."""
     value: Mapping[str, Any] = event.get("value") or {}
-    if event["f"] == "owns" and not value.get("owns", "from" in value):
-        return
+    acts = event["f"] == "packet" or value.get("owns", "from" in value)
     at: int = value["to"] if "to" in value else value.get("asked", event["time"])
     since = minority.lacking_since(event["node"], at)
-    if since is not None and at > since + allowed_ns:
+    if since is None or not minority.lasts(event["node"], since, allowed_ns):
+        return
+    errors.looked_for(ACTED)
+    if acts and at > since + allowed_ns:
         what = f"event {event.get('index', position)}: {event['node']} acts for {event['key']}"
         errors.add(ACTED, f"{what} {(at - since) / MS:.0f} ms after it lost the majority")
 

@@ -21,8 +21,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from jepsen_like.checkers.host_rules import BIRTHS, Finding, is_end, spends
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.host_rules import BIRTHS, is_end, spends
+from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
 from jepsen_like.history import WRITES, Event, Finals
 
 NAME = "races"
@@ -85,24 +85,27 @@ class Story:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded reconnects. "not checked" if there are none."""
-    errors = Errors(BOTH_WON, WINNER_EVICTED, NO_RIVAL)
+    errors = Comparisons(BOTH_WON, WINNER_EVICTED, NO_RIVAL)
     stories: dict[tuple[str, str], Story] = defaultdict(Story)
     for event in history:
         if event["f"] in ("host_reconnect", "host_call", "host_hand_over", "host_vetoed", "transition"):
             stories[event["value"]["cluster"], event["key"]].events[event["f"]].append(event)
     for story in stories.values():
-        for kind, what in (*_second_winners(story), *_evictions(story), *_conflicts(story)):
-            errors.add(kind, what)
+        for rule in (_second_winners, _evictions, _conflicts):
+            errors.extend(rule(story))
     calls = sum(len(story.calls) for story in stories.values())
-    return errors.verdict(NAME, {"calls": calls}, not_checked="" if calls else "no reconnect was recorded")
+    return errors.verdict(NAME, {"calls": calls}, not_checked="no reconnect was recorded")
 
 
 def _second_winners(story: Story) -> Iterator[Finding]:
     """A loser does not bind the session, so it gets no handle and its proof stays unspent."""
     for binding in story.bindings:
         calls = story.calls_behind(binding)
+        if not calls:
+            continue
+        yield BOTH_WON, LOOKED
         lost = [[one for one in story.winners_over(call) if _version(one) < _version(binding)] for call in calls]
-        if calls and all(lost):
+        if all(lost):
             what = f"{_words(calls[-1])} went on to bind version {_version(binding)}"
             yield BOTH_WON, f"{what}, although {_victory(lost[-1][0], calls[-1])}"
 
@@ -111,12 +114,12 @@ def _evictions(story: Story) -> Iterator[Finding]:
     """A winner does not release the session for a loser."""
     for hand_over in story.events["host_hand_over"]:
         calls, binding = story.calls_that_asked(hand_over), _current_binding(story, hand_over)
-        if not hand_over["value"]["has_handle"] or binding is None or story.has_end_asked(hand_over):
+        if not calls or not hand_over["value"]["has_handle"] or binding is None or story.has_end_asked(hand_over):
             continue
-        if not calls or not all(binding in story.winners_over(call) for call in calls):
-            continue
-        what = f"{_words(calls[-1])} ended the winner's handle (event {hand_over['index']})"
-        yield WINNER_EVICTED, f"{what}, although {_victory(binding, calls[-1])}"
+        yield WINNER_EVICTED, LOOKED
+        if all(binding in story.winners_over(call) for call in calls):
+            what = f"{_words(calls[-1])} ended the winner's handle (event {hand_over['index']})"
+            yield WINNER_EVICTED, f"{what}, although {_victory(binding, calls[-1])}"
 
 
 def _current_binding(story: Story, hand_over: Event) -> Event | None:
@@ -131,6 +134,7 @@ def _conflicts(story: Story) -> Iterator[Finding]:
     for call in story.calls:
         if call["value"]["reason"] != "OWNERSHIP_CONFLICT" or _has_met_a_veto(story, call):
             continue
+        yield NO_RIVAL, LOOKED
         bindings = (one for one in story.bindings_since_the_read(call) if one["time"] <= call["value"]["until"])
         if not any(one["node"] != call["node"] or _has_spent(story, one, call) for one in bindings):
             yield NO_RIVAL, f"{_words(call)} got OWNERSHIP_CONFLICT, although no rival had bound the session"

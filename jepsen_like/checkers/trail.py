@@ -154,6 +154,11 @@ def op_id(event: Event) -> str:
     return f"{event['node']}:{event['incarnation']}:{event['seq']}"
 
 
+def op_name(event: Event) -> str:
+    """Return the op that a caller requests to get this event. The log has other names for a session with a value."""
+    return str(event["op"]).removesuffix("_with_value")
+
+
 def fields(event: Event) -> tuple[Any, ...]:
     """Return the event as the tuple that the chain covers.
 

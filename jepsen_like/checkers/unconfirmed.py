@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jepsen_like.checkers.dual_owner import Sighting, gather, last_moment
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import BINDS, Event, Finals, Op, pair
 
 NAME = "unconfirmed"
@@ -46,7 +46,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
 
     The verdict is "not checked" if callers are remote, or if no node was seen acting.
     """
-    errors = Errors(NO_GROUND)
+    errors = Comparisons(NO_GROUND)
     if not test.get("callers_in_process"):
         why = "the callers of this run are remote, so an answer may be lost between a node and its caller"
         return errors.verdict(NAME, {}, not_checked=why)
@@ -57,11 +57,12 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     for key, sights in gather(history, 0).items():
         for sight in sights:
             count += 1
+            errors.looked_for(NO_GROUND)
             at = (sight.node, key)
             ends = () if sight.is_former else given_up.get(at, ())
             if not any(_founds(ground, sight, ends) for ground in grounds.get(at, ())):
                 errors.add(NO_GROUND, f"{key}: {sight} acts for it, but no binding there was acknowledged")
-    return errors.verdict(NAME, {"sights": count}, not_checked="" if count else "ownership was never observed")
+    return errors.verdict(NAME, {"sights": count}, not_checked="ownership was never observed")
 
 
 def _grounds(ops: Iterable[Op], history: Iterable[Event], delay_ns: int) -> dict[Place, list[Ground]]:

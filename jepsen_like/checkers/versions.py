@@ -15,7 +15,7 @@ from typing import Any
 
 from jepsen_like.checkers.eras import first_state
 from jepsen_like.checkers.trail import Trail, floor_after, is_transition, merged, trails_of
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event, Finals, Op, binding_of, finals_of, pair, sessions_of
 
 NAME = "versions"
@@ -31,7 +31,7 @@ Line = dict[str, list[Event]]  # transitions of each session, in order
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check the versions in all answers, and in the audit events and final states that nodes left."""
-    errors = Errors(LOST, FORKED, BROKEN_LINE, WENT_BACK, WRONG_STEP)
+    errors = Comparisons(LOST, FORKED, BROKEN_LINE, WENT_BACK, WRONG_STEP)
     ops = pair(history)
     last_states = finals_of(history, finals)
     trails = trails_of(last_states)
@@ -50,7 +50,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         seen.hear_final(node, final)
     _nothing_lost(ops, last_states, floor, errors)
     stats = {"ops": len(ops), "sessions": len(lines), "transitions": sum(map(len, lines.values()))}
-    return errors.verdict(NAME, stats, not_checked="" if ops or lines else "no session was accessed")
+    return errors.verdict(NAME, stats, not_checked="no session was accessed")
 
 
 def transitions(trails: Sequence[Trail], floor: int) -> tuple[Line, int]:
@@ -68,7 +68,7 @@ def transitions(trails: Sequence[Trail], floor: int) -> tuple[Line, int]:
 
 
 def _one_line(
-    session_id: str, events: Sequence[Event], begun: Mapping[str, Any] | None, whole: bool, errors: Errors
+    session_id: str, events: Sequence[Event], begun: Mapping[str, Any] | None, whole: bool, errors: Comparisons
 ) -> None:
     """Check that each transition of a session follows from the one before. `begun` is its state after a restore."""
     before: Event | None = None if begun is None else {**begun, "to_state": begun["state"], "number": "Restored"}
@@ -76,6 +76,8 @@ def _one_line(
         version = event["state_version"]
         epoch = event["epoch"]
         what = f"{session_id}: audit event {event['number']} ({event['event']}, version {version}, epoch {epoch})"
+        if before is not None or whole:
+            errors.looked_for(BROKEN_LINE)
         if event["from_state"] is None:
             _begins(what, event, before, whole, errors)
         elif before is None:
@@ -88,7 +90,7 @@ def _one_line(
         before = event
 
 
-def _begins(what: str, event: Event, before: Event | None, whole: bool, errors: Errors) -> None:
+def _begins(what: str, event: Event, before: Event | None, whole: bool, errors: Comparisons) -> None:
     """Check the first transition of a life, which may be the second life of a forgotten id."""
     version = event["state_version"]
     floor = event["floor"]
@@ -98,7 +100,7 @@ def _begins(what: str, event: Event, before: Event | None, whole: bool, errors: 
         errors.add(BROKEN_LINE, f"{what} begins a session after version {before['state_version']}")
 
 
-def _follows(what: str, event: Event, before: Event, errors: Errors) -> None:
+def _follows(what: str, event: Event, before: Event, errors: Comparisons) -> None:
     is_revived = event["event"] == "Revived"
     raised = is_revived or event["owner"] != before["owner"]
     if event["epoch"] != before["epoch"] + raised:
@@ -113,7 +115,7 @@ def _follows(what: str, event: Event, before: Event, errors: Errors) -> None:
 class _Witnesses:
     """Remembers the state first reported for each version of a session, and compares all later reports with it."""
 
-    def __init__(self, lines: Line, errors: Errors) -> None:
+    def __init__(self, lines: Line, errors: Comparisons) -> None:
         self._known: dict[tuple[str, int], tuple[tuple[Any, ...], str]] = {}
         self._bindings: dict[tuple[str, int], tuple[str | None, str]] = {}
         self._errors = errors
@@ -136,6 +138,8 @@ class _Witnesses:
     def _hear(self, session_id: str, session: Mapping[str, Any], source: str) -> None:
         at = (session_id, session["state_version"])
         state = (session.get("state"), session.get("owner"), session.get("epoch"))
+        if at in self._known:
+            self._errors.looked_for(FORKED)
         known, other = self._known.setdefault(at, (state, source))
         if known != state:
             seen = f"{_words(state)} by {source}, but {_words(known)} by {other}"
@@ -152,7 +156,7 @@ def _words(state: tuple[Any, ...]) -> str:
     return f"{name} at {owner}, epoch {epoch}"
 
 
-def _arithmetic(op: Op, errors: Errors) -> None:
+def _arithmetic(op: Op, errors: Comparisons) -> None:
     """Check the version that an answer shows against the one that the caller expected.
 
     An op that succeeded added as many versions as it has transitions. VERSION_MISMATCH must not name the very version
@@ -164,17 +168,21 @@ def _arithmetic(op: Op, errors: Errors) -> None:
         return
     version = session["state_version"]
     if op.type == "fail":
-        if op.reason == "VERSION_MISMATCH" and version == expected and op.f != "migrate":
-            errors.add(WRONG_STEP, f"{op}: VERSION_MISMATCH, although the expected version {expected} is current")
-        return
-    if op.f == "create":
+        if op.reason == "VERSION_MISMATCH" and op.f != "migrate":
+            errors.looked_for(WRONG_STEP)
+            if version == expected:
+                errors.add(WRONG_STEP, f"{op}: VERSION_MISMATCH, although the expected version {expected} is current")
+    elif op.f == "create":
+        errors.looked_for(WRONG_STEP)
         if version != session["epoch"]:
             errors.add(WRONG_STEP, f"{op}: created with version {version}, epoch {session['epoch']}")
-    elif expected is not None and version != expected + ADDED.get(op.f, 1):
-        errors.add(WRONG_STEP, f"{op}: from version {expected} to {version}")
+    elif expected is not None:
+        errors.looked_for(WRONG_STEP)
+        if version != expected + ADDED.get(op.f, 1):
+            errors.add(WRONG_STEP, f"{op}: from version {expected} to {version}")
 
 
-def _never_back(ops: Iterable[Op], errors: Errors) -> None:
+def _never_back(ops: Iterable[Op], errors: Comparisons) -> None:
     """An op that began after an answer must not show an older version, and a change must show a newer one."""
     marks: list[tuple[int, bool, Op]] = []
     for op in ops:
@@ -190,13 +198,15 @@ def _never_back(ops: Iterable[Op], errors: Errors) -> None:
         assert op.session is not None
         version = op.session["state_version"]
         floor = floors.pop(op.call)
-        if floor is not None and (version < floor[0] or (version == floor[0] and not op.is_read)):
-            errors.add(WENT_BACK, f"{op}: showed version {version}, after {floor[1]} had shown version {floor[0]}")
+        if floor is not None:
+            errors.looked_for(WENT_BACK)
+            if version < floor[0] or (version == floor[0] and not op.is_read):
+                errors.add(WENT_BACK, f"{op}: showed version {version}, after {floor[1]} had shown version {floor[0]}")
         if op.key not in highest or highest[op.key][0] < version:
             highest[op.key] = (version, op)
 
 
-def _nothing_lost(ops: Iterable[Op], finals: Mapping[str, Mapping[str, Any]], floor: int, errors: Errors) -> None:
+def _nothing_lost(ops: Iterable[Op], finals: Mapping[str, Mapping[str, Any]], floor: int, errors: Comparisons) -> None:
     """Every node must end with at least the highest version that any caller saw, or have forgotten the session.
 
     A forgotten session's version is at most the floor.
@@ -212,6 +222,7 @@ def _nothing_lost(ops: Iterable[Op], finals: Mapping[str, Mapping[str, Any]], fl
                 seen[op.key] = (version, op)
     for key, (version, op) in seen.items():
         ends = {node: sessions[key]["state_version"] if key in sessions else floor for node, sessions in last.items()}
+        errors.looked_for(LOST)
         short = [node for node, end in ends.items() if end < version]
         if short:
             missing = f"{', '.join(short)} ended with version {ends[short[0]]}"

@@ -60,6 +60,6 @@ def test_a_slow_recovery_is_a_failure_if_the_test_sets_a_limit() -> None:
     assert availability.check(slow, TEST | {"recovery_max_ms": 1_000}).valid is False
     assert availability.check(slow, TEST | {"recovery_max_ms": 1_990}).valid is True
     idle = numbered(fault(1), fault(10, "heal"), *op(1_900, 2_000, "ok", 1))
-    assert availability.check(idle, TEST | {"recovery_max_ms": 1_000}).valid is True
+    assert availability.check(idle, TEST | {"recovery_max_ms": 1_000}).valid == "not checked"
     short = numbered(fault(1), fault(10, "heal"), *op(20, 500, "fail", 1))
-    assert availability.check(short, TEST | {"recovery_max_ms": 1_000}).valid is True
+    assert availability.check(short, TEST | {"recovery_max_ms": 1_000}).valid == "not checked"

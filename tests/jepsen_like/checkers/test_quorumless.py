@@ -28,12 +28,13 @@ LIMIT = 3_600  # election timeout + lease
     [
         (op(6_000, 6_001, "ok", 1), False),
         (op(6_000, 6_001, "ok", 1, f="get"), False),
-        (op(6_000, 6_001, "ok", 1, f="get-local"), True),
-        (op(6_000, 6_001, "ok", 1, node="n2"), True),
+        (op(6_000, 6_001, "ok", 1, f="get-local"), "not checked"),
+        (op(6_000, 6_001, "ok", 1, node="n2"), "not checked"),
         (op(6_000, 6_001, "fail", 1), True),
+        (op(6_000, 6_001, "fail", 1, error="UNREACHABLE"), "not checked"),  # the node was not even running
         (op(1_100, 1_000 + LIMIT, "ok", 1), "not checked"),  # the lease may still run
-        (op(900, 6_000, "ok", 1), True),  # invoked before the loss, and answered late
-        ([found(5_000), *op(6_000, 6_001, "ok", 1)], True),
+        (op(900, 6_000, "ok", 1), "not checked"),  # invoked before the loss, and answered late
+        ([found(5_000), *op(6_000, 6_001, "ok", 1)], "not checked"),
         ([lost(2_000), *op(5_000, 5_001, "ok", 1)], False),  # reported twice: the first one counts
         ([found(2_000), lost(3_000), *op(6_000, 6_001, "ok", 1)], "not checked"),
         ([at(6_000, "ok", "owns", node="n1", key="s", value={"owns": True, "epoch": 1})], False),
@@ -78,13 +79,14 @@ def test_how_fast_the_minority_refuses_is_reported() -> None:
     history = numbered(lost(0), *op(5_000, 5_002, "fail", 1), *op(6_000, 6_040, "fail", 2), *op(1, 900, "fail", 3))
     verdict = quorumless.check(history, TEST)
     assert verdict.valid is True
-    assert verdict.stats == {
+    figures = {
         "answers_without_quorum": 2,
         "deaf": 0,
         "refusal_p50_ms": 2.0,
         "refusal_p99_ms": 40.0,
         "refusal_max_ms": 40.0,
     }
+    assert verdict.stats.items() >= figures.items()
     assert quorumless.check(history, TEST | {"refusal_max_ms": 39}).valid is False
     assert quorumless.check(history, TEST | {"refusal_max_ms": 40}).valid is True
 

@@ -132,7 +132,8 @@ def test_our_search_and_detangles_agree_on_registers() -> None:
     for seed in range(4_000):
         history = register_history(Random(seed), valid=seed % 2 == 0)
         ops = pair(history)
-        ours = check_ops(by_key(ops), Register(0), {}).valid
+        valid = check_ops(by_key(ops), Register(0), {}).valid
+        ours = True if valid == "not checked" else valid  # A history without answers is linearizable.
         assert ours is detangles_verdict(ops), f"seed {seed}"
         assert ours or seed % 2, f"seed {seed}: a valid history was refused"
         verdicts.append(ours)

@@ -33,7 +33,7 @@ SOUND = (read(0), change(0, a="1"), change(0, "fail", b="1"), read(1, a="1"), ch
 
 def test_consecutive_changes_are_fine() -> None:
     verdict = shared_table.check(one_by_one(*SOUND), {}, {"n1": {"table": {"version": 2, "entries": {"b": "1"}}}})
-    assert verdict.valid is True and verdict.stats == {"ops": 6, "versions": 2}
+    assert verdict.valid is True and (verdict.stats["ops"], verdict.stats["versions"]) == (6, 2)
     assert shared_table.check([], {}).valid == "not checked"
 
 

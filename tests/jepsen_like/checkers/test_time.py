@@ -8,6 +8,7 @@ import pytest
 
 from jepsen_like.checkers import cluster_time
 from jepsen_like.checkers.trail import FIELDS
+from raftstore.config.tables import TimingTable
 
 Event = dict[str, Any]
 MS = 1_000_000
@@ -66,6 +67,19 @@ def test_a_renewal_moves_the_expiry() -> None:
     assert len(judge(CREATED, renewed, late, history=created + asked("renew", 2, 2_000))) == 1
 
 
+def test_a_success_without_an_op_id_is_found_by_its_version() -> None:
+    """That is all that a caller learns over HTTP."""
+    invoke, answer = asked("create", 1, 4_000)
+    history = [invoke | {"value": {"ttl_ms": 4_000}}, answer | {"value": {"state_version": 1}}]
+    (error,) = judge(CREATED, event(5_000, "Reattached", "reattach", 2), history=history)
+    assert "its TTL expired at 5000 ms" in error
+
+
+def test_a_session_that_begins_with_a_value_has_a_ttl_too() -> None:
+    (error,) = judge(CREATED | {"op": "create_with_value"}, event(5_000, "Reattached", "reattach", 2))
+    assert "its TTL expired at 5000 ms" in error
+
+
 def test_no_expiry_is_known_in_a_trail_with_gaps() -> None:
     """One of the missing events may be a renewal."""
     late = event(5_500, "Detached", "detach", 3)
@@ -86,6 +100,13 @@ def test_a_jump_beyond_the_bound_is_found() -> None:
     assert judge(CREATED, resumed) == []
     (error,) = judge(CREATED, resumed | {"detail": "5001"})
     assert "jumped by 5001 ms, the limit is 5000" in error
+
+
+def test_a_run_that_names_no_bound_for_jumps_has_the_default() -> None:
+    resumed = event(7_000, "ClockResumed", session_id=None, detail="86400001", number=2)
+    finals = {"n1": {"events": [CREATED | {"number": 1}, resumed]}}
+    (error,) = cluster_time.check([], {}, finals).errors
+    assert f"the limit is {TimingTable().clock_resume_max_ms}" in error
 
 
 def test_time_that_outruns_the_run_is_found() -> None:

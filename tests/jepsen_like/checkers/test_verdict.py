@@ -12,7 +12,7 @@ from jepsen_like.checkers import acknowledged, linearizable, versions
 from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.coverage import covered, lines
 from jepsen_like.checkers.trail import is_transition, op_id
-from jepsen_like.checkers.verdict import EXAMPLES_MAX, Errors
+from jepsen_like.checkers.verdict import EXAMPLES_MAX, LOOKED, Comparisons, Errors, joined
 from jepsen_like.cluster.stock_cluster import StockProgram
 from jepsen_like.commands import FAIL, UNKNOWN, show
 from jepsen_like.history import pair
@@ -78,6 +78,40 @@ def test_a_linearizability_error_is_described_in_words() -> None:
     (error,) = linearizable.check(run.history, TEST).errors
     assert f"which returned version {get['value']['state_version']} (epoch 99, " in error
     assert not any(sign in error for sign in ("{", "'", "None"))
+
+
+# -- what a checker compared -------------------------------------------------------------------------------------------
+
+
+def looked_for(*kinds: str) -> Comparisons:
+    errors = Comparisons("a clock stopped", "a disk lied", "a node slept")
+    errors.extend((kind, LOOKED) for kind in kinds)
+    return errors
+
+
+def test_a_checker_that_compared_nothing_is_not_checked() -> None:
+    verdict = looked_for().verdict("c", {}, not_checked="nothing ran")
+    assert (verdict.valid, verdict.why, verdict.stats["compared"]) == ("not checked", "nothing ran", 0)
+    assert looked_for().verdict("c", {}).valid == "not checked"
+
+
+def test_a_pass_names_the_kinds_for_which_nothing_was_compared() -> None:
+    verdict = looked_for("a disk lied", "a disk lied").verdict("c", {}, not_checked="nothing ran")
+    assert (verdict.valid, verdict.stats["compared"]) == (True, 2)
+    assert verdict.why == "not checked whether a clock stopped, or whether a node slept"
+
+
+def test_an_error_counts_even_if_its_comparison_did_not() -> None:
+    errors = looked_for()
+    errors.extend([("a disk lied", "twice")], "n1: ")
+    assert errors.verdict("c", {}).errors == ["n1: twice"]
+
+
+def test_the_comparisons_of_several_eras_add_up() -> None:
+    eras = [looked_for("a clock stopped", "a disk lied"), looked_for("a disk lied"), looked_for()]
+    verdict = joined([errors.verdict("c", {}) for errors in eras])
+    assert (verdict.valid, verdict.why) == (True, "not checked whether a node slept")
+    assert verdict.stats["compared_by_kind"] == {"a clock stopped": 1, "a disk lied": 2, "a node slept": 0}
 
 
 # -- what a run covered ------------------------------------------------------------------------------------------------
