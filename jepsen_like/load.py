@@ -1,8 +1,8 @@
 """The load of a run on real nodes, and the recorder of its history.
 
-Workers submit operations, and observers poll the nodes for their role and the sessions they own. All of them are tasks
-on one loop outside the faulty network, so they can always reach every node. Each has its own random generator, so a
-delayed task does not change what the others do.
+Workers submit operations, and observers poll the nodes for their role, their lease and the sessions they own. All of
+them are tasks on one loop outside the faulty network, so they can always reach every node. Each has its own random
+generator, so a delayed task does not change what the others do.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 from jepsen_like.cluster.cluster import Cluster
 from jepsen_like.history import Writer
 from jepsen_like.workloads.base import Book, Caller, Invocation, Workload
+from raftstore.status import Status
 
 WATCH_EVERY_S = 0.25
 PACKETS_UNANSWERED_MAX = 20_000  # How many packets are remembered. Answers to older ones do not count.
@@ -131,12 +132,15 @@ class Load:
     # -- observers -----------------------------------------------------------------------------------------------------
 
     async def watch(self, node: str) -> None:
-        """Record the node's role and term whenever they change."""
+        """Record the node's role and term whenever they change, and each report of its lease."""
         before: Any = None
         while await self._pause(WATCH_EVERY_S):
+            asked_ns = self._recorder.now_ns()
             status = await self._cluster.status(node)
             if status is None:
                 continue
+            if "lease_remaining_ms" in status:  # A node of the stock library reports none.
+                self._recorder.event("observer", "lease", lease_report(status, asked_ns), node=node)
             role = {"term": status["term"], "role": status["role"]}
             if role != before:
                 self._recorder.event("observer", "role", role, node=node)
@@ -173,6 +177,16 @@ class Load:
                             transport.sendto(packet, self._cluster.hosts.udp(node))
             finally:
                 transport.close()
+
+
+def lease_report(status: Status, asked_ns: int) -> dict[str, Any]:
+    """Return the value of a `lease` event, which `checkers/failovers.py` explains."""
+    return {
+        "asked": asked_ns,
+        "remaining_ms": status["lease_remaining_ms"],
+        "incarnation": status["incarnation"],
+        "event_seq": status["event_seq"],
+    }
 
 
 class Resource(asyncio.DatagramProtocol):

@@ -24,6 +24,7 @@ from jepsen_like.checkers import (
     dual_owner,
     ends,
     eras,
+    failovers,
     handle_values,
     handle_writes,
     handles,
@@ -37,13 +38,14 @@ from jepsen_like.checkers import (
     unconfirmed,
     versions,
 )
-from jepsen_like.checkers.verdict import Verdict, joined
+from jepsen_like.checkers.verdict import Comparisons, Verdict, joined
 from jepsen_like.history import Event, Finals
 
 Checker = Callable[[Sequence[Event], Mapping[str, Any], Finals | None], Verdict]
 
 CHECKERS: dict[str, Checker] = {
     dual_owner.NAME: dual_owner.check,
+    failovers.NAME: failovers.check,
     unconfirmed.NAME: unconfirmed.check,
     versions.NAME: versions.check,
     acknowledged.NAME: acknowledged.check,
@@ -65,7 +67,7 @@ CHECKERS: dict[str, Checker] = {
     ends.NAME: ends.check,
 }
 ONE_BY_ONE = (linearizable.NAME, versions.NAME, leaders.NAME, shared_table.NAME)
-WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME)  # These check only the last cluster of a run.
+WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME, failovers.NAME)  # These check only the last cluster of a run.
 
 
 def check_all(
@@ -100,4 +102,4 @@ def _ask(
     try:
         return checker(history, test, finals)
     except Exception:  # A checker that crashes proves nothing, and the others must still run.
-        return Verdict("unknown", name, why=traceback.format_exc().strip().splitlines()[-1])
+        return Comparisons().verdict(name, {}, unknown=traceback.format_exc().strip().splitlines()[-1])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from jepsen_like.checkers.compose import CHECKERS, check_all
 from jepsen_like.checkers.verdict import Valid, Verdict, worst
 from tests.jepsen_like import reference
@@ -47,10 +49,18 @@ def test_all_checkers_pass_the_tiny_world() -> None:
     run = reference.run(11, ops=400)
     verdicts = check_all(run.history, TEST, run.finals)
     of_hosts = ("handles", "host_rules", "races", "handle_values", "handle_writes", "ends")
-    unchecked = ("availability", "shared_table", "eras", "attach_rules", "lost_owners", *of_hosts)
+    unchecked = ("availability", "shared_table", "eras", "attach_rules", "lost_owners", "failovers", *of_hosts)
     expected = dict.fromkeys(CHECKERS, True) | dict.fromkeys(unchecked, "not checked")
     assert {name: verdict.valid for name, verdict in verdicts.items()} == expected
     assert all("seconds" in verdict.stats for verdict in verdicts.values())
+
+
+@pytest.mark.parametrize("name", CHECKERS)
+def test_no_checker_passes_a_run_in_which_nothing_happened(name: str) -> None:
+    test = TEST | {"records_losses": True, "callers_in_process": True, "recovery_max_ms": 1_000}
+    verdict = CHECKERS[name]([], test, {})
+    assert verdict.valid in ("not checked", "unknown") and verdict.why
+    assert verdict.stats["compared"] == 0
 
 
 def test_a_run_names_the_questions_it_can_answer() -> None:
