@@ -38,6 +38,7 @@ CHECKS: dict[str, str] = {
     ),
     "level": "A leader raises the protocol level, and a connected member does not support it.",
     "liveness": "The cluster does not recover after all faults have ended, or a client is not served then.",
+    "log_matching": "Two nodes hold different entries at the same index of the log.",
     "lost": "A cluster elects a leader, although its majority was lost for good.",
     "needless_end": "A client's session or its service ends, or begins to, without a cause.",
     "needless_move": "A client or the virtual IP is taken from a healthy gateway without a cause.",

@@ -6,12 +6,15 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
 
+from jepsen_like.checkers.compose import CHECKERS
+from jepsen_like.checkers.verdict import unchecked_kinds
 from jepsen_like.history_values import with_seconds
 from jepsen_like.report import write_report
 from jepsen_like.sim.detection.findings import FINDINGS
@@ -145,7 +148,7 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
     worst = PASSED
     faults = events = 0
     fault_kinds: set[str] = set()
-    checked: set[str] = set()
+    compared: dict[str, Counter[str]] = {name: Counter() for name in sorted(CHECKERS)}
     bar = click.progressbar(length=len(seeds), label="Simulating", show_pos=True, file=sys.stderr)
     with bar:
         for result in run_seeds(seeds, options, jobs):
@@ -157,19 +160,31 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
                 _report_failure(result, options, shrinks, store)
                 continue
             fault_kinds.update(result.stats["fault_kinds"])
-            checked.update(result.stats["checked"])
+            for name, counts in result.compared.items():
+                compared[name].update(counts)
             if len(seeds) == 1:
                 click.echo(result.line())
     took = time.monotonic() - began
     if worst == PASSED:
         click.echo(f"  Kinds of faults drawn: {', '.join(sorted(fault_kinds)) or 'none'}")
-        click.echo(f"  Checked: {', '.join(sorted(checked))}")
+        _report_checks(compared)
     word = {PASSED: "passed", FAILED: "FAILED", UNKNOWN: "unknown"}[worst]
     click.echo(
         f"{word}: {counted(len(seeds), 'seed')}, {counted(faults, 'fault')}, {events} events in {took:.1f} s "
         f"({len(seeds) / took:.2f} seeds/s)"
     )
     return worst
+
+
+def _report_checks(compared: Mapping[str, Counter[str]]) -> None:
+    """Print which checkers have compared something in any seed, and what no seed has given them."""
+    checked = [name for name, counts in compared.items() if counts.total()]
+    click.echo(f"  Checked: {', '.join(checked)}")
+    for name in checked:
+        if unchecked := unchecked_kinds(compared[name]):
+            click.echo(f"    {name}: {unchecked}")
+    if others := [name for name in compared if name not in checked]:
+        click.echo(f"  Not checked: {', '.join(others)}")
 
 
 def _report_failure(result: Result, options: Options, shrinks: bool, store: str | None) -> None:

@@ -13,7 +13,7 @@ import multiprocessing
 import signal
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from jepsen_like import history, store
 from jepsen_like.checkers.compose import check_all
-from jepsen_like.checkers.verdict import Errors, worst
+from jepsen_like.checkers.verdict import COMPARED_BY_KIND, Errors, worst
 from jepsen_like.sim.callers.arrivals import Arrivals
 from jepsen_like.sim.callers.load import SimLoad
 from jepsen_like.sim.callers.operators import Operators
@@ -292,6 +292,7 @@ class Result(NamedTuple):
     digest: str
     stats: dict[str, Any]
     crash: str = ""  # the traceback, if the run has raised
+    compared: Mapping[str, Mapping[str, int]] = {}  # each checker's comparisons, by kind of error
 
     def line(self) -> str:
         """Return a one-line summary."""
@@ -340,10 +341,12 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
     found = list(world.violations)
     valid: bool | str = not found
     checked: list[str] = []
+    compared: dict[str, Mapping[str, int]] = {}
     if not found:
         verdicts = check_all(world.history, world.test(), world.finals())
         valid = worst(verdict.valid for verdict in verdicts.values())
         checked = [name for name, verdict in verdicts.items() if verdict.valid is True]
+        compared = {name: verdict.stats[COMPARED_BY_KIND] for name, verdict in verdicts.items()}
         found += [(name, error) for name, verdict in verdicts.items() for error in verdict.errors]
         if valid is not True and not found:
             found.append(("checkers", "a checker failed, but reported no error"))
@@ -358,7 +361,7 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
         "run_s": round(ran, 3),
         "check_s": round(time.process_time() - began - ran, 3),
     }
-    result = Result(plan.seed, valid, tuple(found), world.digest(), stats)
+    result = Result(plan.seed, valid, tuple(found), world.digest(), stats, compared=compared)
     if options.store:
         save(Path(options.store), world, result, options.replay)
     return result

@@ -27,7 +27,9 @@ def test_a_seed_that_passes_exits_with_0() -> None:
     done = CliRunner().invoke(main, ["sim", "--seed", "1", "--time-limit", "6"])
     assert done.exit_code == 0, done.output
     assert "seed 1: passed, digest" in done.output
-    assert re.search(r"Kinds of faults drawn: \w+.*\n  Checked: .*dual_owner.*\npassed: 1 seed,", done.output)
+    assert re.search(r"Kinds of faults drawn: \w+.*\n  Checked: .*dual_owner.*\n", done.output)
+    assert re.search(r"\n    cluster_time: not checked whether a freeze timed out", done.output)
+    assert re.search(r"\n  Not checked: availability, .*failovers.*\npassed: 1 seed,", done.output)
 
 
 @pytest.mark.plain
