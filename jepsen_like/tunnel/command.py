@@ -256,8 +256,7 @@ def _run_all(options: Options, setup: Setup, faults: Sequence[str], directory: P
     in_order = [fault for fault in faults for _ in range(options.tries)]
     plan: Iterable[str] = in_order
     if options.minutes is not None:
-        end_s = time.monotonic() + 60 * options.minutes
-        plan = itertools.takewhile(lambda _: time.monotonic() < end_s, at_random(faults, options.seed))
+        plan = for_minutes(at_random(faults, options.seed), options.minutes)
     laboratory = partial(Laboratory.open, timing=options.timing, others=options.size - 1, rtt_ms=options.rtt_ms)
     asyncio.run(_run(laboratory(directory, setup=setup), plan, trials))
 
@@ -312,6 +311,12 @@ def at_random(faults: Sequence[str], seed: int) -> Iterator[str]:
     rng = random.Random(seed)
     while True:
         yield from rng.sample(faults, len(faults))
+
+
+def for_minutes(faults: Iterable[str], minutes: float) -> Iterator[str]:
+    """Yield faults for this long, counted from the first one. A slow start thus cannot leave a run without trials."""
+    end_s = time.monotonic() + 60 * minutes
+    yield from itertools.takewhile(lambda _: time.monotonic() < end_s, faults)
 
 
 def table_of(trials: Sequence[FaultTrial]) -> Table:

@@ -8,6 +8,7 @@ import json
 import re
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -15,7 +16,7 @@ from rich.console import Console
 
 from jepsen_like.commands import FAIL, UNKNOWN
 from jepsen_like.tunnel import command, plot
-from jepsen_like.tunnel.command import at_random, table_of
+from jepsen_like.tunnel.command import at_random, for_minutes, table_of
 from jepsen_like.tunnel.traffic import longest_gap_ms
 from jepsen_like.tunnel.trials import FaultTrial
 from jepsen_like.tunnel.watch import Carriers, moves
@@ -63,6 +64,18 @@ def test_a_random_order_has_each_fault_in_each_round_and_can_be_repeated() -> No
     orders = [list(itertools.islice(at_random("abcdef", seed), 18)) for seed in (1, 1, 2)]
     assert orders[0] == orders[1] != orders[2]
     assert [sorted(orders[0][i : i + 6]) for i in (0, 6, 12)] == [list("abcdef")] * 3
+
+
+def test_a_slow_start_does_not_use_up_the_minutes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the command would report no overlap without a single trial."""
+    clock = SimpleNamespace(monotonic=lambda: now_s)
+    monkeypatch.setattr(command, "time", clock)
+    now_s = 0
+    plan = for_minutes("abc", 1)
+    now_s = 100
+    assert next(plan) == "a"
+    now_s = 160
+    assert list(plan) == []
 
 
 def test_the_table_shows_the_longest_of_all_attempts() -> None:
