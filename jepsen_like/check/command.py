@@ -31,6 +31,7 @@ from jepsen_like.scratch import scratch_directory
 from raftstore.system.time_options import Duration
 
 TIME_LIMIT_MAX_S = 3_600  # A longer `--time-limit` is refused.
+NODE_FLAGS = ("reattach", "ping_previous", "allow_new_login")
 INTERRUPTED = "the check was interrupted"
 STATUSES: dict[Valid, int] = {True: PASS, False: FAIL, "unknown": UNKNOWN}
 
@@ -51,6 +52,11 @@ STATUSES: dict[Valid, int] = {True: PASS, False: FAIL, "unknown": UNKNOWN}
     "--ping-previous",
     is_flag=True,
     help='With --node: the probe also answers "ping-previous", to detect two live bindings of one session.',
+)
+@click.option(
+    "--allow-new-login",
+    is_flag=True,
+    help="With --node: a client whose session has ended may log in again, for servers that resume or else log in.",
 )
 @click.option(
     "--probe",
@@ -83,8 +89,9 @@ def check_command(time_limit: float, seed: int | None, store: str, **given: Any)
     and 2 if it could not be checked.
 
     For a program that embeds a Node without a Gateway, pass --node and --probe. The probe reads lines. It answers
-    "attach ADDRESS" with the id of its session or "no", and "ping ADDRESS" with "yes" or "no". With
-    --ping-previous it also answers "ping-previous": whether the connection that its last attach replaced is served.
+    "attach ADDRESS" with the id of its session or "no", and "ping ADDRESS" with "yes" if the node has answered
+    or forwarded a packet, or else "no". With --ping-previous it also answers "ping-previous": whether the connection
+    that its last attach replaced is served. In place of any answer, "wrong: TEXT" reports a violation that it has seen.
     Each client needs its own session, and each fault adds a client, so prepare enough accounts. Every kind of fault
     occurs at least once, so a run can take longer than --time-limit.
     """
@@ -127,16 +134,20 @@ def _check(given: Mapping[str, Any], time_limit_s: float, seed: int, store: Path
     return STATUSES[outcome.valid]
 
 
-def _subject(node: str | None, reattach: bool, ping_previous: bool, **given: Any) -> Subject | NodeSubject:
+def _option(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def _subject(node: str | None, **given: Any) -> Subject | NodeSubject:
+    flags = {name: given.pop(name) for name in NODE_FLAGS}
     if node is None:
-        if reattach or ping_previous:
-            raise WrongName(f"{'--reattach' if reattach else '--ping-previous'} requires --node")
+        for name, is_set in flags.items():
+            if is_set:
+                raise WrongName(f"{_option(name)} requires --node")
         return _gateway_subject(**given)
     if any(given[name] for name in ("gateway", "hook", "no_gate", "entry", "entry_from")):
         raise WrongName("--node cannot be combined with a gateway, --hook, --no-gate, --entry or --entry-from")
-    return make_node_subject(
-        node, given["probe"], reattach=reattach, ping_previous=ping_previous, timing=given["timing"]
-    )
+    return make_node_subject(node, given["probe"], timing=given["timing"], **flags)
 
 
 def _gateway_subject(entry: str | None, entry_from: str | None, no_gate: bool, **given: Any) -> Subject:
@@ -149,10 +160,8 @@ def _command_line(given: Mapping[str, Any], time_limit_s: float, seed: int) -> s
     words = ["python", "-m", "jepsen_like", "check", *filter(None, [given["gateway"]])]
     for name in ("hook", "node", "probe", "entry", "entry_from"):
         if given[name] is not None:
-            words += [f"--{name.replace('_', '-')}", given[name]]
-    words += ["--no-gate"] if given["no_gate"] else []
-    words += ["--reattach"] if given["reattach"] else []
-    words += ["--ping-previous"] if given["ping_previous"] else []
+            words += [_option(name), given[name]]
+    words += [_option(name) for name in ("no_gate", *NODE_FLAGS) if given[name]]
     for key, value in given["timing"].items():
         words += ["--timing", f"{key}={value}"]
     return shlex.join([*words, "--time-limit", f"{time_limit_s:g}", "--seed", str(seed)])

@@ -38,7 +38,7 @@ class Outcome:
             verdict = ["VALID: no client was served twice or after its removal, and in the end each one was served."]
         else:
             verdict = [f"COULD NOT CHECK: {self.in_own_words(self.obstacle)}"]
-        summary = [_wrapped(line) for line in self.summary()] if self.check.was_served else []
+        summary = [wrapped(line) for line in self.summary()] if self.check.was_served else []
         background = [*summary, *dict.fromkeys(self.check.remarks), *self._errors(), *self._warnings()]
         return "\n".join([*verdict, "", *background] if verdict_first else [*background, "", *verdict]).strip()
 
@@ -87,7 +87,7 @@ class Outcome:
 
     def _warnings(self) -> list[str]:
         found = warnings_of(list(self.check.accounts.values()))
-        return [f"{_wrapped(f'Warning: {one.sentences}')}\n{one.lines}".rstrip() for one in found]
+        return [f"{wrapped(f'Warning: {one.sentences}')}\n{one.lines}".rstrip() for one in found]
 
     def method(self, name: str) -> str:
         """Return this method's name in the user's code."""
@@ -101,7 +101,7 @@ class Outcome:
         return [
             f"CONVICTED: {worst.kind}.",
             f"  At {self.check.seconds(worst.at_ns):.2f} s, {worst.sentence}.",
-            _wrapped(f"Likely mistake: {self.in_own_words(worst.hint)}", "  "),
+            wrapped(f"Likely mistake: {self.in_own_words(worst.hint)}", "  "),
             f"  Preceding faults{' (most recent)' if len(before) > FAULTS_SHOWN else ''}:{'' if before else ' none'}",
             *(f"    {self._fault(fault)}" for fault in before[-FAULTS_SHOWN:]),
             *(f"  Also found: {count} x {kind}." for kind, count in others.items()),
@@ -116,5 +116,5 @@ class Outcome:
         return f"{self.check.seconds(fault.begin_ns):.2f} s: {fault.kind} of {fault.node}{end}"
 
 
-def _wrapped(text: str, indent: str = "") -> str:
+def wrapped(text: str, indent: str = "") -> str:
     return textwrap.fill(text, WIDTH, initial_indent=indent, subsequent_indent=f"{indent}  ", break_on_hyphens=False)

@@ -10,6 +10,7 @@ from functools import partial
 from jepsen_like.check.clients import HookClients
 from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.cluster import Nodes
+from jepsen_like.check.nodes.commands import NodeSubject
 from jepsen_like.check.nodes.probe import Probe
 from jepsen_like.check.nodes.resuming import ReceiveQueues, resume_with_ping
 from jepsen_like.check.nodes.story import Broken, Pong, Read, Story
@@ -25,16 +26,17 @@ class ProbedClient:
     """`awake` returns the nodes that can be queried now."""
 
     def __init__(
-        self, name: str, probe: Probe, nodes: Nodes, awake: Callable[[], Sequence[str]], *, pings_previous: bool
+        self, name: str, probe: Probe, nodes: Nodes, awake: Callable[[], Sequence[str]], subject: NodeSubject
     ) -> None:
         self.name = name
         self.probe = probe
         self.story = Story(name, nodes.lease_ms)
         self.session_id = ""
         self.is_attaching = False
+        self.was_ended = False  # by the check
         self._nodes = nodes
         self._awake = awake
-        self._pings_previous = pings_previous
+        self._subject = subject
         self._sessions = HookClients(nodes)
         self._turn = asyncio.Lock()  # The story requires that reads and pings never overlap.
 
@@ -82,12 +84,15 @@ class ProbedClient:
             session_id = await self.probe.attach(self._nodes.address(node))
             if session_id is None:
                 return False
-            if self.session_id not in ("", session_id):
+            if self.was_ended and self._subject.allows_new_login:
+                self.story.add_possible_login()
+            elif self.session_id not in ("", session_id):
                 raise CouldNotCheck(
                     f"the probe of {self.name} had the session {self.session_id!r}, but now answers {session_id!r}. "
-                    "It must log in only once, and answer `no` when its session has ended."
+                    "It must keep its session, and answer `no` when that has ended. If it cannot be kept from logging "
+                    "in again then, pass --allow-new-login."
                 )
-            if self.session_id and self._pings_previous and await self.probe.ping_previous():
+            if self.session_id and self._subject.pings_previous and await self.probe.ping_previous():
                 raise Broken(self.story.two_bindings(now_ns(), node))
             self.session_id = session_id
             await self._read()
@@ -102,6 +107,7 @@ class ProbedClient:
                 except RaftstoreError:  # The session just changed, or there is no majority.
                     await asyncio.sleep(ROUND_PAUSE_S)
                 await self._read()
+        self.was_ended = True
 
     async def _ping(self, node: str) -> None:
         asked_ns = now_ns()

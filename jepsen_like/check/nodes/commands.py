@@ -55,14 +55,21 @@ class NodeSubject:
     clients_reattach: bool  # A node need not serve a client that has not contacted it.
     timing: Mapping[str, int]
     pings_previous: bool = False  # The probe answers `ping-previous`. Released probes may fail on an unknown line.
+    allows_new_login: bool = False  # A client whose session has ended may log in again.
 
 
 def make_node_subject(
-    node: str, probe: str | None, *, reattach: bool, timing: Mapping[str, int], ping_previous: bool = False
+    node: str,
+    probe: str | None,
+    *,
+    reattach: bool,
+    timing: Mapping[str, int],
+    ping_previous: bool = False,
+    allow_new_login: bool = False,
 ) -> NodeSubject:
     """Return what the user's arguments describe. Raises WrongName."""
     if probe is None:
         raise WrongName("--node needs --probe, a command that acts as one client and answers `attach` and `ping`")
     node_command = Command.parse("--node", node, NODE_PLACEHOLDERS)
     probe_command = Command.parse("--probe", probe, PROBE_PLACEHOLDERS)
-    return NodeSubject(node, node_command, probe_command, reattach, timing, ping_previous)
+    return NodeSubject(node, node_command, probe_command, reattach, timing, ping_previous, allow_new_login)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import textwrap
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from jepsen_like.check.findings import Finding
 from jepsen_like.check.nodes.cluster import OUTAGE, WORKER_PAUSE
 from jepsen_like.check.nodes.run import NodeCheck
 from jepsen_like.check.nodes.story import NON_OWNER, TWO, Story
-from jepsen_like.check.outcome import FAULTS_SHOWN, WIDTH
+from jepsen_like.check.outcome import FAULTS_SHOWN, wrapped
 from jepsen_like.checkers import dual_owner
 from jepsen_like.checkers.verdict import Errors, Valid, Verdict
 from jepsen_like.history import Event
@@ -51,7 +50,7 @@ class NodeOutcome:
     def _summary(self) -> list[str]:
         check = self.check
         faults = Counter(fault.kind for fault in check.faults.done)
-        ended = sum(client.story.ended_ns is not None for client in check.clients)
+        ended = sum(client.was_ended for client in check.clients)
         pings = sum(len(client.story.pongs) for client in check.clients)
         return [
             f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
@@ -70,7 +69,7 @@ class NodeOutcome:
         return [
             f"CONVICTED: {finding.kind}.",
             f"  At {seconds(finding.at_ns):.2f} s, {finding.sentence}.",
-            textwrap.fill(f"Likely mistake: {finding.hint}", WIDTH, initial_indent="  ", subsequent_indent="    "),
+            wrapped(f"Likely mistake: {finding.hint}", "  "),
             "  Most recent faults:" if before else "  No faults preceded it.",
             *before,
         ]

@@ -121,7 +121,7 @@ class NodeCheck:
         directory = self.nodes.directory
         command = self.subject.probe.filled(config=directory / CONFIG_NAME, client=name, number=number)
         probe = await Probe.start(name, command, directory / f"{name}.log")
-        client = ProbedClient(name, probe, self.nodes, self.awake, pings_previous=self.subject.pings_previous)
+        client = ProbedClient(name, probe, self.nodes, self.awake, self.subject)
         self.clients.append(client)
         self.living.append(client)
         self._watches[client] = self.spawn(client.watch())
@@ -165,10 +165,9 @@ class NodeCheck:
                 )
 
     async def see_off(self, client: ProbedClient) -> None:
-        """Once no node may serve a terminated session, have its client try each node. Then stop its probe."""
-        while not client.story.is_over(now_ns()):  # noqa: ASYNC110 - The clock sends no event.
-            await asyncio.sleep(POLL_S)
+        """Have a client try each node with a session that no node may serve any more. Then stop its probe."""
         for node in self.nodes.node_ids:
+            await self._wait_until_over(client)
             await client.attach(node)
             await client.ask_all()
         watch = self._watches[client]
@@ -177,6 +176,16 @@ class NodeCheck:
         await client.finish()
         await client.probe.close()
         del self._watches[client]
+
+    async def _wait_until_over(self, client: ProbedClient) -> None:
+        """Wait until no node may serve the client, and ping each one. If it has logged in again, end that life too."""
+        try:
+            await asyncio.wait_for(client.end(), CHECK_WAIT_MAX_S)
+        except TimeoutError:
+            raise CouldNotCheck(f"could not end the session of {client.name}") from None
+        while not client.story.is_over(now_ns()):  # noqa: ASYNC110 - The clock sends no event.
+            await asyncio.sleep(POLL_S)
+        await client.ask_all()
 
     # --- waiting ------------------------------------------------------------------------------------------------------
     async def settle(self) -> None:

@@ -23,7 +23,7 @@ from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
 from jepsen_like.check.nodes.client import ProbedClient
 from jepsen_like.check.nodes.cluster import ALL_NODES, OUTAGE, WORKER_PAUSE
 from jepsen_like.check.nodes.run import POLL_S, NodeCheck
-from jepsen_like.check.overdue import CHECK_WAIT_MAX_S, GRACE_S
+from jepsen_like.check.overdue import GRACE_S
 from jepsen_like.check.schedule import FIRST_CLIENTS, LONG_LEASES, SHORT_LEASES
 from jepsen_like.check.user_code import CouldNotCheck
 from raftstore.testing.waiting import WaitFailed, until
@@ -124,7 +124,7 @@ async def _one_fault(
     say(f"{check.seconds():6.1f} s  {kind} of {ALL_NODES if kind == OUTAGE else node}")
     await _inflict(check, kind, node)
     check.living.remove(ending)
-    end = check.spawn(ending.end())
+    check.spawn(ending.end())
     for client in roaming:
         check.roam(client)
     await asyncio.sleep(leases * check.nodes.lease_ms / 1_000)
@@ -137,8 +137,6 @@ async def _one_fault(
             check.roam(client)
     await check.add()
     await check.settle()
-    if not (await asyncio.wait([end], timeout=CHECK_WAIT_MAX_S))[0]:
-        raise CouldNotCheck(f"could not end the session of {ending.name}")
     await check.see_off(ending)
     return miss
 

@@ -6,6 +6,9 @@ Linearizable reads of the session alternate with answered pings (pongs), and the
   epoch, the session had that owner from before the ping was sent until its answer. No other node may have answered.
 - **An ended session.** An owner that is cut off does not learn of the termination, but its lease expires, so no node
   may answer a ping that was sent more than a lease after a read showed the termination.
+- **A new login.** If the user allows it, a client may log in again. Only a successful `attach` that leads to another
+  life starts the story afresh. Until then each of the client's connections belongs to the ended life, whatever the
+  cluster shows. Afterwards the other two rules apply to those connections.
 - **Two bindings.** A successful `attach` has replaced the session's binding, so a ping that is sent afterwards over the
   previous connection must get no answer, from any node.
 
@@ -38,7 +41,9 @@ ASK_THE_HANDLE = (
 )
 DO_NOT_REVIVE = (
     "The session was revived. Call `login` only for a fresh login, and `reconnect` for a client that comes back. "
-    "`Node.attach` needs `create=False` for that."
+    "`Node.attach` needs `create=False` for that. If your clients cannot be kept from logging in, as with "
+    '"Resume, or else log in" in the manual, pass --allow-new-login. That excuses only a login by `attach` after the '
+    "check has ended the session."
 )
 TAKE_UP = (
     "Serve every handle passed to `on_arrival`, or every session passed to `on_assigned`, even after a lease gap. If "
@@ -76,6 +81,17 @@ class Pong(NamedTuple):
     node: str
 
 
+class Life(NamedTuple):
+    """Identifies one use of a session id, from a login to its end."""
+
+    session_id: str
+    created_at_ms: int
+
+    @classmethod
+    def of(cls, session: Session) -> Life:
+        return cls(session.session_id, session.created_at_ms)
+
+
 class Story:
     """Takes reads and pongs in chronological order, and raises Broken as soon as they show a violation."""
 
@@ -85,6 +101,8 @@ class Story:
         self.pongs: list[Pong] = []
         self.served: Pong | None = None  # the last pong known to come from the owner
         self.ended_ns: int | None = None
+        self._ended_life: Life | None = None
+        self._may_have_logged_in = False  # since the last read
         self._grace_ns = REMOVAL_LEASES * lease_ms * 1_000_000
         self._unjudged: list[Pong] = []  # the pongs since the last read
 
@@ -101,17 +119,29 @@ class Story:
         self.pongs.append(pong)
         self._unjudged.append(pong)
 
+    def add_possible_login(self) -> None:
+        """Note a successful `attach` that was allowed to log in. The next read shows whether it did."""
+        self._may_have_logged_in = True
+
     def add_read(self, read: Read) -> None:
         before = self.session
         pongs, self._unjudged = self._unjudged, []
         self.reads.append(read)
-        if self.ended_ns is None and read.session.state is SessionState.TERMINATED:
-            self.ended_ns = read.answered_ns
+        self._follow_life(read)
         for pong in pongs:
             if self.is_over(pong.asked_ns):
                 raise Broken(self._served_after_end(pong, read.session))
-        if before is not None and before.epoch == read.session.epoch:
+        if before is not None and (before.session_id, before.epoch) == (read.session.session_id, read.session.epoch):
             self._judge(pongs, before)
+
+    def _follow_life(self, read: Read) -> None:
+        life = Life.of(read.session)
+        if self._may_have_logged_in and life != self._ended_life:
+            self.ended_ns = None
+        self._may_have_logged_in = False
+        if self.ended_ns is None and read.session.state is SessionState.TERMINATED:
+            self.ended_ns = read.answered_ns
+            self._ended_life = life
 
     def _judge(self, pongs: list[Pong], session: Session) -> None:
         of_owner = [pong for pong in pongs if pong.node == session.owner]

@@ -1,5 +1,6 @@
-"""Runs `check --node` on the example VPN, or on a faulty copy of it."""
+"""Runs `check --node` on the example VPN or relay, or on a faulty copy of it."""
 
+import itertools
 import shlex
 import subprocess
 import sys
@@ -17,7 +18,18 @@ NODE = f"{PYTHON} -m examples.session_vpn {ARGUMENTS}"
 WITH_WORKERS = shlex.quote(str(Path(__file__).parents[4] / "examples" / "session_vpn" / "with-workers"))
 NODE_WITH_WORKERS = f"env PYTHON={PYTHON} {WITH_WORKERS} {{config}} {{node}} nodes.keys {{directory}}"
 PROBE = f"{PYTHON} -m examples.session_vpn probe {{client}}.user"
+RELAY = f"{PYTHON} -m examples.relay.server {{config}} {{node}}"
+RELAY_PROBE = f"{PYTHON} -m examples.relay.probe {{client}}"
+RELAYS = shlex.quote(str(Path(__file__).with_name("relays.py")))
 CLIENTS_MAX = FIRST_CLIENTS + STEP_TRIES * len(plan(0, 0))  # Each fault adds a client.
+
+
+def seed_that_begins_with(kind):
+    return str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == kind))
+
+
+def relay(name):
+    return f"{PYTHON} {RELAYS} {name} {{config}} {{node}}"
 
 
 def wrong(name):

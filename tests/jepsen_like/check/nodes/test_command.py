@@ -63,6 +63,7 @@ def test_probes_that_share_a_session_get_no_verdict(tmp_path):
         (["mine:Gateway", "--node", "true", "--probe", "true"], "--node cannot be combined with a gateway"),
         (["mine:Gateway", "--reattach"], "--reattach requires --node"),
         (["mine:Gateway", "--ping-previous"], "--ping-previous requires --node"),
+        (["mine:Gateway", "--allow-new-login"], "--allow-new-login requires --node"),
     ],
 )
 def test_a_wrong_argument_is_named(words, said):

@@ -11,18 +11,26 @@ from tests.jepsen_like.check.nodes.node_checks import check
 
 LEASE_MS = 1_000
 ENDED = SessionState.TERMINATED
+LIVE = SessionState.ATTACHED
+LOGIN = object()  # a successful `attach` that was allowed to log in
+OVER = [("a", 1, ENDED)] * 4  # reads until no node may serve the session
+
+
+def session_of(owner, epoch, state=LIVE, created_at_ms=0, session_id="id"):
+    return Session(session_id, state, owner, epoch, epoch, None, created_at_ms, 0)
 
 
 def tell(*steps):
-    """Each step takes a second. A string is a node that has answered a ping, and a tuple is (owner, epoch, state)."""
+    """Each step takes a second. A string is a node that has answered a ping, and a tuple is the arguments of a read."""
     made = Story("alice", LEASE_MS)
     for second, step in enumerate(steps):
         times = (second * 10**9, (second + 1) * 10**9 - 1)
-        if isinstance(step, str):
+        if step is LOGIN:
+            made.add_possible_login()
+        elif isinstance(step, str):
             made.add_pong(Pong(*times, step))
         else:
-            owner, epoch, state = (*step, SessionState.ATTACHED)[:3]
-            made.add_read(Read(*times, Session("id", state, owner, epoch, second, None, 0, 0)))
+            made.add_read(Read(*times, session_of(*step)))
     return made
 
 
@@ -38,6 +46,28 @@ def tell(*steps):
 def test_what_counts_as_a_violation(steps, kind):
     with pytest.raises(Broken) as broken:
         tell(*steps)
+    assert broken.value.finding.kind == kind
+
+
+@pytest.mark.parametrize("new_life", [("b", 2, LIVE, 5), ("b", 1, LIVE, 0, "another id")])
+def test_an_allowed_login_starts_a_life_that_may_be_served(new_life):
+    assert tell(*OVER, LOGIN, "b", new_life, "b", new_life).served.node == "b"
+
+
+@pytest.mark.parametrize(
+    ("steps", "kind"),
+    [
+        ([LOGIN, ("a", 1, ENDED), "a", ("a", 1, ENDED)], story.ENDED),
+        ([("a", 2, LIVE, 5), "a", ("a", 2, LIVE, 5)], story.ENDED),
+        ([LOGIN, ("a", 1, ENDED), ("a", 2, LIVE, 5), "a", ("a", 2, LIVE, 5)], story.ENDED),
+        ([LOGIN, ("b", 2, LIVE, 5), "a", ("b", 2, LIVE, 5)], story.NON_OWNER),
+        ([LOGIN, *[("b", 2, ENDED, 5)] * 4, "b", ("b", 2, ENDED, 5)], story.ENDED),
+    ],
+    ids=["no new life", "no login", "a later revival", "the old connection", "the new life has ended too"],
+)
+def test_an_allowed_login_excuses_nothing_else(steps, kind):
+    with pytest.raises(Broken) as broken:
+        tell(*OVER, *steps)
     assert broken.value.finding.kind == kind
 
 

@@ -1,19 +1,17 @@
 """`check --node` fails faulty copies of the example VPN."""
 
-import itertools
 import shlex
 
 import pytest
 
 from jepsen_like.check.faults import DRAIN, PAUSE
-from jepsen_like.check.nodes.schedule import plan
-from tests.jepsen_like.check.nodes.node_checks import PROBE, check, with_wrong_workers, wrong
+from tests.jepsen_like.check.nodes.node_checks import PROBE, check, seed_that_begins_with, with_wrong_workers, wrong
 
 pytestmark = pytest.mark.real_clock
 
 # A drain is the shortest fault, and it leaves each idle client to `on_arrival`.
-DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == DRAIN))
-PAUSE_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == PAUSE))
+DRAIN_FIRST = seed_that_begins_with(DRAIN)
+PAUSE_FIRST = seed_that_begins_with(PAUSE)
 
 
 def test_a_node_that_never_checks_its_handles_is_caught_by_a_probe_with_only_attach_and_ping(tmp_path):
