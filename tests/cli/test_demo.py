@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import hashlib
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -13,10 +15,11 @@ from rich.console import Console
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.cli.demo import command
-from raftstore.cli.demo.scenes import Demo, DemoFailed, Promise, Watcher
-from raftstore.cli.demo.wireguard import WireguardDemo
+from raftstore.cli.demo.scenes import PLAYS_MAX, Demo, DemoFailed, Watcher
+from raftstore.cli.demo.verdicts import Promise
+from raftstore.cli.demo.wireguard import Download, WireguardDemo
 from raftstore.cli.main import main
-from raftstore.errors import Unavailable
+from raftstore.errors import Rejected, Unavailable
 from raftstore.system.programs import CommandError
 from raftstore.testing import devices
 from raftstore.types import Reason
@@ -76,8 +79,8 @@ def test_help_explains_usage() -> None:
         assert words in result.output
 
 
-@pytest.mark.parametrize(("kept", "status"), [(True, 0), (False, 1)])
-def test_exit_status(monkeypatch: pytest.MonkeyPatch, kept: bool, status: int) -> None:
+@pytest.mark.parametrize(("kept", "status"), [(True, 0), (False, 1), (None, 6)])
+def test_exit_status(monkeypatch: pytest.MonkeyPatch, kept: bool | None, status: int) -> None:
     """One broken promise among others makes the exit status 1, and the table shows it."""
 
     async def run(_console: Console, strategy: str, policy: str, wireguard: bool) -> list[Promise]:
@@ -87,7 +90,8 @@ def test_exit_status(monkeypatch: pytest.MonkeyPatch, kept: bool, status: int) -
     monkeypatch.setattr(command, "_run", run)
     result = CliRunner().invoke(main, ["demo", "--strategy", "sticky"])
     assert result.exit_code == status
-    assert ("NO" in result.output) is not kept
+    assert ("NO" in result.output) is (kept is False)
+    assert ("not checked" in result.output) is (kept is None)
 
 
 async def test_failed_scene() -> None:
@@ -122,10 +126,108 @@ async def test_only_a_refused_command_is_repeated(monkeypatch: pytest.MonkeyPatc
     assert run.call_count == calls
 
 
+async def test_progress_does_not_hide_why_a_command_failed(monkeypatch):
+    said = "3 sessions still have to move\nraftstore: unavailable: NO_QUORUM\n"
+    endings = [Mock(returncode=3, stdout="", stderr=said), Mock(returncode=0, stdout="done", stderr="")]
+    monkeypatch.setattr("subprocess.run", Mock(side_effect=endings))
+    assert await WireguardDemo(Mock(), str, str).operate("drain") == "done"
+
+
 async def test_asking_for_the_gateway_outlasts_an_election() -> None:
     get = AsyncMock(side_effect=[Unavailable(Reason.NO_QUORUM, "no leader"), Mock(owner="vpn-2")])
     cluster = Mock(clients={"vpn-1": Mock(get=get)}, running=lambda: ["vpn-1"])
     assert await WireguardDemo(cluster, str, str)._gateway() == "vpn-2"
+
+
+# --- a slow machine --------------------------------------------------------------------------------------------------
+class Scripted(Demo):
+    """Each play of its only scene notes the next list of verdicts. An exception in that list is raised."""
+
+    def __init__(self, *plays):
+        self.titles = []
+        super().__init__(Mock(running=list, wait_ready=AsyncMock()), str, self.titles.append)
+        self.plays = list(plays)
+
+    def scenes(self):
+        return (self.scene,)
+
+    async def scene(self):
+        self.title("A scene")
+        for step in self.plays.pop(0):
+            if isinstance(step, Exception):
+                raise step
+            self.note("a promise", step, "seen")
+
+    async def verdicts(self):
+        *of_the_scene, _of_the_watcher = await self.run()
+        return [promise.kept for promise in of_the_scene]
+
+
+@pytest.mark.parametrize(
+    "miss",
+    [
+        None,
+        Unavailable(Reason.NO_QUORUM),
+        Rejected(Reason.REQUEST_EXPIRED),
+        CommandError("`raftstore drain` failed: raftstore: outcome unknown: DEADLINE_PASSED"),
+    ],
+)
+async def test_an_inconclusive_scene_is_repeated(miss):
+    demo = Scripted([True, miss], [True, True])
+    assert await demo.verdicts() == [True, True]
+    assert demo.titles == ["A scene"]
+
+
+async def test_a_scene_that_is_always_disturbed_accuses_nobody():
+    demo = Scripted(*[[Unavailable(Reason.LEASE_LOST)]] * PLAYS_MAX)
+    assert await demo.verdicts() == [None]
+    assert not demo.plays
+
+
+async def test_a_repetition_never_hides_a_broken_promise():
+    assert await Scripted([False, Unavailable(Reason.NO_QUORUM)], [True, True]).verdicts() == [False, None]
+
+
+async def test_a_wrong_rejection_is_not_blamed_on_the_machine():
+    assert await Scripted([Rejected(Reason.SESSION_NOT_FOUND)], [True]).verdicts() == [False]
+
+
+async def test_a_disturbed_scene_restarts_the_node_that_it_killed():
+    demo = Scripted()
+    with pytest.raises(Unavailable):
+        async with demo.killed("vpn-2"):
+            raise Unavailable(Reason.NO_QUORUM)
+    demo.cluster.start.assert_called_once_with("vpn-2")
+
+
+# --- WireGuard's evidence --------------------------------------------------------------------------------------------
+@pytest.mark.parametrize(
+    ("arrived", "failure", "kept"),
+    [(b"data", None, True), (b"dada", None, False), (b"data", ConnectionResetError(), False)],
+)
+async def test_a_download_must_end_intact(arrived, failure, kept):
+    demo = WireguardDemo(Mock(), str, str)
+    task = asyncio.create_task(AsyncMock(side_effect=failure)())
+    demo._download = Mock(Download, task=task, size=4, sent=hashlib.sha256(b"data"), arrived=hashlib.sha256(arrived))
+    await demo.end()
+    assert [promise.kept for promise in demo.promises] == [kept]
+
+
+@pytest.mark.parametrize(
+    ("owners", "is_served"),
+    [
+        ([("vpn-2", "TRANSFER")], True),
+        ([("vpn-2", "TRANSFER"), ("vpn-1", "AUTOMATIC_FAILOVER")], None),  # vpn-2 has lost its lease.
+        ([("vpn-2", "AUTOMATIC_FAILOVER"), ("vpn-1", "TRANSFER")], False),
+        ([("vpn-1", "AUTOMATIC_FAILOVER")], False),
+    ],
+)
+async def test_only_a_lost_lease_excuses_another_gateway(owners, is_served):
+    demo = WireguardDemo(Mock(running=lambda: ["vpn-1"]), str, str)
+    demo._gateway = AsyncMock(return_value=owners[-1][0])
+    events = [{"event": "OwnerChanged", "owner": owner, "reason": reason} for owner, reason in owners]
+    demo.events_of = AsyncMock(return_value=events)
+    assert await demo._is_served_by("vpn-2") is is_served
 
 
 # --- the watcher -----------------------------------------------------------------------------------------------------
@@ -167,3 +269,16 @@ async def test_watcher(first: Callable[[], int | None], second: Callable[[], int
     await watcher.look("alice")
     assert bool(watcher.overlaps) is seen
     assert watcher.checks == 1
+
+
+@pytest.mark.parametrize(
+    "nodes",
+    [
+        {"vpn-1": answers(None), "vpn-2": answers(None)},
+        {"vpn-1": answers(1), "vpn-2": Mock(side_effect=Unavailable(Reason.NODE_STOPPING))},
+    ],
+)
+async def test_a_watcher_that_could_compare_nothing_confirms_nothing(nodes):
+    watcher = Watcher(FakeCluster(nodes))
+    await watcher.look("alice")
+    assert watcher.verdict().kept is None

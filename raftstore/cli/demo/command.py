@@ -12,10 +12,14 @@ from itertools import count
 import click
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
-from raftstore.cli.demo.scenes import LEASE_TTL_MS, Demo, Promise, SharedDemo, StickyDemo, TerminateDemo
+from raftstore.cli.demo.scenes import Demo
+from raftstore.cli.demo.shared import LEASE_TTL_MS, SharedDemo, TerminateDemo
+from raftstore.cli.demo.sticky import StickyDemo
+from raftstore.cli.demo.verdicts import Promise
 from raftstore.cli.demo.wireguard import WireguardDemo
-from raftstore.cli.exits import Failure
+from raftstore.cli.exits import DEGRADED, ERROR, OK, Failure
 from raftstore.cli.output import CommandConsole
 from raftstore.cli.target import strategy_option
 from raftstore.errors import RaftstoreError
@@ -26,6 +30,7 @@ from raftstore.testing.processes import LocalProcesses
 from raftstore.types import POLICIES
 
 SCENE_WIDTH = 100
+VERDICTS = {True: "[green]yes[/green]", False: "[red]NO[/red]", None: "[yellow]not checked[/yellow]"}
 
 
 @click.command()
@@ -40,8 +45,10 @@ SCENE_WIDTH = 100
 def demo(strategy: str, policy: str, wireguard: bool) -> None:
     """Start three real nodes on this machine, break them, and see which promises they keep.
 
-    The demo takes less than a minute. It keeps its files in a temporary directory and removes them afterwards. The
-    final table lists the promises, and exit status 0 means that all were kept. Only --wireguard needs root.
+    The demo usually takes less than a minute. It keeps its files in a temporary directory and removes them afterwards.
+    The final table lists the promises, and exit status 0 means that all were kept. It is 1 if one was broken, or if the
+    demo could not finish. A busy machine can keep a scene from proving anything. That scene is repeated, and if a
+    promise stays "not checked", the status is 6. Only --wireguard needs root.
 
     \b
       raftstore demo
@@ -72,9 +79,14 @@ def demo(strategy: str, policy: str, wireguard: bool) -> None:
         console.print(f"raftstore demo: {problem}", markup=False)
         sys.exit(1)
     console.print(_table(promises))
-    took_s = time.monotonic() - started
-    console.print(f"This took {took_s:.0f} s. All processes are stopped, and their files are removed.")
-    sys.exit(0 if all(promise.kept for promise in promises) else 1)
+    console.print(f"This took {time.monotonic() - started:.0f} s.")
+    verdicts = {promise.kept for promise in promises}
+    if False in verdicts:
+        sys.exit(ERROR)
+    if None in verdicts:
+        console.print("No promise was seen broken, but not all were checked. Try again when this machine is less busy.")
+        sys.exit(DEGRADED)
+    sys.exit(OK)
 
 
 async def _run(console: Console, strategy: str, policy: str, wireguard: bool) -> list[Promise]:
@@ -98,11 +110,16 @@ async def _run(console: Console, strategy: str, policy: str, wireguard: bool) ->
         timing = {"lease_ttl_ms": LEASE_TTL_MS}
         cluster = LocalProcesses(3, strategy=strategy, partition_policy=policy, timing=timing)
     async with cluster:
-        return await demo(cluster, say, title).run()
+        promises = await demo(cluster, say, title).run()
+    if cluster.pids() or cluster.directory.exists():
+        console.print(f"\nThe cleanup is incomplete. See {cluster.directory} and its processes.", markup=False)
+    else:
+        console.print("\nAll nodes are stopped, and their files are removed.")
+    return promises
 
 
 def _table(promises: Sequence[Promise]) -> Table:
     table = Table("promise", "kept", "evidence", title="\nWhat was promised", title_justify="left")
     for text, kept, evidence in promises:
-        table.add_row(text, "[green]yes[/green]" if kept else "[red]NO[/red]", evidence)
+        table.add_row(Text(text), VERDICTS[kept], Text(evidence))
     return table

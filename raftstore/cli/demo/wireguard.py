@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from raftstore.cli.demo.scenes import WAIT_S, Demo, Scene
+from raftstore.cli.demo.scenes import Demo, Scene
 from raftstore.testing.devices import implementation, make_device
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import INSIDE, SHARED, Site
@@ -27,7 +27,8 @@ class Download:
     """A TCP connection through the tunnel. Small UDP packets alongside it measure how long the tunnel is silent."""
 
     def __init__(self, site: Site, address: str) -> None:
-        self.size = 0
+        self.size = 0  # how many bytes have arrived
+        self.sent_size = 0
         self.packet_times = [0.0]  # arrival times of the UDP packets
         self.blocks = [0.0]  # arrival times of the download's blocks
         self.is_over = False
@@ -44,12 +45,14 @@ class Download:
         await loop.sock_connect(reader, server.getsockname())
         writer, _ = await loop.sock_accept(server)
         with server, reader, writer, sender, receiver:
-            while not (self.is_over and self.sent.digest() == self.arrived.digest()):
+            while not (self.is_over and self.size >= self.sent_size):
                 with contextlib.suppress(OSError):  # The client is unreachable while it has no gateway.
                     sender.sendto(b"?", receiver.getsockname())
                 block = os.urandom(0 if self.is_over else BLOCK_BYTES)
                 with contextlib.suppress(BlockingIOError):
-                    self.sent.update(block[: writer.send(block)])
+                    accepted = writer.send(block)
+                    self.sent.update(block[:accepted])
+                    self.sent_size += accepted
                 await asyncio.sleep(SEND_EVERY_S)
                 with contextlib.suppress(BlockingIOError):
                     while receiver.recv(1):
@@ -82,17 +85,17 @@ class WireguardDemo(Demo):
         """Add a client as an operator would, and start its download."""
         self.title("A client connects to three gateways that share one address")
         self.say(f"The gateways and the client use {implementation()}.")
-        self.say(f"{', '.join(self.clients)} are running, and all answer for {SHARED[0]}. An operator adds a client:")
+        self.say(f"{', '.join(self.clients)} are running, with the address {SHARED[0]}. An operator adds a client:")
         configuration = await self.operate("wireguard", "add", CLIENT)
         self.say("A standard WireGuard client connects with this configuration.")
-        self.say("Gateways wait briefly before they serve a new client ...")
+        self.say("The demo waits for its first packets ...")
         make_device(self.cluster.net.near).connect(configuration)
         address = configuration.partition("Address = ")[2].partition(",")[0]
         self._download = Download(self.cluster, address)
         await self._flow()
         self.watcher.sessions.append(CLIENT)
         rate = await self._flow()
-        self.say(f"{CLIENT} downloads {rate:.1f} MB per second over TCP, through {await self._gateway()}.")
+        self.say(f"{CLIENT} downloads {rate:.1f} MB per second over TCP. Its gateway is {await self._gateway()}.")
 
     async def move(self) -> None:
         """Move the client as an operator would."""
@@ -102,43 +105,61 @@ class WireguardDemo(Demo):
         other = next(node_id for node_id in self.clients if node_id != previous)
         await self.operate("wireguard", "move", CLIENT, "--to", other)
         await self._flow()
-        self._judge("A client can move while it is busy.", await self._gateway() == other, started_s)
+        self._judge("A client can move while it is busy.", await self._is_served_by(other), started_s)
 
     async def kill(self) -> None:
         """Kill the gateway, wait for another one to take over, and then restart it."""
         self.title("The gateway is killed, and comes back")
         lost = await self._gateway()
         started_s = time.monotonic()
-        self.cluster.kill(lost)
-        self.say(f"{lost} is killed with kill -9. Its kernel serves {CLIENT} until the lease has expired.")
-        owner = await self.until(self._gateway, "another gateway serves the client", lambda found: found != lost)
-        self.say(f"{owner} takes over {time.monotonic() - started_s:.1f} s after the kill, and initiates a handshake.")
-        await self._flow()
-        is_connected = not self._download.task.done()
-        self._judge("The tunnel survives the death of its gateway.", is_connected, started_s)
+        async with self.killed(lost):
+            self.say(f"{lost} is killed with kill -9.")
+            owner = await self.until(self._gateway, "another gateway serves the client", lambda found: found != lost)
+            self.say(f"{owner} has taken over within {time.monotonic() - started_s:.1f} s.")
+            await self._flow()
+            is_connected = not self._download.task.done()
+            self._judge("The tunnel survives the death of its gateway.", is_connected, started_s)
 
-        self.cluster.start(lost)
-        await self.cluster.wait_ready(lost)
         await self._flow()
-        self.say(f"{lost} is back. {CLIENT} stays with {owner}, which avoids a second interruption.")
-        is_empty = not (await self.clients[lost].status())["clients"] and await self._gateway() == owner
-        self.note("A gateway that comes back stays empty.", is_empty, f"{lost} serves no clients")
+        admitted = len((await self.clients[lost].status())["clients"])
+        has_stayed = await self._is_served_by(owner)
+        evidence = f"{CLIENT}'s gateway is {await self._gateway()}, and {lost} reports {admitted} clients"
+        self.say(f"{lost} is back. {evidence}.")
+        self.note("A gateway that returns does not take its client back.", has_stayed and not admitted, evidence)
 
     async def end(self) -> None:
         """Finish the download, and compare what was sent with what arrived."""
+        promise = "The TCP connection never breaks, and every byte arrives intact."
         download = self._download
         download.is_over = True
-        await asyncio.wait((download.task,), timeout=WAIT_S)
+
+        async def has_ended() -> bool:
+            return download.task.done()
+
+        await self.until(has_ended, "the rest of the download arrives")
+        if problem := download.task.exception():
+            self.note(promise, False, f"the connection failed: {problem}")
+            return
         checksums = {checksum.hexdigest() for checksum in (download.sent, download.arrived)}
         short = " and ".join(f"{checksum:.12}..." for checksum in checksums)
-        evidence = f"{download.size / 1e6:.0f} MB, SHA-256 at both ends: {short}"
-        self.note("No TCP connection breaks, and every byte arrives intact.", len(checksums) == 1, evidence)
+        self.note(promise, len(checksums) == 1, f"{download.size / 1e6:.0f} MB, SHA-256 at both ends: {short}")
 
     # --- what the scenes use --------------------------------------------------------------------------------------
     async def _gateway(self) -> str:
         """Return which gateway serves the client."""
         read = partial(self.clients[self.cluster.running()[0]].get, CLIENT)
         return (await self.until(read, "a gateway says who serves the client")).owner
+
+    async def _is_served_by(self, node_id: str) -> bool | None:
+        """Return whether the client is at this gateway, or None if it has left because that one lost its lease."""
+        if await self._gateway() == node_id:
+            return True
+        events = await self.events_of(self.cluster.running()[0], CLIENT)
+        owners = [event for event in events if event["event"] == "OwnerChanged"]
+        for earlier, later in itertools.pairwise(owners[-2:]):
+            if earlier["owner"] == node_id and later["reason"] == "AUTOMATIC_FAILOVER":
+                return None
+        return False
 
     async def _flow(self) -> float:
         """Wait until the download makes progress, and return its rate in MB per second."""
@@ -152,11 +173,11 @@ class WireguardDemo(Demo):
         await self.until(has_more, "the download continues")
         return (download.size - size) / 1e6 / (time.monotonic() - started_s)
 
-    def _judge(self, promise: str, kept: bool, since_s: float) -> None:
+    def _judge(self, promise: str, kept: bool | None, since_s: float) -> None:
         """Record a promise, with the longest gaps in traffic since `since_s`."""
         tunnel, tcp = (
             1000 * max(after - before for before, after in itertools.pairwise(times) if after > since_s)
             for times in (self._download.packet_times, self._download.blocks)
         )
-        self.say(f"The tunnel was silent for {tunnel:.0f} ms, and the download paused for {tcp:.0f} ms.")
-        self.note(promise, kept, f"silent for {tunnel:.0f} ms")
+        self.say(f"The longest gap was {tunnel:.0f} ms between UDP packets, and {tcp:.0f} ms in the download.")
+        self.note(promise, kept, f"the download continued; the longest gap between UDP packets was {tunnel:.0f} ms")
