@@ -9,6 +9,7 @@ import click
 from jepsen_like.bench.command import bench_command
 from jepsen_like.check.command import check_command
 from jepsen_like.commands import analyze_command, serve_command, test_all_command, test_command
+from jepsen_like.convictions import defects_command
 from jepsen_like.sim.commands import mutants, sim
 from jepsen_like.tunnel.command import tunnel_command
 from jepsen_like.workers.command import workers_command
@@ -59,6 +60,7 @@ def main(context: click.Context) -> None:
 main.add_command(check_command)
 main.add_command(sim)
 main.add_command(mutants)
+main.add_command(defects_command)
 main.add_command(test_command)
 main.add_command(test_all_command)
 main.add_command(analyze_command)

@@ -25,10 +25,13 @@ from jepsen_like import store as runs
 from jepsen_like.checkers.coverage import lines
 from jepsen_like.checkers.verdict import Valid, Verdict
 from jepsen_like.cluster import hosts as host_kinds
+from jepsen_like.defects.store import STORE_DEFECTS
 from jepsen_like.nemeses import schedule
+from jepsen_like.options import defect_option, opening_option
 from jepsen_like.report import write_report
 from jepsen_like.report.figures import error_title
 from jepsen_like.report.server import application
+from jepsen_like.rules import tally
 from jepsen_like.runner import Plan, Run, show_progress
 from jepsen_like.workloads.catalogue import WORKLOADS
 from raftstore.config.tables import TimingTable
@@ -126,6 +129,8 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
             help="How to isolate the nodes: with network namespaces or with loopback proxies.",
         ),
         click.option("--stock", is_flag=True, help="Test plain PySyncObj instead of raftstore, for comparison."),
+        opening_option,
+        defect_option(STORE_DEFECTS),
     ]
     for option in reversed(options):
         command = option(command)
@@ -144,10 +149,11 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
 def test_command(**given: Any) -> None:
     """Run one workload on real nodes.
 
-    The nemesis injects faults during the run. The checkers then analyze the history.
+    The run opens with fixed scenes that try each rule of the store, as far as the requested faults allow. Then the
+    nemesis injects random faults under load, and the checkers analyze the history.
     """
     _enter_namespace(given["hosts"])
-    status = _run(_plan(**given))
+    status = _run(_plan(**given), played=set())
     sys.exit(UNKNOWN if status in (UNAVAILABLE, INTERRUPTED) else status)
 
 
@@ -164,7 +170,7 @@ def test_all_command(workloads: str, nemeses: str, **given: Any) -> None:
     """Run many workloads with many faults.
 
     The runs are sequential, and the worst verdict counts. With --seed, each run uses the next seed, so that no two runs
-    have the same fault schedule.
+    have the same fault schedule. Each scene of the opening is played once, in the first run that has its faults.
     """
     _enter_namespace(given["hosts"])
     wanted = list(WORKLOADS) if workloads == "all" else workloads.split(",")
@@ -176,9 +182,10 @@ def test_all_command(workloads: str, nemeses: str, **given: Any) -> None:
         _plan(workload=w, nemesis=fault, seed=seed, **given) for (w, fault), seed in zip(pairs, seeds, strict=True)
     ]
     statuses = []
+    played: set[str] = set()
     for number, plan in enumerate(plans, start=1):
         click.echo(f"--- {number} of {len(plans)}: {plan.name}")
-        statuses.append((_run(plan), plan.name))
+        statuses.append((_run(plan, played), plan.name))
         if statuses[-1][0] in (CRASH, INTERRUPTED):
             break
     click.echo("--- summary")
@@ -225,6 +232,8 @@ def _plan(*, workload: str, nemesis: str, nodes: int, time_limit: float, **given
             raise ValueError(f"cannot run {nodes} nodes; use 1, 3, 5 or 7")
         if not 0 < given["rate"] <= 10_000:
             raise ValueError("the rate must be above 0 and at most 10000")
+        if given["stock"] and given["defect"]:
+            raise ValueError("--defect plants a defect in raftstore, so it cannot go with --stock")
     except ValueError as problem:
         _bad(str(problem))
     seed = given.pop("seed")
@@ -250,10 +259,10 @@ def _enter_namespace(hosts: str) -> None:
         os.execvp("unshare", inside)
 
 
-def _run(plan: Plan) -> int:
+def _run(plan: Plan, played: set[str]) -> int:
     """Execute one run, and return its exit status. An interrupted run is cleaned up, but has no verdict."""
     click.echo(f"{plan.name}: seed {plan.seed}, repeat with: {plan.replay_line()}")
-    run = Run(plan, click.echo)
+    run = Run(plan, click.echo, played)
     try:
         results = asyncio.run(_with_progress(run))
     except (KeyboardInterrupt, asyncio.CancelledError):
@@ -316,7 +325,7 @@ def show(results: dict[str, Any], directory: Path) -> int:
         for kind in verdict.kinds:
             click.echo(f"    {kind.total} x {error_title(kind.what)}")
             for error in kind.examples[:EXAMPLES_SHOWN]:
-                click.echo(f"      {error}")
+                click.echo(f"      {error}".replace("\n", "\n        "))
         if verdict.remark:
             click.echo(f"    Note: {verdict.remark}")
     if unchecked:
@@ -325,6 +334,9 @@ def show(results: dict[str, Any], directory: Path) -> int:
     for line in lines(results["covered"]):
         click.echo(f"  {line}")
     click.echo(f"  Report: {directory / 'index.html'}")
+    if tally.NAME in results["checkers"]:
+        for line in tally.lines(tally.rows_of(Verdict.from_dict(results["checkers"][tally.NAME]))):
+            click.echo(f"  {line}")
     click.echo(f"{_WORDS[status]}: {results['events']} events, {directory}")
     return status
 

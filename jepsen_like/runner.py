@@ -1,4 +1,4 @@
-"""One run with real nodes: start them, apply load while injecting faults, heal, do the final reads, and check.
+"""One run with real nodes: start them, play the opening, apply load while injecting faults, heal, read, and check.
 
 A run ends at its time limit, on a failure or on an interrupt. In each case it heals the faults as far as possible, and
 removes its processes, network namespaces, mounts and temporary files. Only the run's directory remains. `store.py`
@@ -13,6 +13,7 @@ import shlex
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,9 @@ from jepsen_like.cluster.stock_cluster import StockCaller, StockCluster, StockPr
 from jepsen_like.load import Load, Recorder
 from jepsen_like.nemeses import schedule
 from jepsen_like.nemeses.restore import Restore
+from jepsen_like.opening.store import script
 from jepsen_like.report import write_report
+from jepsen_like.rules import tally
 from jepsen_like.scratch import scratch_directory
 from jepsen_like.workloads.base import Caller, Invocation, Workload
 from jepsen_like.workloads.catalogue import WORKLOADS
@@ -59,6 +62,8 @@ class Plan:
     hosts: str = "auto"
     stock: bool = False
     store: Path = Path("store")
+    opening: bool = False
+    defect: str | None = None  # the name of a planted defect
 
     @property
     def name(self) -> str:
@@ -78,7 +83,19 @@ class Plan:
         words += ["--nemesis", ",".join(self.nemeses) or "none", "--concurrency", str(self.workers)]
         words += ["--nodes", str(self.nodes), "--time-limit", f"{self.time_limit_s:g}", "--rate", f"{self.rate:g}"]
         words += ["--seed", str(self.seed), "--policy", self.policy, *(["--stock"] if self.stock else [])]
+        words += [] if self.opening else ["--no-opening"]
+        words += [] if self.defect is None else ["--defect", self.defect]
         return shlex.join(words)
+
+    def why_no_opening(self) -> str:
+        """Return why this run begins with its random faults, or an empty string if it has an opening."""
+        if not self.opening:
+            return "the opening was skipped"
+        if self.stock:
+            return "plain PySyncObj does not have these rules"
+        if self.nodes == 1:
+            return "that needs at least three nodes"
+        return "a run with the fault `restore` has too long a lease for that" if Restore.name in self.nemeses else ""
 
 
 @dataclass
@@ -87,6 +104,7 @@ class Run:
 
     plan: Plan
     say: Say
+    played: set[str] = field(default_factory=set)  # the scenes to skip. The run adds its own, so runs can share this.
     directory: Path = field(init=False)
     problems: list[str] = field(default_factory=list)
     phase: str = "starting"
@@ -152,11 +170,13 @@ class Run:
         }
 
     async def _on_hosts(self, cluster_dir: Path) -> None:
+        assert self.recorder is not None
         plan = self.plan
         shaped = "packet" in plan.nemeses
         hosts = host_kinds.choose(plan.hosts, plan.node_ids, cluster_dir, plan.seed, shaped=shaped)
         workload = WORKLOADS[plan.workload]
         cluster = self._cluster_for(workload, hosts, cluster_dir)
+        cluster.defect = plan.defect
         try:
             await cluster.open(can_lose_power="power" in plan.nemeses)
             offered = self._offered(cluster)
@@ -164,6 +184,8 @@ class Run:
             self._write_test(cluster, lanes)
             self.is_unavailable = bool(plan.nemeses) and not offered
             if not self.is_unavailable:
+                _record_changes(cluster, self.recorder)
+                await self._opening(cluster)
                 await self._with_load(cluster, workload, lanes)
         except ClusterError as problem:
             self.problems.append(str(problem))
@@ -211,6 +233,7 @@ class Run:
             "rate": plan.rate,
             "seed": plan.seed,
             "stock": plan.stock,
+            "defect": plan.defect,
             "replay": plan.replay_line(),
             "hosts": cluster.hosts.kind,
             "unavailable": cluster.unavailable,
@@ -225,15 +248,24 @@ class Run:
 
     # -- load and faults -----------------------------------------------------------------------------------------------
 
+    async def _opening(self, cluster: FaultyCluster) -> None:
+        assert self.recorder is not None
+        record = partial(self.recorder.event, tally.PROCESS)
+        if why := self.plan.why_no_opening():
+            script.skip(why, record)
+            return
+        self.phase = "opening"
+        began_s = self.recorder.now_s()
+        await script.play(cluster, self.plan.nemeses, self.played, record)
+        await cluster.wait_ready(cluster.node_ids)
+        self.say(f"the opening took {self.recorder.now_s() - began_s:.1f} s")
+
     async def _with_load(
         self, cluster: FaultyCluster, workload: Workload, lanes: Sequence[Sequence[schedule.Planned]]
     ) -> None:
         assert self.recorder is not None
         recorder = self.recorder
         plan = self.plan
-        _record_quorum(cluster, recorder)
-        cluster.record = lambda f, node, value: recorder.event("nemesis", f, value, node=node)
-        cluster.now_ns = recorder.now_ns
         load = Load(cluster, workload, recorder, lambda: self._caller_for(cluster), plan.seed)
         began_s = recorder.now_s()
         self.nemeses = schedule.Nemeses(
@@ -330,6 +362,13 @@ async def _ended(tasks: Sequence[asyncio.Task[Any]], wait_s: float) -> None:
     for result in await asyncio.gather(*tasks, return_exceptions=True):
         if isinstance(result, Exception):
             raise result
+
+
+def _record_changes(cluster: FaultyCluster, recorder: Recorder) -> None:
+    """Let the cluster write into the history."""
+    _record_quorum(cluster, recorder)
+    cluster.record = lambda f, node, value: recorder.event("nemesis", f, value, node=node)
+    cluster.now_ns = recorder.now_ns
 
 
 def _record_quorum(cluster: FaultyCluster, recorder: Recorder) -> None:

@@ -4,7 +4,7 @@
     history.jsonl    what happened
     history.edn      the same in Jepsen's format
     final/NODE.json  the final state of each node: its sessions, its audit trail and the head of the hash chain
-    results.json     the verdict of each checker, and what the run covered
+    results.json     the verdict of each checker, the table of rules, and what the run covered
 
 The node logs and cluster.conf are in the same directory, and so is the nodes' data if the run did not pass. `latest`
 links to the newest run.
@@ -26,6 +26,8 @@ from jepsen_like import edn, history
 from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.coverage import covered
 from jepsen_like.checkers.verdict import Verdict, worst
+from jepsen_like.rules import tally
+from jepsen_like.rules.store import STORE_FINDINGS, STORE_RULES
 
 OF_A_CHECK = "verdict.txt"  # Only runs of the `check` command have this file.
 DATA_BYTES_MAX = 512 << 20  # A failed run's data is kept only up to this size.
@@ -82,7 +84,8 @@ def judge(run_dir: Path, more: Sequence[Verdict] = ()) -> dict[str, Any]:
     finals = {path.stem: json.loads(path.read_text()) for path in sorted((run_dir / "final").glob("*.json"))}
     verdicts = check_all(loaded.events, test, finals)
     torn = [Verdict("unknown", "history", why=loaded.torn)] if loaded.torn else []
-    all_verdicts = {**verdicts, **{verdict.checker: verdict for verdict in (*more, *torn)}}
+    rules = tally.verdict(loaded.events, STORE_RULES, STORE_FINDINGS, verdicts.values())
+    all_verdicts = {**verdicts, **{verdict.checker: verdict for verdict in (rules, *more, *torn)}}
     results = {
         "valid": worst(verdict.valid for verdict in all_verdicts.values()),
         "events": len(loaded.events),

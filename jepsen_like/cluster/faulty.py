@@ -21,7 +21,7 @@ from jepsen_like.cluster.cluster import Cluster, ClusterError
 from jepsen_like.cluster.disks import DiskError, PowerDisks
 from jepsen_like.cluster.hosts import Hosts
 from jepsen_like.cluster.namespaces import in_namespace
-from jepsen_like.cluster.programs import Program, of_next_release
+from jepsen_like.cluster.programs import Program, of_next_release, with_defect
 from jepsen_like.cluster.shim import Shim, ShimError, compile_shim
 from raftstore.testing.child import dies_with_parent, python_environment
 
@@ -77,6 +77,7 @@ class FaultyCluster(Cluster):
         self.upgraded: set[str] = set()  # nodes that run the next release whenever they start
         self.regrowing: set[str] = set()  # nodes of a restored cluster that has not given all of them a vote yet
         self.restoration: Restoration | None = None
+        self.defect: str | None = None  # the name of the defect that is planted in every process
         self.may_go_back = True  # whether a node may run the current release again. Not after a higher protocol level.
 
     async def open(self, *, can_lose_power: bool = False) -> None:
@@ -132,7 +133,7 @@ class FaultyCluster(Cluster):
         super().start(node)
 
     def _command_of(self, node: str) -> list[str]:
-        command = super()._command_of(node)
+        command = with_defect(super()._command_of(node), self.defect)
         return of_next_release(command) if node in self.upgraded else command
 
     def _environment_of(self, node: str) -> dict[str, str]:
@@ -195,6 +196,7 @@ class FaultyCluster(Cluster):
     async def command(self, node: str, *words: str) -> tuple[int, str]:
         """Run `raftstore WORDS` on a node's host. Returns the exit status and what was printed."""
         line = [sys.executable, "-m", "raftstore", *words, "--config", str(self.directory / "cluster.conf")]
+        line = with_defect(line, self.defect)
         process = await asyncio.create_subprocess_exec(
             *dies_with_parent(),
             *in_namespace(self.hosts.namespace(node)),

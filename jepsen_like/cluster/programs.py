@@ -14,6 +14,7 @@ from typing import Protocol
 
 from jepsen_like.cluster.hosts import Hosts
 from raftstore.testing.files import write_cluster, write_config
+from raftstore.testing.processes import LocalProcesses
 
 TIMING_MS = {
     "election_timeout_min_ms": 300,
@@ -78,6 +79,15 @@ class Raftstore:
         return {**known, **self.timing_ms, **self.sessions_ms}
 
 
+class PlantedProcesses(LocalProcesses):
+    """Nodes of `raftstore run` on this machine. Those that start after `defect` is set have that planted defect."""
+
+    defect: str | None = None
+
+    def program(self) -> list[str]:
+        return with_defect(super().program(), self.defect)
+
+
 def _tables(nodes: Sequence[str], hosts: Hosts) -> dict[str, dict[str, str]]:
     return {
         node: {"peer": hosts.peer(node), "bind": hosts.bind(node), "data_dir": f"data/{node}/{DATA}"} for node in nodes
@@ -86,5 +96,14 @@ def _tables(nodes: Sequence[str], hosts: Hosts) -> dict[str, dict[str, str]]:
 
 def of_next_release(command: Sequence[str]) -> list[str]:
     """Return the command that runs the same Python program with the next release."""
+    return _through(command, "jepsen_like.cluster.next_release")
+
+
+def with_defect(command: Sequence[str], defect: str | None) -> list[str]:
+    """Return the command that runs the same Python program with the planted defect of this name, if there is one."""
+    return list(command) if defect is None else _through(command, "jepsen_like.defects.launch", defect)
+
+
+def _through(command: Sequence[str], *launcher: str) -> list[str]:
     place = command.index("-m") + 1
-    return [*command[:place], "jepsen_like.cluster.next_release", *command[place:]]
+    return [*command[:place], *launcher, *command[place:]]

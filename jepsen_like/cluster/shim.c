@@ -5,6 +5,7 @@
  * per 10^9). They never jump, because a new rate starts from the time that the clock shows already. Absolute deadlines
  * of the process are translated to true time before the kernel sees them.
  * Disk: write, pwrite, fallocate, fsync and fdatasync fail or are slow for files below the directory $JEPSEN_LIKE_DISK.
+ * The syncs of the log are counted there, so that a run need not take the node's word for them.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -34,6 +35,7 @@ struct page {
   int64_t sync_delay_us;
   int64_t clock_reads; /* output: number of clock reads */
   int64_t disk_faults; /* output: number of injected disk faults */
+  int64_t log_syncs;   /* output: number of successful syncs of the log */
 };
 
 static struct page quiet, *page = &quiet;
@@ -212,13 +214,17 @@ int pthread_cond_timedwait(pthread_cond_t *cond, pthread_mutex_t *mutex, const s
 
 /* -- disk -------------------------------------------------------------------------------------------------------- */
 
-static int below(int fd) {
+static int is_file(int fd, const char *suffix) {
   if (!directory_length) return 0;
   char name[32], path[4096];
   snprintf(name, sizeof name, "/proc/self/fd/%d", fd);
   ssize_t length = readlink(name, path, sizeof path - 1);
-  return length > (ssize_t)directory_length && memcmp(path, directory, directory_length) == 0;
+  size_t suffix_length = strlen(suffix);
+  return length > (ssize_t)(directory_length + suffix_length) && memcmp(path, directory, directory_length) == 0 &&
+         memcmp(path + length - suffix_length, suffix, suffix_length) == 0;
 }
+
+static int below(int fd) { return is_file(fd, ""); }
 
 static int fails(int fd, volatile int64_t *wanted) {
   int64_t number = *wanted;
@@ -258,14 +264,13 @@ int posix_fallocate64(int fd, off64_t offset, off64_t length) {
 
 int posix_fallocate(int fd, off_t offset, off_t length) { return posix_fallocate64(fd, offset, length); }
 
-int fsync(int fd) {
+static int sync_file(long call, int fd) {
   linger(fd);
-  if (fails(fd, &page->sync_errno)) return -1;
-  return (int)syscall(SYS_fsync, fd);
+  if (fails(fd, &page->sync_errno) || syscall(call, fd) < 0) return -1;
+  if (is_file(fd, ".wal")) __atomic_add_fetch(&page->log_syncs, 1, __ATOMIC_SEQ_CST);
+  return 0;
 }
 
-int fdatasync(int fd) {
-  linger(fd);
-  if (fails(fd, &page->sync_errno)) return -1;
-  return (int)syscall(SYS_fdatasync, fd);
-}
+int fsync(int fd) { return sync_file(SYS_fsync, fd); }
+
+int fdatasync(int fd) { return sync_file(SYS_fdatasync, fd); }

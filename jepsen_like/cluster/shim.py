@@ -22,6 +22,7 @@ FIELDS = (
     "sync_delay_us",
     "clock_reads",
     "disk_faults",
+    "log_syncs",
 )
 PAGE_BYTES = 4096
 SOURCE = Path(__file__).with_name("shim.c")

@@ -102,7 +102,7 @@ def sentences(checker: str, figures: Mapping[str, Any]) -> list[str]:
     words = WORDS_OF_THE_RUN if checker == "run" else WORDS
     found = []
     for name, value in figures.items():
-        has_own_table = name == "faults" and isinstance(value, list)
+        has_own_table = name in ("faults", "rules") and isinstance(value, list)
         if value and not has_own_table and name != "seconds":  # How long a checker ran says nothing about the run.
             before, _, after = words.get(name, f"{name.replace('_', ' ').capitalize()}: {{}}").partition("{}")
             found.append(f"{before}{_said(value)}{after}")

@@ -19,6 +19,7 @@ from jepsen_like.report import figures
 from jepsen_like.report.material import Material
 from jepsen_like.report.ownership_page import part
 from jepsen_like.report.places import Places
+from jepsen_like.rules import tally
 
 EXAMPLES_SHOWN = 2  # of each kind of error; the others are collapsed
 ERROR_CHARACTERS_MAX = 2_000
@@ -27,6 +28,7 @@ FAULTS_SHOWN = 200
 FILES_SHOWN = 200
 CUT_SHORT = "the simulation itself detected two owners, and stopped before the history could show them"
 FIRST_FILES = ("history.jsonl", "history.edn", "results.json", "test.json", "cluster.conf")
+RULE_LOOKS = {"held": "pass", "BROKEN": "fail", "unknown": "unknown"}
 FAULT_COLUMNS = {
     "kind": "fault",
     "nodes": "nodes",
@@ -60,6 +62,7 @@ def render(material: Material, plots: Mapping[str, str], *, with_lanes: bool = T
         '<p><a href="ownership.html">See who owned which session when</a>, and the faults.</p>' if with_lanes else "",
         f'<ul id="covered">{_items(map(_text, material.covered))}</ul>' if material.covered else "",
         _missing(material, plots),
+        _rules(material),
         _checks(material, with_lanes),
         _again(material),
         _plots(plots),
@@ -107,6 +110,24 @@ def _again(material: Material) -> str:
     return f"<h2>Repeat this run{said}</h2>{shown}"
 
 
+def _rules(material: Material) -> str:
+    """Return the table of rules. The calls that broke one are among the errors of the checker `rules`."""
+    try:
+        [rows] = (tally.rows_of(check) for check in material.checks if check.checker == tally.NAME)
+    except (KeyError, TypeError, ValueError):  # The run has no such table, or its results are damaged.
+        return ""
+    body = []
+    for row in rows:
+        look = RULE_LOOKS.get(row.result, "none")
+        body.append(
+            f'<tr class="rule"><td>{_text(row.name)}</td><td>{_text(row.text)}</td>'
+            f'<td class="number">{_text(row.tried)}</td>'
+            f'<td><span class="word {look}">{_text(row.result)}</span> {_text(row.why)}</td></tr>'
+        )
+    heads = "<tr><th>rule</th><th>what it says</th><th>tried</th><th>result</th></tr>"
+    return f'<h2>Rules</h2><div class="scroll"><table id="rules">{heads}{"".join(body)}</table></div>'
+
+
 def _checks(material: Material, with_lanes: bool) -> str:
     if not material.checks:
         return "<h2>Checkers</h2><p>No checker results.</p>"
@@ -135,11 +156,12 @@ def _errors(kind: ErrorKind, places: Places) -> str:
     items = []
     for error in kind.examples:
         place = places.find(error)
-        shown = _text(_cut(places.worded(error), ERROR_CHARACTERS_MAX))
+        first_line, _, steps = _cut(places.worded(error), ERROR_CHARACTERS_MAX).partition("\n")
+        shown = _text(first_line)
         if place is not None:
             where = urlencode({"t": f"{place.begin / 1e9:.6f}", "session": place.key}, quote_via=quote)
             shown += f' <a href="ownership.html#{_text(where)}">show</a>'
-        items.append(shown)
+        items.append(f"{shown}<pre>{_text(steps)}</pre>" if steps else shown)
     first = items[:EXAMPLES_SHOWN]
     others = items[EXAMPLES_SHOWN:]
     more = (

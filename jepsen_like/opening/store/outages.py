@@ -1,0 +1,300 @@
+"""Scenes in which nodes are cut off, paused or killed."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from jepsen_like.opening.scenes import Missed, Take, together
+from jepsen_like.opening.store.calls import Calls, Outcome, rejection
+from jepsen_like.opening.store.changes import fresh_read
+from jepsen_like.opening.store.stage import Stage
+from jepsen_like.rules import store as rules
+from raftstore import OutcomeUnknown, Reason, Rejected, Session, SessionState, Unavailable
+
+RETRY_S = 0.04
+TAKEOVER_WAIT_S = 20.0
+PROMISE_MS = 1_000
+SHORT_TIMEOUT_MS = 150  # A node that was just cut off takes a request, and gives up on it before any link does.
+LONG_TIMEOUT_MS = 5_000  # outlasts the partition, so a request that was secretly kept would still take effect
+QUEUE_S = 0.02  # for a request to reach the socket of a paused node
+NONCE = 5
+
+
+@dataclass
+class Estate:
+    """The sessions of an owner that is about to be lost."""
+
+    taken: Session  # two other nodes race for it
+    revived: Session  # an operator ends it, and another node begins it again
+    waiting: Session  # has the policy deny, and nobody asks for it
+    doomed: Session  # has the policy terminate
+    plain: Session  # has the cluster's policy
+
+    @classmethod
+    async def create(cls, calls: Calls, owner: str) -> Estate:
+        sessions = await together(*(calls.create(owner, policy=p) for p in ("deny", "deny", "deny", "terminate", None)))
+        estate = cls(*sessions)
+        estate.taken = await calls.change(owner, "reattach", estate.taken, nonce=NONCE)
+        estate.waiting = await calls.change(owner, "reattach", estate.waiting)  # so that there is an older version
+        if not await calls.owns(owner, estate.taken.session_id):
+            raise Missed(f"{owner} did not act for its session")
+        return estate
+
+
+# -- the scenes --------------------------------------------------------------------------------------------------------
+
+
+async def leader_cut_off(stage: Stage, take: Take) -> None:
+    """The leader ends up in the largest minority. The majority elects another, and takes its sessions over."""
+    calls = Calls(stage, take)
+    nodes = await stage.leader_first()
+    minority, majority = nodes[: -stage.majority], nodes[-stage.majority :]
+    owner = minority[0]
+    estate = await Estate.create(calls, owner)
+    refused = await calls.create(owner)
+    tempting = [await calls.create(node) for node in minority]
+    elsewhere = await calls.create(majority[0])
+    async with stage.cut_off(take, minority):
+        await together(
+            _stops_within_lease(calls, estate.waiting, time.monotonic()),
+            *(_accepts_nothing(calls, session) for session in tempting),
+            _reads_nothing_stale(calls, minority, elsewhere),
+            _inherit(calls, estate, majority),
+        )
+        await _refuses_outright(calls, refused, elsewhere)
+        await _reads_nothing_stale(calls, minority, estate.taken)
+    await _returns(calls, estate, owner)
+    await calls.unchanged(owner, refused)
+
+
+async def follower_cut_off(stage: Stage, take: Take) -> None:
+    """A follower takes a request just after it was cut off. The partition heals once the request's deadline is past."""
+    calls = Calls(stage, take)
+    leader, *_, follower = await stage.leader_first()
+    session = await calls.create(follower)
+    about = session.session_id
+    elsewhere = await calls.create(leader)
+    async with stage.cut_off(take, [follower]):
+        arguments = calls.arguments("reattach", session, {"timeout_ms": SHORT_TIMEOUT_MS})
+        outcome = await calls.send(follower, "reattach", about, arguments)
+        take.judge(rules.MINORITY, not isinstance(outcome, Session), f"{follower} accepted a change alone", about)
+        if not isinstance(outcome, OutcomeUnknown):
+            raise Missed(f"{follower} had already noticed the partition")
+        deadline_ms = await calls.cluster_time_ms(leader) + SHORT_TIMEOUT_MS  # at the latest
+        await _reads_nothing_stale(calls, [follower], elsewhere)
+        while await calls.cluster_time_ms(leader) <= deadline_ms:  # noqa: ASYNC110 - The take has a time limit.
+            await asyncio.sleep(RETRY_S)
+    await stage.settle()
+    await calls.create(follower, timeout_ms=LONG_TIMEOUT_MS)  # This follows all that the node had sent before.
+    await calls.unchanged(follower, session, rules.DEADLINE)
+
+
+async def owner_paused(stage: Stage, take: Take) -> None:
+    """An owner is paused until others have its sessions. The first requests that it then reads ask for them."""
+    calls = Calls(stage, take)
+    *others, owner = await stage.leader_first()
+    estate = await Estate.create(calls, owner)
+    asked: asyncio.Future[list[Any]] | None = None
+    try:
+        with stage.paused(take, owner):
+            await _inherit(calls, estate, others)
+            lost = (estate.taken, estate.revived, estate.doomed)
+            asks = (calls.does_not_act(rules.LEASE, owner, session, "a pause beyond its lease") for session in lost)
+            asked = asyncio.ensure_future(together(*asks))
+            await asyncio.sleep(QUEUE_S)
+    finally:
+        if asked is not None:
+            await asked
+    await _returns(calls, estate, owner)
+
+
+async def all_killed(stage: Stage, take: Take) -> None:
+    """All nodes are killed at once, right after each has acknowledged a change."""
+    calls = Calls(stage, take)
+    first, second, *_ = stage.nodes
+    spent = await calls.change(second, "attach", await calls.create(first), nonce=NONCE)
+    ended = await calls.change(first, "terminate", await calls.create(first))
+    sessions = [await calls.create(node) for node in stage.nodes]
+    until_s = await calls.lease_until_s(first, sessions[0].session_id)
+    sessions = await together(*(calls.change(session.owner, "set_value", session) for session in sessions))
+    async with stage.killed(take, stage.nodes):
+        pass
+    await stage.serves_again(take, rules.CRASH)
+    await together(*(_has_survived(calls, node, one) for node in stage.nodes for one in (spent, ended, *sessions)))
+
+    # The cluster cannot know that the previous process is dead. On a slow machine its lease is over by now.
+    about = sessions[0].session_id
+    outcome = await calls.send(first, "reattach", about, calls.arguments("reattach", sessions[0], {}))
+    if time.monotonic() < until_s:
+        too_early = f"the new process of {first} bound the session within the lease of the previous one"
+        take.judge(rules.FAILOVER, not isinstance(outcome, Session), too_early, about)
+
+    arguments = calls.arguments("attach", spent, {"nonce": NONCE, "timeout_ms": LONG_TIMEOUT_MS})
+    outcome = await calls.send(first, "attach", spent.session_id, arguments)
+    take.judge(rules.CRASH, not isinstance(outcome, Session), "a spent nonce was accepted again", spent.session_id)
+    rejection(outcome)
+
+
+async def _has_survived(calls: Calls, node: str, before: Session) -> None:
+    """Require an acknowledged state, or a later one. The cluster unbinds the sessions of a process that has died."""
+    about = before.session_id
+    lost = f"{node} has lost version {before.state_version}, which had been acknowledged"
+    try:
+        after = await calls.get(node, about)
+    except Rejected:
+        calls.take.judge(rules.CRASH, False, lost, about)
+        raise
+    if after.state_version > before.state_version and after.state is SessionState.TERMINATED:
+        raise Missed(f"the restart took so long that {about} has ended")
+    is_same = after == before if after.state_version == before.state_version else after.epoch == before.epoch
+    is_kept = after.state_version >= before.state_version and is_same and after.value == before.value
+    calls.take.judge(rules.CRASH, is_kept, lost, about)
+
+
+# -- the minority ------------------------------------------------------------------------------------------------------
+
+
+async def _stops_within_lease(calls: Calls, session: Session, cut_s: float) -> None:
+    """Watch an owner that was cut off at `cut_s`. Its last renewal was sent before that, and counts from then."""
+    end_s = cut_s + calls.stage.lease_s
+    until_s = cut_s
+    while until_s <= end_s and time.monotonic() <= end_s + RETRY_S:
+        until_s = await calls.promised_until_s(session.owner, session.session_id, PROMISE_MS) or until_s
+        await asyncio.sleep(RETRY_S * 2)
+    late = f"{session.owner} claimed the session until {until_s - cut_s:.3f} s after it was cut off"
+    calls.take.judge(rules.LEASE, until_s <= end_s, late, session.session_id)
+    await calls.does_not_act(rules.LEASE, session.owner, session, "it had been cut off for a whole lease")
+
+
+async def _accepts_nothing(calls: Calls, session: Session) -> None:
+    """Ask a node for changes just after it was cut off. It may not know that yet, so it may leave them in doubt."""
+    node = session.owner
+
+    async def ask(op: str, about: str, arguments: dict[str, Any]) -> None:
+        outcome = await calls.send(node, op, about, arguments)
+        accepted = f"{node} accepted this {op} without a majority"
+        calls.take.judge(rules.MINORITY, not isinstance(outcome, Session), accepted, about)
+
+    await together(
+        ask("create", calls.stage.new_id(), {"policy": "deny"}),
+        *(ask(op, session.session_id, calls.arguments(op, session, {})) for op in ("reattach", "attach", "set_value")),
+    )
+
+
+async def _refuses_outright(calls: Calls, own: Session, foreign: Session) -> None:
+    """Ask a node whose lease the majority has seen expire. It must know that it can do nothing."""
+    node = own.owner
+    for op, session in (("reattach", own), ("attach", own), ("set_value", own), ("failover", foreign)):
+        about = session.session_id
+        outcome = await calls.send(node, op, about, calls.arguments(op, session, {"timeout_ms": LONG_TIMEOUT_MS}))
+        calls.take.judge(rules.MINORITY, not isinstance(outcome, Session), f"{node} accepted this {op} alone", about)
+        in_doubt = f"{node} took this {op} without a lease, and left its caller in doubt"
+        calls.take.judge(rules.FAIL_CLOSED, not isinstance(outcome, OutcomeUnknown), in_doubt, about)
+
+
+async def _reads_nothing_stale(calls: Calls, minority: Sequence[str], session: Session) -> None:
+    """Change a session in the majority as soon as that can, and then read it in the minority."""
+    session = await _until_accepted(calls, session.owner, "set_value", session)
+    for node in minority:
+        try:
+            await fresh_read(calls, node, session, timeout_ms=SHORT_TIMEOUT_MS)
+        except Unavailable:
+            calls.take.judge(rules.FRESH_READ, True, "")
+
+
+# -- the majority ------------------------------------------------------------------------------------------------------
+
+
+async def _inherit(calls: Calls, estate: Estate, heirs: Sequence[str]) -> None:
+    """Get the sessions of a lost owner as early as the cluster allows, and see what its policies make of the rest."""
+    heir = heirs[0]
+
+    async def revive() -> Session:
+        ended = await _until_accepted(calls, heir, "terminate", estate.revived, operator=True)
+        return await _until_accepted(calls, heir, "create", ended, policy="deny")
+
+    estate.taken, estate.revived = await together(_race_for(calls, estate.taken, heirs[:2]), revive())
+    await calls.refused(rules.REPLAY, Reason.REPLAY_DETECTED, estate.taken.owner, "reattach", estate.taken, nonce=NONCE)
+    await _has_ended_with_owner(calls, heir, estate.doomed)
+    if calls.stage.policy == "terminate":
+        await _has_ended_with_owner(calls, heir, estate.plain)
+    else:
+        await _is_waiting(calls, heir, estate.plain)
+    await _is_waiting(calls, heir, estate.waiting)
+    for wrong in (estate.waiting.state_version - 1, estate.waiting.state_version + 1):
+        given = {"expected_version": wrong}
+        await calls.refused(rules.VERSION_CHECKED, Reason.VERSION_MISMATCH, heir, "failover", estate.waiting, **given)
+
+
+async def _race_for(calls: Calls, session: Session, rivals: Sequence[str]) -> Session:
+    """Let two nodes keep requesting a failover together, until one has won."""
+    about = session.session_id
+    async with asyncio.timeout(TAKEOVER_WAIT_S):
+        while True:
+            both_live_s = min([await calls.lease_until_s(node, about) for node in rivals])
+            outcomes = await together(*(calls.attempt(node, "failover", session) for node in rivals))
+            if winners := [outcome for outcome in outcomes if isinstance(outcome, Session)]:
+                break
+            _miss_if_changed(session, outcomes)
+            await asyncio.sleep(RETRY_S)
+    calls.take.judge(rules.RACE, len(winners) == 1, "both nodes took the session over", about)
+    [loser] = (node for node in rivals if node != winners[0].owner)
+    outcome = await calls.send(loser, "failover", about, calls.arguments("failover", session, {}))
+    calls.take.judge(rules.RACE, not isinstance(outcome, Session), f"{loser} took the session from the winner", about)
+    if isinstance(outcome, Rejected) and time.monotonic() < both_live_s:
+        reason = rejection(outcome).reason
+        calls.take.judge(rules.RACE, reason is Reason.OWNERSHIP_CONFLICT, f"the loser heard {reason}", about)
+    return winners[0]
+
+
+async def _until_accepted(calls: Calls, node: str, op: str, session: Session, **arguments: Any) -> Session:
+    """Repeat a change while the cluster has no leader, or waits for a lease."""
+    async with asyncio.timeout(TAKEOVER_WAIT_S):
+        while not isinstance(outcome := await calls.attempt(node, op, session, **arguments), Session):
+            _miss_if_changed(session, [outcome])
+            await asyncio.sleep(RETRY_S)
+    return outcome
+
+
+def _miss_if_changed(session: Session, outcomes: Sequence[Outcome]) -> None:
+    """Give up if a refusal shows that the session has changed, for example by a request of unknown outcome."""
+    for outcome in outcomes:
+        if isinstance(outcome, Rejected) and outcome.session and outcome.session.state_version != session.state_version:
+            raise Missed(f"{session.session_id} has changed meanwhile: {outcome.session.reason}")
+
+
+async def _has_ended_with_owner(calls: Calls, heir: str, session: Session) -> None:
+    about = session.session_id
+
+    async def is_swept() -> bool:
+        outcome = await calls.send(heir, "failover", about, calls.arguments("failover", session, {}))
+        calls.take.judge(rules.TERMINATE, not isinstance(outcome, Session), "a failover saved the session", about)
+        return rejection(outcome).reason is Reason.SESSION_TERMINATED
+
+    has_ended = await calls.eventually(heir, is_swept)
+    calls.take.judge(rules.TERMINATE, has_ended, "the cluster did not end the session of a lost owner", about)
+
+
+async def _is_waiting(calls: Calls, node: str, session: Session) -> None:
+    now = await calls.get(node, session.session_id)
+    is_waiting = now.owner == session.owner and now.reason != "OWNER_LOST"
+    calls.take.judge(rules.DENY, is_waiting, "the session did not wait for its lost owner", session.session_id)
+
+
+# -- afterwards --------------------------------------------------------------------------------------------------------
+
+
+async def _returns(calls: Calls, estate: Estate, owner: str) -> None:
+    """The lost owner serves again. Of its sessions, it may continue only those that have waited."""
+    await calls.stage.settle()
+    for session in (estate.taken, estate.revived):
+        await calls.does_not_act(rules.NEVER_TWO, owner, session, f"{session.owner} had become its owner")
+    await calls.does_not_act(rules.TERMINATE, owner, estate.doomed, "the cluster had ended it")
+    doomed = await calls.get(owner, estate.doomed.session_id)
+    await calls.refused(rules.TERMINATE, Reason.SESSION_TERMINATED, owner, "reattach", doomed)
+    await _is_waiting(calls, owner, estate.waiting)
+    await calls.change(owner, "attach", estate.waiting)

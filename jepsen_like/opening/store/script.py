@@ -1,0 +1,71 @@
+"""All scenes of `test` in their order, with their rules and the faults that they need."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from jepsen_like.cluster.faulty import FaultyCluster
+from jepsen_like.opening import scenes
+from jepsen_like.opening.scenes import Record, Scene
+from jepsen_like.opening.store import audit, changes, disks, endings, moves, outages, sticky
+from jepsen_like.opening.store.stage import Stage
+from jepsen_like.rules import store as rules
+
+SHIM = "disk errors"  # the key under which a cluster says why its nodes have no shim. Counting syncs is no fault.
+LOST_OWNER = (rules.LEASE, rules.DENY, rules.TERMINATE, rules.NEVER_TWO, rules.RACE)
+EVERY_CHANGE = (rules.VERSION_STEP, rules.ONE_BINDING)
+
+SCENES: list[Scene[Stage]] = [
+    Scene(changes.strangers, (rules.ONLY_OWNER, rules.REASON, rules.NO_EFFECT)),
+    Scene(changes.wrong_versions, (rules.VERSION_CHECKED, *EVERY_CHANGE)),
+    Scene(changes.replays, (rules.REPLAY,)),
+    Scene(changes.same_version, (rules.SERIAL,)),
+    Scene(changes.one_request_at_two_nodes, (rules.RACE,)),
+    Scene(changes.reads, (rules.FRESH_READ,)),
+    Scene(changes.live_owner, (rules.FAILOVER,)),
+    Scene(endings.tombstone, (rules.ENDED,)),
+    Scene(moves.round_trip, (rules.MOVE, rules.NEVER_TWO, rules.EPOCH, rules.VALUE)),
+    Scene(moves.promises, (rules.PROMISE,)),
+    Scene(audit.altered_trail, (rules.AUDIT_CHAIN,)),
+    Scene(sticky.wrong_sticky_node, (rules.STICKY,)),
+    Scene(endings.expiry, (rules.TTL,), is_alone=True),
+    Scene(moves.frozen_session, (rules.FROZEN,), is_alone=True),
+    Scene(moves.drain, (rules.DRAIN,), is_alone=True),
+    Scene(disks.counted_syncs, (rules.SYNCED,), [SHIM], is_alone=True),
+    Scene(disks.slow_syncs, (rules.SYNC_FIRST,), ["disk"], is_alone=True),
+    Scene(outages.follower_cut_off, (rules.DEADLINE, rules.MINORITY, rules.FRESH_READ), ["partition"], is_alone=True),
+    Scene(outages.leader_cut_off, (*LOST_OWNER, rules.MINORITY, rules.FAIL_CLOSED), ["partition"], is_alone=True),
+    Scene(outages.owner_paused, LOST_OWNER, ["pause"], is_alone=True),
+    Scene(disks.failing_disks, (rules.FAILED_WRITE,), ["disk"], is_alone=True),
+    Scene(disks.torn_log, (rules.PARTIAL_WRITE,), ["disk"], is_alone=True),
+    Scene(outages.all_killed, (rules.CRASH,), ["kill"], is_alone=True),
+    Scene(audit.whole_trail, (rules.AUDIT_CHANGE, rules.AUDIT_REFUSAL, rules.MOVE), is_alone=True),
+]
+
+
+def skip(why: str, record: Record) -> None:
+    """Record why a run has no opening."""
+    scenes.announce(*scenes.select(SCENES, lambda _scene: why), record)
+
+
+async def play(cluster: FaultyCluster, faults: Collection[str], played: set[str], record: Record) -> None:
+    """Play the scenes that need only these requested `faults`, except those that an earlier run has `played`.
+
+    This adds the names of its scenes to `played`.
+    """
+
+    def why_not(scene: Scene[Stage]) -> str:
+        for need in scene.needs:
+            if need != SHIM and need not in faults:
+                return f"it needs --nemesis {need}"
+            if need in cluster.unavailable:
+                return cluster.unavailable[need]
+        return "an earlier run has tried it" if scene.name in played else ""
+
+    chosen, left_out = scenes.select(SCENES, why_not)
+    played.update(scene.name for scene in chosen)
+    stage = Stage(cluster)
+    try:
+        await scenes.play(chosen, left_out, stage, stage.settle, record)
+    finally:
+        await stage.close()
