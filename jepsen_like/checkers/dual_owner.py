@@ -53,7 +53,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     errors = Comparisons(AT_ONCE, SAME_EPOCH, WENT_ON)
     sights = gather(history, int(test.get("clock_uncertainty_ms", 0)) * 1_000_000)
     for key, its_sights in sights.items():
-        if any(sight.is_exact for sight in its_sights):  # Two moments never prove an overlap.
+        if any(sight.is_exact for sight in its_sights):
             errors.looked_for(AT_ONCE, len(its_sights))
         for first, second in at_once(its_sights):
             errors.add(AT_ONCE, f"{key}: two owners at once: {first} and {second}")
@@ -148,6 +148,8 @@ def _epochs(key: str, sights: Iterable[Sighting], errors: Comparisons) -> None:
         if highest is None:
             continue
         errors.looked_for(WENT_ON)
+        if not sight.is_exact:  # Moments have no length, so this is how they reveal two owners at once.
+            errors.looked_for(AT_ONCE)
         if (sight.epoch or 0) < (highest.epoch or 0):
             errors.add(WENT_ON, f"{key}: an epoch went back: {sight} after {highest}")
 

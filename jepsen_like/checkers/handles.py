@@ -145,9 +145,11 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             others.pop(value["handle"], None)
         elif value["handle"] in others:
             errors.add(TRUE_AGAIN, f"{handle} is still true at event {event['index']} ({event['f']})")
-        elif value.get("reason") == "WORKER_LOST":
-            errors.looked_for(LOST_WITHOUT_CAUSE)
-            if not _may_be_lost(handle, event):
+        elif event["f"] == "handle_ended":
+            # A worker usually notices its own lapse first, and names another reason. So each of its ends counts.
+            if "worker" in handle.opened["value"]:
+                errors.looked_for(LOST_WITHOUT_CAUSE)
+            if value["reason"] == "WORKER_LOST" and not _may_be_lost(handle, event):
                 errors.add(LOST_WITHOUT_CAUSE, f"{handle} was taken from a worker whose deadline had not passed")
         elif value.get("false_ms", 0) > timeout_ms:
             errors.add(NEVER_ENDED, f"{handle} has been false for {value['false_ms']} ms at event {event['index']}")

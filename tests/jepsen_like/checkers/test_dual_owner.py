@@ -8,6 +8,7 @@ import pytest
 
 from jepsen_like.checkers import dual_owner, unconfirmed
 from tests.jepsen_like import reference
+from tests.jepsen_like.checkers.short_histories import at, numbered
 from tests.jepsen_like.reference import MS, TEST
 
 Event = dict[str, Any]
@@ -179,3 +180,10 @@ def test_the_tiny_world_has_one_owner_at_a_time() -> None:
         history = reference.run(seed).history
         assert dual_owner.check(history, TEST).valid is True
         assert unconfirmed.check(history, TEST).valid is True
+
+
+def test_moments_alone_count_as_a_search_for_two_owners() -> None:
+    """Real nodes leave no intervals."""
+    moments = [at(ms, "ok", "owns", node=f"n{ms}", key="s", value={"owns": True, "epoch": ms}) for ms in (1, 2)]
+    verdict = dual_owner.check(numbered(*moments), TEST)
+    assert (verdict.valid, verdict.why) == (True, "")
