@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from jepsen_like.check.faults import ORDER, InjectedFault
@@ -15,6 +16,8 @@ from jepsen_like.checkers.verdict import Valid
 FAULTS_SHOWN = 5
 ERRORS_SHOWN = 3
 WIDTH = 100
+
+NO_SECOND_GATEWAY = "no client was seen at more than one gateway"
 
 
 @dataclass(frozen=True)
@@ -39,7 +42,13 @@ class Outcome:
         else:
             verdict = [f"COULD NOT CHECK: {self.in_own_words(self.obstacle)}"]
         summary = [wrapped(line) for line in self.summary()] if self.check.was_served else []
-        background = [*summary, *dict.fromkeys(self.check.remarks), *self._errors(), *self._warnings()]
+        background = [
+            *summary,
+            *self._unchecked(),
+            *dict.fromkeys(self.check.remarks),
+            *self._errors(),
+            *self._warnings(),
+        ]
         return "\n".join([*verdict, "", *background] if verdict_first else [*background, "", *verdict]).strip()
 
     def summary(self) -> list[str]:
@@ -54,6 +63,21 @@ class Outcome:
             f"Clients: {len(check.clients)} added, {check.changes} changed, {len(check.removals)} removed. "
             f"Calls that returned: {calls['carry']} x `{self.method('carry')}`, {calls['release']} x `release`.",
         ]
+
+    @property
+    def has_compared_gateways(self) -> bool:
+        """Whether any client was seen at two gateways, so that an overlap could have shown."""
+        accounts = self.check.accounts.values()
+        return any(sum(bool(account.sights(client)) for account in accounts) > 1 for client in self.check.clients)
+
+    def _unchecked(self) -> Iterator[str]:
+        """Yield each claim of `VALID` that the run had no occasion to refute."""
+        if self.valid is not True:
+            return
+        if not self.has_compared_gateways:
+            yield f"Not checked: a client that is served twice, because {NO_SECOND_GATEWAY}."
+        if not self.check.removals:
+            yield "Not checked: a client that is served after its removal, because none was removed."
 
     def _about_gate(self) -> str:
         if any(account.is_in_user_space for account in self.check.accounts.values()):

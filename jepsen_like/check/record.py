@@ -10,7 +10,7 @@ from typing import Any
 from jepsen_like import history, store
 from jepsen_like.check.findings import KINDS, TWO, Finding
 from jepsen_like.check.gateways import NODES
-from jepsen_like.check.outcome import Outcome
+from jepsen_like.check.outcome import NO_SECOND_GATEWAY, Outcome
 from jepsen_like.check.run import Check
 from jepsen_like.checkers import dual_owner
 from jepsen_like.checkers.verdict import Errors, Verdict
@@ -101,5 +101,12 @@ def _verdicts(outcome: Outcome) -> Iterator[Verdict]:
         for finding in outcome.check.findings:
             if finding.kind in kinds:
                 errors.add(finding.kind, _said(outcome, finding))
-        stopped = "the check stopped at its first finding" if outcome.valid is False else ""
-        yield errors.verdict(checker, {}, unknown=outcome.obstacle, not_checked=stopped)
+        yield errors.verdict(checker, {}, unknown=outcome.obstacle, not_checked=_why_not_checked(outcome, checker))
+
+
+def _why_not_checked(outcome: Outcome, checker: str) -> str:
+    if outcome.valid is False:
+        return "the check stopped at its first finding"
+    if checker == dual_owner.NAME and not outcome.has_compared_gateways:
+        return NO_SECOND_GATEWAY
+    return ""

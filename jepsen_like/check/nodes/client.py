@@ -12,7 +12,7 @@ from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.cluster import Nodes
 from jepsen_like.check.nodes.commands import NodeSubject
 from jepsen_like.check.nodes.probe import Probe
-from jepsen_like.check.nodes.resuming import ReceiveQueues, resume_with_ping
+from jepsen_like.check.nodes.resuming import Ping, ReceiveQueues, resume_with_ping
 from jepsen_like.check.nodes.story import Broken, Pong, Read, Story
 from jepsen_like.check.overdue import CHECK_WAIT_MAX_S
 from jepsen_like.check.user_code import CouldNotCheck
@@ -64,12 +64,14 @@ class ProbedClient:
             await self._ping(node)
             return await self._judge_pongs()
 
-    async def ask_resuming(self, node: str, queues: ReceiveQueues, resume: Callable[[], Awaitable[None]]) -> bool:
-        """Queue a ping at a paused node, and resume it. Return whether an answer would have been seen and judged."""
+    async def ask_resuming(
+        self, node: str, queues: ReceiveQueues, resume: Callable[[], Awaitable[None]]
+    ) -> Ping | None:
+        """Queue a ping at a paused node, and resume it. Return None if an answer would not have been judged."""
         async with self._turn:
             await self._read()
-            was_in_time = await resume_with_ping(queues, partial(self._ping, node), resume)
-            return await self._judge_pongs() and was_in_time
+            ping = await resume_with_ping(queues, partial(self._ping, node), resume)
+            return ping if await self._judge_pongs() else None
 
     async def finish(self) -> None:
         """Leave no pong unjudged."""

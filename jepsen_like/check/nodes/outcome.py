@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,12 @@ from jepsen_like.report.pages import LANES_PAGE, write_report
 VALID = "VALID: only owners served their clients, no ended session was served, and after each fault all were served."
 BINDINGS_UNCHECKED = "Not checked: two live bindings of one session on one node. That needs --ping-previous."
 WORKERS_UNCHECKED = "Not checked: paused workers. The --node command started no other process that could be paused."
+STALE_PINGS_UNCHECKED = "Not checked: packets that wait during a pause. No ping was seen at a paused process's socket."
+LOGINS_UNCHECKED = "Not checked: whether a new login reuses the keys or the state of an ended session."
+LEFT_TO_THE_PROBE = (
+    "Not checked: values, unknown outcomes, and packets towards the client, unless the probe watches them and answers "
+    "`wrong: TEXT`. A forwarded packet counts only if the probe sees it arrive."
+)
 
 
 @dataclass(frozen=True)
@@ -55,9 +61,23 @@ class NodeOutcome:
         return [
             f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
             f"Clients: {len(check.clients)} added, {ended} ended. {check.attaches} x attached, {pings:,} x served.",
-            *([] if check.subject.pings_previous else [BINDINGS_UNCHECKED]),
-            *([WORKERS_UNCHECKED] if self.valid is True and not faults[WORKER_PAUSE] else []),
+            *self._unchecked(),
         ]
+
+    def _unchecked(self) -> Iterator[str]:
+        """Yield what the check could not have found. Most of it matters only to a reader of `VALID`."""
+        check = self.check
+        if not check.subject.pings_previous:
+            yield BINDINGS_UNCHECKED
+        if self.valid is not True:
+            return
+        if not any(fault.kind == WORKER_PAUSE for fault in check.faults.done):
+            yield WORKERS_UNCHECKED
+        if not check.stale_pings:
+            yield STALE_PINGS_UNCHECKED
+        if check.subject.allows_new_login:
+            yield LOGINS_UNCHECKED
+        yield LEFT_TO_THE_PROBE
 
     def _conviction(self, finding: Finding) -> list[str]:
         seconds = self.check.seconds
@@ -98,7 +118,8 @@ class NodeOutcome:
     def _verdict(self) -> Verdict:
         finding = self.finding
         if finding is None:
-            return Errors().verdict("clients", {}, unknown=self.obstacle)
+            verdict = Errors().verdict("clients", {}, unknown=self.obstacle)
+            return replace(verdict, remark=" ".join(self._unchecked()))
         errors = Errors(finding.kind)
         errors.add(finding.kind, f"{finding.sentence} ({self.check.seconds(finding.at_ns):.3f} s). {finding.hint}")
         return errors.verdict(dual_owner.NAME if finding.kind in (TWO, NON_OWNER) else "clients", {})

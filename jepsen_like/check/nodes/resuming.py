@@ -14,6 +14,7 @@ import contextlib
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,6 +23,14 @@ FIN_WAIT = ("04", "05")  # the states of a TCP socket whose own process has ende
 POLL_S = 0.002
 PING_WAIT_MIN_S = 0.1  # A probe waits at least this long for a reply. A ping that is read later may prove nothing.
 SEND_S = 0.03  # how long a probe gets to send its ping to a paused process that has no socket for clients
+
+
+class Ping(Enum):
+    """What became of a ping to a paused process."""
+
+    IN_TIME = auto()
+    TOO_LATE = auto()  # The probe may have given up before the process could serve it.
+    UNSEEN = auto()  # It waited at none of the process's sockets, so a second try would show no more.
 
 
 class _Socket(NamedTuple):
@@ -74,8 +83,8 @@ def _sockets(table: str) -> Iterator[_Socket]:
 
 async def resume_with_ping(
     queues: ReceiveQueues, ping: Callable[[], Awaitable[None]], resume: Callable[[], Awaitable[None]]
-) -> bool:
-    """Call `ping`, and `resume` as soon as it is queued. Return False if the probe may have given up too early."""
+) -> Ping:
+    """Call `ping`, and `resume` as soon as it is queued."""
     before = queues.sizes()
     unsent_s = time.monotonic()  # the last time at which the ping was not queued yet
     pinging = asyncio.ensure_future(ping())
@@ -84,7 +93,7 @@ async def resume_with_ping(
             await asyncio.sleep(SEND_S)
             await resume()
             await pinging
-            return True
+            return Ping.UNSEEN
         while True:
             polled_s = time.monotonic()
             grown = {inode for inode, size in queues.sizes().items() if size > before.get(inode, size)}
@@ -99,13 +108,13 @@ async def resume_with_ping(
     finally:
         pinging.cancel()
     if not grown:  # The pause does not affect the process that serves this client.
-        return True
+        return Ping.UNSEEN
     if has_given_up or read_s is None:
-        return False
+        return Ping.TOO_LATE
     was_read_at_once = read_s - unsent_s < PING_WAIT_MIN_S
     has_waited_longer = time.monotonic() - read_s > PING_WAIT_MIN_S
     was_closed = grown.isdisjoint(queues.sizes())
-    return was_read_at_once or has_waited_longer or was_closed
+    return Ping.IN_TIME if was_read_at_once or has_waited_longer or was_closed else Ping.TOO_LATE
 
 
 async def _time_of_reading(queues: ReceiveQueues, inodes: set[int], pinging: asyncio.Future[None]) -> float | None:

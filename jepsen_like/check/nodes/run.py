@@ -40,6 +40,7 @@ class NodeCheck:
         self.living: list[ProbedClient] = []
         self.asleep: set[str] = set()  # nodes that get no packets, because they are paused or about to be
         self.attaches = 0
+        self.stale_pings = 0  # those seen waiting at a paused process that had lost their session
         self._rng = random.Random(f"{seed}:moves")
         self._first_login = asyncio.Lock()
         self._watches: dict[ProbedClient, asyncio.Task[None]] = {}

@@ -22,6 +22,7 @@ from functools import partial
 from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
 from jepsen_like.check.nodes.client import ProbedClient
 from jepsen_like.check.nodes.cluster import ALL_NODES, OUTAGE, WORKER_PAUSE
+from jepsen_like.check.nodes.resuming import Ping
 from jepsen_like.check.nodes.run import POLL_S, NodeCheck
 from jepsen_like.check.overdue import GRACE_S
 from jepsen_like.check.schedule import FIRST_CLIENTS, LONG_LEASES, SHORT_LEASES
@@ -169,8 +170,13 @@ async def _expose(check: NodeCheck, kind: str, client: ProbedClient, node: str, 
         return NOT_JUDGED
     if kind in PAUSES:
         queues = check.faults.queues_of_paused(node)
-        if not await client.ask_resuming(node, queues, partial(check.faults.resume, node)):
+        ping = await client.ask_resuming(node, queues, partial(check.faults.resume, node))
+        if ping is None:
+            return NOT_JUDGED
+        if ping is Ping.TOO_LATE:
             return TOO_LATE
+        if is_long and ping is Ping.IN_TIME:
+            check.stale_pings += 1
     return None
 
 

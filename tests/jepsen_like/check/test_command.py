@@ -1,6 +1,7 @@
 """The `check` command, as typed by a user whose gateway is in the working directory."""
 
 import itertools
+import json
 import os
 import re
 import signal
@@ -11,7 +12,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from jepsen_like.check import schedule
+from jepsen_like.check import record, schedule
+from jepsen_like.check.outcome import Outcome
+from jepsen_like.check.run import Check
+from jepsen_like.check.subject import Subject
 from jepsen_like.cli import main
 from raftstore.testing.child import python_environment
 
@@ -122,6 +126,15 @@ def test_the_readme_program_passes():
     assert "Gate: none" in said
     assert Path("store/latest/ownership.html").exists()
     assert CliRunner().invoke(main, ["analyze", "store/latest"]).exit_code == 254
+
+
+def test_a_checker_that_compared_nothing_is_stored_as_not_checked(tmp_path):
+    check = Check(Subject(gateway="mine:Whole"), tmp_path)
+    directory = tmp_path / "run"
+    directory.mkdir()
+    record.write(Outcome(check), directory)
+    results = json.loads((directory / "results.json").read_text())
+    assert results["checkers"]["dual_owner"]["valid"] == "not checked"
 
 
 @pytest.mark.real_clock

@@ -162,8 +162,18 @@ def test_a_correct_gateway_passes_every_fault(start):
     said = check.verify()
     assert "VALID" in said
     assert "drop other clients" not in said
+    assert "Not checked" not in said
     assert "1 x crash, 1 x pause, 1 x cut-off, 1 x drain" in said
     assert not check.directory(serving).exists()
+
+
+def test_a_client_that_stays_where_it_is_leaves_two_claims_unchecked(check_gateway):  # noqa: F811 - the fixture
+    check = check_gateway(users.ungated)
+    check.add("alice")
+    check.wait_served("alice")
+    said = check.verify()
+    assert "VALID" in said
+    assert re.findall("Not checked: a client that is served (.*),", said) == ["twice", "after its removal"]
 
 
 def test_a_gateway_without_a_gate_is_taken_over_by_order(start):

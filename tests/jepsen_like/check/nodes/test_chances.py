@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from jepsen_like.check.nodes import resuming
-from jepsen_like.check.nodes.resuming import PING_WAIT_MIN_S, ReceiveQueues, resume_with_ping
+from jepsen_like.check.nodes.resuming import PING_WAIT_MIN_S, Ping, ReceiveQueues, resume_with_ping
 from jepsen_like.check.nodes.schedule import NO_TAKEOVER, STEP_TRIES, insist_on
 from jepsen_like.check.user_code import CouldNotCheck
 from raftstore.testing.waiting import until
@@ -49,18 +49,16 @@ def scene(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("until_sent_s", "until_read_s", "until_no_s", "is_in_time"),
+    ("until_sent_s", "until_read_s", "until_no_s", "fate"),
     [
-        (0, SOON_S, 0, True),
-        (LATE_S, SOON_S, 0, True),
-        (0, LATE_S, SOON_S, False),
-        (0, LATE_S, LATE_S, True),
+        (0, SOON_S, 0, Ping.IN_TIME),
+        (LATE_S, SOON_S, 0, Ping.IN_TIME),
+        (0, LATE_S, SOON_S, Ping.TOO_LATE),
+        (0, LATE_S, LATE_S, Ping.IN_TIME),
     ],
     ids=["prompt", "sent late", "read late", "read late for a patient probe"],
 )
-async def test_a_ping_counts_if_it_is_read_while_the_probe_waits(
-    scene, until_sent_s, until_read_s, until_no_s, is_in_time
-):
+async def test_a_ping_counts_if_it_is_read_while_the_probe_waits(scene, until_sent_s, until_read_s, until_no_s, fate):
     async def ping():
         await scene.spend(until_sent_s)
         scene.queued = 1
@@ -69,7 +67,7 @@ async def test_a_ping_counts_if_it_is_read_while_the_probe_waits(
         await scene.spend(until_read_s)
         scene.now_s += until_no_s
 
-    assert await resume_with_ping(scene, ping, scene.resume) is is_in_time
+    assert await resume_with_ping(scene, ping, scene.resume) is fate
     assert scene.queued_at_resume == 1
 
 
@@ -84,7 +82,7 @@ async def test_a_late_ping_counts_if_the_server_has_closed_its_connection(scene,
             await scene.spend(0)
         scene.is_closed = True
 
-    assert await resume_with_ping(scene, ping, scene.resume)
+    assert await resume_with_ping(scene, ping, scene.resume) is Ping.IN_TIME
 
 
 async def test_a_close_after_the_probe_has_given_up_does_not_count(scene):
@@ -94,7 +92,7 @@ async def test_a_close_after_the_probe_has_given_up_does_not_count(scene):
     async def resume():
         scene.is_closed = True
 
-    assert not await resume_with_ping(scene, ping, resume)
+    assert await resume_with_ping(scene, ping, resume) is Ping.TOO_LATE
 
 
 @pytest.mark.parametrize(
@@ -123,12 +121,12 @@ async def test_a_ping_that_the_probe_has_given_up_does_not_count(scene, waits_fo
         if waits_for_resume:
             await until(lambda: scene.queued_at_resume is not None, poll_s=0)
 
-    assert not await resume_with_ping(scene, ping, scene.resume)
+    assert await resume_with_ping(scene, ping, scene.resume) is Ping.TOO_LATE
     assert scene.queued_at_resume == 1
 
 
 async def test_a_ping_that_another_process_reads_needs_no_second_try(scene):
-    assert await resume_with_ping(scene, lambda: asyncio.sleep(0), scene.resume)
+    assert await resume_with_ping(scene, lambda: asyncio.sleep(0), scene.resume) is Ping.UNSEEN
     assert scene.queued_at_resume == 0
 
 

@@ -2,15 +2,16 @@
 
 import json
 import re
+import shlex
 
 import pytest
 from click.testing import CliRunner
 
 from jepsen_like.check.nodes.cluster import WORKER_PAUSE
-from jepsen_like.check.nodes.outcome import WORKERS_UNCHECKED
+from jepsen_like.check.nodes.outcome import LEFT_TO_THE_PROBE, STALE_PINGS_UNCHECKED, WORKERS_UNCHECKED
 from jepsen_like.check.nodes.schedule import KINDS
 from jepsen_like.cli import main
-from tests.jepsen_like.check.nodes.node_checks import NODE_WITH_WORKERS, PROBE, check
+from tests.jepsen_like.check.nodes.node_checks import NODE, NODE_WITH_WORKERS, PROBE, check
 
 
 def faults_that_counted(said):
@@ -22,13 +23,14 @@ def faults_that_counted(said):
 def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
     status, said = check(tmp_path, "--ping-previous")
     assert status == 0, said
-    assert "\nVALID: " in said and re.findall("Not checked: .*", said) == [WORKERS_UNCHECKED]
+    assert "\nVALID: " in said and re.findall("Not checked: .*", said) == [WORKERS_UNCHECKED, LEFT_TO_THE_PROBE]
     assert faults_that_counted(said) == sorted(KINDS)
     counts = {kind: said.count(f" s  {kind} of ") for kind in KINDS}
     assert all(f"{count} x {kind}" in said for kind, count in counts.items())
     assert f"{4 + sum(counts.values())} added, {sum(counts.values())} ended" in said
     run = tmp_path / "store" / "latest"
     assert json.loads((run / "results.json").read_text())["valid"] is True
+    assert "Not checked: values, unknown outcomes" in (run / "index.html").read_text()
     assert "client-9" in (run / "ownership.html").read_text()
     assert re.search(r"serving client-\d", (run / "vpn-1.log").read_text())
 
@@ -37,10 +39,20 @@ def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
 def test_the_example_is_valid_with_two_workers_for_each_node(tmp_path):
     status, said = check(tmp_path, "--ping-previous", node=NODE_WITH_WORKERS)
     assert status == 0, said
-    assert "\nVALID: " in said and "Not checked" not in said
+    assert "\nVALID: " in said and re.findall("Not checked: .*", said) == [LEFT_TO_THE_PROBE]
     assert faults_that_counted(said) == sorted([*KINDS, WORKER_PAUSE])
     logs = [log.read_text() for log in (tmp_path / "store" / "latest").glob("vpn-?.log")]
     assert max(len(set(re.findall(r"worker (\d+): serving client-", log))) for log in logs) == 2
+
+
+@pytest.mark.real_clock
+def test_the_verdict_says_so_if_no_ping_ever_waited_at_a_paused_node(tmp_path):
+    node = f"sh -c {shlex.quote(f'echo $$ > $0.pid; exec {NODE}')} {{address}}"
+    unless_paused = 'grep -qs "^State:.T" "/proc/$(cat "$address.pid")/status" && address=127.0.0.1:1'
+    probe = f'while read -r verb address; do {unless_paused}; echo "$verb $address"; done | {PROBE}'
+    status, said = check(tmp_path, node=node, probe=f"sh -c {shlex.quote(probe)}")
+    assert status == 0, said
+    assert STALE_PINGS_UNCHECKED in said
 
 
 @pytest.mark.real_clock

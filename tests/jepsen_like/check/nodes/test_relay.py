@@ -3,6 +3,7 @@
 import pytest
 
 from jepsen_like.check.faults import DRAIN, PAUSE
+from jepsen_like.check.nodes.outcome import LOGINS_UNCHECKED, STALE_PINGS_UNCHECKED
 from tests.jepsen_like.check.nodes.node_checks import RELAY, RELAY_PROBE, check, relay, seed_that_begins_with
 
 pytestmark = pytest.mark.real_clock
@@ -20,6 +21,8 @@ def test_the_relay_is_valid(node, tmp_path):
     status, said = check_relay(tmp_path, node, *OPTIONS)
     assert status == 0, said
     assert " VALID: " in said
+    assert LOGINS_UNCHECKED in said
+    assert STALE_PINGS_UNCHECKED not in said
 
 
 def test_a_relay_that_forwards_without_checking_its_handles_is_caught(tmp_path):
