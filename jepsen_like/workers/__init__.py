@@ -2,7 +2,8 @@
 
 | file | job |
 |---|---|
-| `command.py` | The `workers` command, and one run from start to verdict. |
+| `command.py` | The `workers` command, and what it prints. |
+| `run.py` | One run: the opening in `jepsen_like/opening/handles`, and then the random faults. |
 | `program.py` | The server that each worker process runs, and its journal. |
 | `processes.py` | The processes of the nodes and the workers, and their faults. |
 | `schedule.py` | The order of the faults, from a seed. |

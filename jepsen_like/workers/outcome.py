@@ -9,33 +9,35 @@ from math import inf
 
 from jepsen_like.checkers.availability import faults
 from jepsen_like.checkers.values import BEGIN, LOGIN, READ, WRITE, Operation, violations
-from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import Event
+from jepsen_like.rules import tally
+from jepsen_like.rules.handles import CHECKER, HANDLE_FINDINGS, HANDLE_RULES, NOT_A_REGISTER, SURVIVOR, TWO_HANDLES
 from jepsen_like.workers.overlaps import overlaps
 from jepsen_like.workers.schedule import KINDS
 from jepsen_like.workers.survivors import survivors
 
-NAME = "values"
-NOT_A_REGISTER = "the value of a life is not a linearizable register"
-TWO_HANDLES = "two handles of a session were live at once"
-SURVIVOR = "a handle was live after end had returned for its life"
-
 
 def judge(events: Sequence[Event], obstacle: str = "") -> Verdict:
     """Check the handles and their values. The run passes only if it met no `obstacle`, and could have failed."""
-    errors = Errors(TWO_HANDLES, SURVIVOR, NOT_A_REGISTER)
-    for overlap in overlaps(events):
-        errors.add(TWO_HANDLES, overlap)
-    for survivor in survivors(events):
-        errors.add(SURVIVOR, survivor)
-    for violation in violations(operations(events)):
+    errors = Comparisons(TWO_HANDLES, SURVIVOR, NOT_A_REGISTER)
+    errors.extend((TWO_HANDLES, overlap) for overlap in overlaps(events))
+    errors.extend((SURVIVOR, survivor) for survivor in survivors(events))
+    modeled = list(operations(events))
+    errors.looked_for(NOT_A_REGISTER, sum(one.kind in (READ, BEGIN) for one in modeled))
+    for violation in violations(modeled):
         errors.add(NOT_A_REGISTER, violation)
-    return errors.verdict(NAME, _covered(events), unknown=obstacle or why_too_weak(events))
+    return errors.verdict(CHECKER, covered(events), unknown=obstacle or why_too_weak(events))
+
+
+def judge_rules(events: Sequence[Event], *others: Verdict) -> Verdict:
+    """Judge each rule by the opening's trials, and by the verdict on the random faults if there is one."""
+    return tally.verdict(events, HANDLE_RULES, HANDLE_FINDINGS, others)
 
 
 def why_too_weak(events: Sequence[Event]) -> str:
     """Return what the run lacks for a meaningful pass, or an empty string."""
-    missing = [what for what, count in _covered(events).items() if not count]
+    missing = [what for what, count in covered(events).items() if not count]
     return f"the run had none of these: {', '.join(missing)}" if missing else ""
 
 
@@ -95,7 +97,7 @@ def _begin(end: Event, called: float) -> Operation:
     return replace(_read(end, called), kind=BEGIN, returned=fields["seen"], **handle)
 
 
-def _covered(events: Sequence[Event]) -> dict[str, int]:
+def covered(events: Sequence[Event]) -> dict[str, int]:
     """Count everything without which a pass would mean little."""
     done = Counter(event["f"] for event in events if event["type"] == "ok")
     injected = Counter(fault.kind for fault in faults(events) if fault.end is not None)

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from jepsen_like.checkers.verdict import LOOKED
 from jepsen_like.history import Event
 
 
@@ -25,8 +26,8 @@ class _Span:
         return self.since_ns <= other.checked_ns and other.since_ns <= self.until_ns
 
 
-def overlaps(events: Iterable[Event]) -> Iterator[str]:
-    """Describe each handle that began while another one of its session was live."""
+def overlaps(events: Iterable[Event]) -> Iterator[str | None]:
+    """Describe each handle that began while another one of its session was live. Each comparison yields LOOKED."""
     sessions: defaultdict[str, dict[str, _Span]] = defaultdict(dict)
     for event in events:
         fields = event["value"]
@@ -37,7 +38,9 @@ def overlaps(events: Iterable[Event]) -> Iterator[str]:
     for session_id, spans in sessions.items():
         earlier: _Span | None = None  # the one that has lasted longest
         for span in spans.values():
-            if earlier is not None and earlier.covers(span):
-                yield f"{session_id}: {span.handle} was live at {span.since_ns}, and so was {earlier.handle}"
+            if earlier is not None:
+                yield LOOKED
+                if earlier.covers(span):
+                    yield f"{session_id}: {span.handle} was live at {span.since_ns}, and so was {earlier.handle}"
             if earlier is None or span.until_ns > earlier.until_ns:
                 earlier = span

@@ -9,12 +9,13 @@ from pathlib import Path
 
 from jepsen_like import history
 from jepsen_like.cluster.cluster import LOG_SHOWN_CHARS, READY_WAIT_S, STOP_WAIT_S, ClusterError
+from jepsen_like.cluster.local_nodes import LocalNodes
+from jepsen_like.cluster.programs import with_defect
 from jepsen_like.history import Event
 from jepsen_like.workers import program, schedule
 from jepsen_like.workers.schedule import NODES, ROLES, TIMING_MS, Fault, Role
-from raftstore import RaftstoreError
 from raftstore.testing.child import kill_all
-from raftstore.testing.processes import POLL_S, LocalProcesses, ProcessCluster
+from raftstore.testing.processes import POLL_S, ProcessCluster
 from raftstore.testing.waiting import until
 
 SAVES_IN_FLIGHT_S = 0.25  # how long commits stall before a slow reload, so that the worker's saves pile up
@@ -23,12 +24,13 @@ SAVES_IN_FLIGHT_S = 0.25  # how long commits stall before a slow reload, so that
 class WorkerProcesses:
     """Runs in `directory`. The workers' journals and logs go into `journals`. Call `close`, whatever happens."""
 
-    def __init__(self, directory: Path, journals: Path, seed: int) -> None:
-        self._nodes = LocalProcesses(NODES, directory=directory, takeover="auto", timing=TIMING_MS)
+    def __init__(self, directory: Path, journals: Path, seed: int, defect: str | None) -> None:
+        self._nodes = LocalNodes(NODES, directory, TIMING_MS, defect)
         self._faults: list[Event] = []
         self._workers = ProcessCluster([], journals)
         self._current: dict[Role, str] = {}
         self._seed = seed
+        self._defect = defect
 
     async def start(self) -> None:
         """Start the nodes and the workers, and wait until each worker serves."""
@@ -81,22 +83,15 @@ class WorkerProcesses:
             case schedule.NODE_PAUSE:
                 await _pause(self._nodes, [node], fault.seconds)
             case schedule.NODE_PARTITION:
-                await self._isolate(node, [other for other in NODES if other != node])
+                await self._nodes.cut_off(node)
                 await asyncio.sleep(fault.seconds)
-                await self._isolate(node, [])
+                await self._nodes.heal(node)
         self._note("heal", fault, worker)
 
     def _note(self, f: str, fault: Fault, worker: str) -> None:
         value = {"kind": fault.kind, "nodes": [fault.role.node], "worker": worker}
         event = {"time": time.monotonic_ns(), "type": "info", "process": "nemesis", "f": f, "value": value}
         self._faults.append({**event, "key": None, "node": None})
-
-    async def _isolate(self, node: str, peers: list[str]) -> None:
-        async with self._nodes.client(node) as client:
-            try:
-                await client.isolate(peers)
-            except RaftstoreError as problem:
-                raise ClusterError(f"the partition of {node} could not be changed: {problem}") from None
 
     async def _stop_while_commits_stall(self, worker: str, node: str, seconds: float) -> None:
         async def stop_soon() -> None:
@@ -113,7 +108,8 @@ class WorkerProcesses:
         journal = self._journal(worker)
         journal.touch()
         arguments = [str(journal), self._nodes.endpoint(role.node), worker, role.name, str(self._seed)]
-        self._workers.start_process(worker, [sys.executable, "-m", program.__name__, *arguments])
+        command = [sys.executable, "-m", program.__name__, *arguments]
+        self._workers.start_process(worker, with_defect(command, self._defect))
         return worker
 
     def _journal(self, worker: str) -> Path:

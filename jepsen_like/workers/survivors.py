@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from jepsen_like.checkers.verdict import LOOKED
 from jepsen_like.history import Event
 
 Life = tuple[str, int]  # a session, and when it was created
 
 
-def survivors(events: Sequence[Event]) -> Iterator[str]:
-    """Describe each handle that has outlived the end of its life."""
+def survivors(events: Sequence[Event]) -> Iterator[str | None]:
+    """Describe each handle that has outlived the end of its life. Each comparison yields LOOKED."""
     ends = _first_ends(events)
     last_live: dict[tuple[Life, str], int] = {}
     for event in events:
@@ -25,7 +26,10 @@ def survivors(events: Sequence[Event]) -> Iterator[str]:
             handle = (event["key"], fields["life"]), fields["handle"]
             last_live[handle] = max(live_at, last_live.get(handle, 0))
     for (life, name), live_at in last_live.items():
-        if (end := ends.get(life)) and end["time"] < live_at:
+        if (end := ends.get(life)) is None:
+            continue
+        yield LOOKED
+        if end["time"] < live_at:
             returned = f"end had returned to {end['process']} at {end['time']}"
             yield f"{end['key']}: {name} was live at {live_at}, but {returned}"
 

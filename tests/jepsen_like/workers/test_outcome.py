@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,10 @@ import pytest
 
 from jepsen_like import history
 from jepsen_like.history import Event
-from jepsen_like.workers.outcome import SURVIVOR, TWO_HANDLES, judge, operations
+from jepsen_like.opening.scenes import Broken, Take, announce
+from jepsen_like.rules.handles import HANDLE_RULES, SURVIVOR, TWO_HANDLES
+from jepsen_like.workers.command import conclude, replay_command
+from jepsen_like.workers.outcome import judge, operations
 from jepsen_like.workers.program import Journal
 from jepsen_like.workers.schedule import KINDS, next_round
 from raftstore import OutcomeUnknown, Reason, Rejected, Unavailable
@@ -195,3 +199,87 @@ def test_each_round_has_every_kind_of_fault_and_follows_from_the_seed() -> None:
     rounds = [next_round(random.Random(seed)) for seed in (1, 1, 2)]
     assert rounds[0] == rounds[1] != rounds[2]
     assert all({fault.kind for fault in faults} == set(KINDS) for faults in rounds)
+
+
+def opening(*, broken: str = "", untried: str = "") -> list[Event]:
+    """Return the events of an opening that has tried each rule once."""
+    events: list[Event] = []
+
+    def record(f: str, value: dict[str, Any]) -> None:
+        events.append({"time": 0, "type": "info", "process": "opening", "f": f, "key": None, "value": value})
+
+    announce([], {}, record)
+    take = Take("scene", record)
+    take.step("a call and its answer")
+    for rule in HANDLE_RULES:
+        if rule.name != untried:
+            with contextlib.suppress(Broken):
+                take.judge(rule, rule.name != broken, "what is wrong")
+    return events
+
+
+@pytest.fixture
+def concluded(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    """Return the exit status for a history, and the printed lines."""
+    return lambda events: (conclude(events, "", tmp_path), capsys.readouterr().out.splitlines())
+
+
+def row(lines: list[str], rule: str) -> str:
+    (found,) = (line for line in lines if line.startswith(f"{rule} "))
+    return found
+
+
+def test_the_stored_table_is_the_one_above_the_final_line(concluded, tmp_path: Path) -> None:
+    status, lines = concluded([*opening(), *whole_run().events])
+    table = (tmp_path / "rules.txt").read_text().splitlines()
+    assert (status, len(table)) == (0, 1 + len(HANDLE_RULES))
+    assert lines[-len(table) - 1 :] == [*table, f"PASS: {tmp_path}"]
+
+
+def test_a_broken_rule_fails_the_run_with_its_steps(concluded) -> None:
+    status, lines = concluded(opening(broken="veto"))
+    assert status == 1
+    assert lines[0].startswith("1 x broken rule: A session stays where it is")
+    assert lines[1] == "  what is wrong"
+    assert lines[2].endswith("a call and its answer")
+    assert row(lines, "veto").endswith("BROKEN")
+
+
+def test_a_rule_without_an_occasion_makes_the_run_unknown(concluded) -> None:
+    status, lines = concluded([*opening(untried="veto"), *whole_run().events])
+    assert status == 2
+    assert "Incomplete: these rules had no occasion: veto" in lines
+
+
+def test_the_opening_covers_nothing_for_the_random_faults(concluded) -> None:
+    status, lines = concluded(opening())
+    assert status == 2
+    assert lines[0].startswith("Covered: 0 x login, 0 x reconnect, 0 x save")
+
+
+def test_a_run_without_an_opening_passes_but_calls_no_rule_held(concluded) -> None:
+    status, lines = concluded(whole_run().events)
+    assert status == 0
+    assert not any(line.endswith("held") for line in lines)
+
+
+def test_an_error_under_random_faults_names_its_rule(concluded) -> None:
+    status, lines = concluded([*opening(), *whole_run(arrives_with="first").events])
+    assert status == 1
+    assert "BROKEN" in row(lines, "saved-value")
+
+
+def test_a_pass_claims_nothing_about_ends_that_met_no_handle(concluded) -> None:
+    events = whole_run().events
+    claim = "No handle was seen live after end had returned for its life."
+    assert claim in concluded(events)[1]
+    of_another_session = [{**event, "key": "s1"} if event["f"] == "end" else event for event in events]
+    assert claim not in concluded(of_another_session)[1]
+
+
+def test_the_replay_command_keeps_the_options_that_change_the_run() -> None:
+    plain = "python -m jepsen_like workers --time-limit 10 --seed 7"
+    assert replay_command(10.0, 7, opening=True, defect=None) == plain
+    assert (
+        replay_command(10.0, 7, opening=False, defect="veto-ignored") == f"{plain} --no-opening --defect veto-ignored"
+    )

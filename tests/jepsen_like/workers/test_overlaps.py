@@ -2,6 +2,7 @@
 
 import pytest
 
+from jepsen_like.checkers.verdict import LOOKED
 from jepsen_like.workers.overlaps import overlaps
 
 
@@ -31,8 +32,12 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_only_handles_that_were_certainly_live_together_overlap(case):
     events, count = CASES[case]
-    assert len(list(overlaps([opened(10, "old"), *events]))) == count
+    assert len(list(filter(None, overlaps([opened(10, "old"), *events])))) == count
 
 
 def test_a_new_handle_that_is_journaled_late_does_not_overlap_its_successor():
-    assert list(overlaps([opened(10, "new"), opened(20, "paused", seen=5), saves(31, "new", 30)])) == []
+    assert list(overlaps([opened(10, "new"), opened(20, "paused", seen=5), saves(31, "new", 30)])) == [LOOKED]
+
+
+def test_a_sessions_only_handle_is_compared_with_nothing():
+    assert list(overlaps([opened(10, "only"), saves(21, "only", 20)])) == []

@@ -2,6 +2,7 @@
 
 import pytest
 
+from jepsen_like.checkers.verdict import LOOKED
 from jepsen_like.workers.survivors import survivors
 
 
@@ -43,4 +44,8 @@ CASES = {
 def test_only_a_handle_that_was_certainly_live_after_the_end_of_its_life_survives(case):
     events, count = CASES[case]
     history = sorted([opened(10, "old", life=1), *events], key=lambda one: one["time"])
-    assert len(list(survivors(history))) == count
+    assert len(list(filter(None, survivors(history)))) == count
+
+
+def test_only_the_handles_of_an_ended_life_are_compared():
+    assert list(survivors([opened(10, "old", life=1), *end(), opened(40, "new", life=2)])) == [LOOKED]

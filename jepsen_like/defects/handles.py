@@ -1,0 +1,178 @@
+"""The defects that `workers` convicts: at least one for each rule of handles. Nodes and workers both load them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from jepsen_like.defects.defect import Defect, of_the_simulator
+from jepsen_like.rules import handles as rules
+from jepsen_like.sim.patching import attribute, edit, several
+from raftstore.client.worker.held import HeldHandles
+from raftstore.client.worker.link import NodeLink
+from raftstore.client.worker.worker import WorkerClient
+from raftstore.errors import Rejected
+from raftstore.store.core.lease import LeaseKeeper
+from raftstore.store.node.host.binders import FirstLogin, Login, Reconnect
+from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.workers.worker import RemoteWorker
+from raftstore.types import Reason
+
+SHORT_PATIENCE_S = 0.1
+
+
+def _stays_live_when_replaced(original: Any) -> Any:
+    def end(self: Any, reason: str) -> None:
+        was_live = self._is_live
+        original(self, reason)
+        self._is_live = was_live and reason == REPLACED
+
+    return end
+
+
+def _spends_at_first_sight(original: Any) -> Any:
+    first_calls: dict[object, object] = {}
+
+    def check(self: Any, record: Any) -> None:
+        proof = (self._session_id, self._created_at_ms, self._nonce, self._token)
+        if first_calls.setdefault(proof, self) is not self:
+            raise Rejected(Reason.REPLAY_DETECTED, session_id=self._session_id)
+        original(self, record)
+
+    return check
+
+
+def _serves_alone(original: Any) -> Any:
+    async def attempt(self: Any) -> Any:
+        if not self._runtime.core.raft.sees_majority() and self._runtime.owned.owns(self._session_id):
+            return await self._handle_of(self._record())
+        return await original(self)
+
+    return attempt
+
+
+def _gives_up_early(original: Any) -> Any:
+    async def release(self: Any, handle: Any) -> None:
+        try:
+            await asyncio.wait_for(original(self, handle), SHORT_PATIENCE_S)
+        except TimeoutError:
+            self._take_away(handle)
+
+    return release
+
+
+def _logs_in_instead(original: Any) -> Any:
+    async def reconnect(self: Any, verified: Any, binding: Any, *more: Any) -> Any:
+        try:
+            return await original(self, verified, binding, *more)
+        except Rejected as refusal:
+            if refusal.reason is not Reason.SESSION_TERMINATED:
+                raise
+            return await self.login(verified.session_id, binding, None, None, None, None, True)
+
+    return reconnect
+
+
+_DEFECTS = [
+    Defect(
+        "worker-serves-a-replaced-handle",
+        rules.ONE_HANDLE,
+        "A handle stays live after its client has reconnected at the same node.",
+        attribute(BaseHandle, "_end", _stays_live_when_replaced),
+    ),
+    of_the_simulator("bound-before-the-release", rules.RELEASE_FIRST),
+    of_the_simulator("release-not-confirmed", rules.RELEASE_FIRST),
+    Defect(
+        "veto-ignored",
+        rules.VETO,
+        "A worker confirms a release although its `on_release` has failed.",
+        edit(HeldHandles._end_release, "if problem is None:", "if True:"),
+    ),
+    of_the_simulator("handle-comes-back", rules.STAYS_ENDED),
+    Defect(
+        "ended-handle-saves",
+        rules.STALE_HANDLE,
+        "The `save` of an ended handle returns as if it had succeeded.",
+        edit(WorkerClient.save, "raise await self._has_ended(handle, timeout_ms)", "return"),
+    ),
+    of_the_simulator("transfer-keeps-epoch", rules.FENCING),
+    of_the_simulator("failover-keeps-epoch", rules.FENCING),
+    of_the_simulator("counter-not-spent", rules.PROOF_ONCE),
+    of_the_simulator("token-not-spent", rules.PROOF_ONCE),
+    Defect(
+        "refusal-spends-the-proof",
+        rules.PROOF_UNSPENT,
+        "A node takes each proof that it has seen before for a replay, even if it has refused that request.",
+        attribute(Reconnect, "_check", _spends_at_first_sight),
+    ),
+    Defect(
+        "refused-replay-ends-the-handle",
+        rules.NO_EVICTION,
+        "A node ends a session's handle although it refuses the reconnect as a replay.",
+        edit(Reconnect._refusal_of_proof, "session = ", "self._bindings.end(self._session_id, REPLACED)\nsession = "),
+    ),
+    of_the_simulator("race-loser-binds", rules.ONE_WINNER),
+    of_the_simulator("reconnect-into-any-life", rules.SAME_LIFE),
+    of_the_simulator("if-unchanged-ignored", rules.IF_UNCHANGED),
+    Defect(
+        "claim-replaces",
+        rules.FREE_ID,
+        "A login with `replace=False` replaces a living session like any other login.",
+        several(
+            attribute(FirstLogin, "_check", lambda _: Login._check),
+            attribute(FirstLogin, "_why_too_early", lambda _: Login._why_too_early),
+        ),
+    ),
+    of_the_simulator("value-lost-in-a-move", rules.SAVED_VALUE),
+    of_the_simulator("value-not-replaced", rules.SAVED_VALUE),
+    Defect(
+        "last-value-not-sent",
+        rules.LAST_VALUE,
+        "A worker confirms a release without the value that `on_release` has returned.",
+        edit(HeldHandles._confirm, "encoded(value)", "None"),
+    ),
+    Defect(
+        "cut-off-node-serves-on",
+        rules.CUT_OFF,
+        "A node thinks that its lease is twice as long as it is.",
+        edit(LeaseKeeper._answered, "sent_ns + lease_ns,", "sent_ns + 2 * lease_ns,"),
+    ),
+    Defect(
+        "cut-off-node-reconnects",
+        rules.CUT_OFF_REFUSES,
+        "A node without a majority reconnects its own sessions, and does not ask the cluster.",
+        attribute(Reconnect, "_attempt", _serves_alone),
+    ),
+    Defect(
+        "deadline-in-the-wrong-unit",
+        rules.LOST_NODE,
+        "A worker thinks that each deadline is ten times as long as its node has granted.",
+        edit(NodeLink._deadline_ns, "1_000_000", "10_000_000"),
+    ),
+    of_the_simulator("deadline-beyond-the-lease", rules.WITHIN_LEASE),
+    Defect(
+        "silence-is-a-release",
+        rules.PAUSED_WORKER,
+        "A node takes a worker's silence for a release, long before that worker's deadline has passed.",
+        attribute(RemoteWorker, "release", _gives_up_early),
+    ),
+    of_the_simulator("lost-worker-costs-the-others", rules.ISOLATION),
+    of_the_simulator("failed-release-costs-all-sessions", rules.ISOLATION),
+    Defect(
+        "forked-child-serves",
+        rules.FORK,
+        "A worker's handles stay live in its forked child.",
+        edit(WorkerClient.forget_after_fork, "self._link.forget_after_fork()", "pass"),
+    ),
+    of_the_simulator("deadline-without-the-events", rules.HANDLE_TTL),
+    of_the_simulator("end-skips-the-release", rules.END_WAITS),
+    of_the_simulator("end-skips-the-fence", rules.END_WAITS),
+    Defect(
+        "reconnect-revives",
+        rules.NO_RETURN,
+        "A worker turns the reconnect of an ended session into a login.",
+        attribute(WorkerClient, "reconnect", _logs_in_instead),
+    ),
+]
+
+HANDLE_DEFECTS: dict[str, Defect] = {defect.name: defect for defect in _DEFECTS}

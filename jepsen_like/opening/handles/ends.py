@@ -1,0 +1,92 @@
+"""Scenes in which a session ends while its node and its worker are healthy."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+
+from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_of
+from jepsen_like.opening.handles.messages import Sight
+from jepsen_like.opening.handles.script import Script, scene
+from jepsen_like.opening.handles.stage import LEASE_S
+from jepsen_like.opening.handles.workers import Handle, Refusal, Worker, eventually
+from jepsen_like.opening.scenes import Missed, together
+from jepsen_like.rules import handles as rules
+from raftstore import Reason
+
+TTL_MS = 1_000
+ROUNDING_S = 0.05  # Cluster time counts whole milliseconds, on another clock.
+ENDED = (Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_FOUND)
+
+
+@scene(rules.END_WAITS, rules.NO_RETURN)
+async def ends(script: Script) -> None:
+    """Each worker ends a session whose release is quick, and one whose release is slow. Another client logs out."""
+    stage = script.stage
+
+    async def end(worker: Worker, takes_s: float) -> None:
+        client = await Client.at(script, stage.home)
+        await client.plan_release(takes_s=takes_s)
+        await client.confirm_live()
+        await client.end(worker)
+        await require_no_return(client, stage.places)
+
+    async def log_out() -> None:
+        client = await Client.at(script, stage.home)
+        await client.use(client.handle, "logout")
+        await require_no_return(client, stage.places)
+
+    await together(log_out(), *(end(worker, takes_s) for worker in stage.places for takes_s in (0.0, SLOW_RELEASE_S)))
+
+
+async def require_no_return(client: Client, workers: Iterable[Worker]) -> None:
+    """Require that none of these workers can reconnect a session that has ended."""
+    for worker in workers:
+        outcome = await outcome_of(client.reconnect(worker))
+        client.judge_refusal(rules.NO_RETURN, outcome, "a reconnect of an ended session", *ENDED)
+
+
+@scene(rules.HANDLE_TTL, rules.NO_RETURN)
+async def expiry(script: Script) -> None:
+    """A session's TTL expires. It is that of the login, or that of a reconnect at another node."""
+    stage = script.stage
+
+    async def of_a_login() -> None:
+        await _outlive_ttl(await Client.at(script, stage.home, ttl_ms=TTL_MS), stage.second)
+
+    async def of_a_reconnect() -> None:
+        client = await Client.at(script, stage.home)
+        await client.continue_with(await client.reconnect(stage.second, ttl_ms=TTL_MS))
+        await _outlive_ttl(client, stage.second)
+
+    await together(of_a_login(), of_a_reconnect())
+
+
+async def _outlive_ttl(client: Client, returns_at: Worker) -> None:
+    """If its node is paused at the expiry, a handle lasts until its deadline. So only a lease later is it overdue."""
+    expired_s = client.handle.began_s + TTL_MS / 1_000 + ROUNDING_S
+    sight = await watch(client, client.handle, until_s=expired_s + LEASE_S)
+    if sight.has_lapsed:
+        raise Missed(f"{client.handle} has lapsed before its TTL")
+    late_s = sight.live_s - expired_s
+    await client.expect(rules.HANDLE_TTL, late_s <= LEASE_S, f"{client.handle} was live {late_s:.1f} s after its TTL")
+    await asyncio.sleep(expired_s - time.monotonic())
+    outcome = await outcome_of(client.reconnect(returns_at))
+    if isinstance(outcome, Refusal) and not outcome.rejects_with(*ENDED):
+        raise outcome
+    await client.expect(rules.NO_RETURN, isinstance(outcome, Refusal), "a reconnect after the TTL was accepted")
+
+
+async def watch(client: Client, handle: Handle, until_s: float) -> Sight:
+    """Return the sight of a handle once it has ended, or has been live after this time."""
+
+    async def is_decided() -> bool:
+        sight = await handle.look()
+        return not sight.is_live or sight.live_s > until_s
+
+    await eventually(is_decided, f"{handle} ends")
+    return await client.look(handle)
+
+
+SCENES = [ends, expiry]

@@ -1,0 +1,50 @@
+"""What a puppet and the scenes send each other, as one line of JSON for each message.
+
+A request has an `id`, the name of a `command`, and its `arguments`. The answer has the same `id`, and either a `result`
+or a `refusal`. All times are from `time.monotonic()`, which the processes of a machine share.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from dataclasses import dataclass
+from typing import Any
+
+from raftstore import Session
+
+Message = dict[str, Any]
+
+# The reasons with which a healthy build ends handles on a slow machine. After a pause, the reason comes a moment late.
+# WORKER_LOST is not among them, because a worker that has missed its deadline notices that before its node does.
+_LAPSES = (None, "LEASE_LAPSED", "LOOP_STALLED", "CONNECTION_LOST")
+
+
+@dataclass
+class Sight:
+    """What a puppet has seen of one handle.
+
+    A puppet can be paused at any point. So each time is taken on the side that can hide an overlap, but not invent one.
+    """
+
+    is_live: bool = False
+    reason: str | None = None
+    live_s: float = 0.0  # before the last check that found it live
+    releases: int = 0  # how many calls of `on_release` have begun
+    released_s: float | None = None  # before `on_release` first returned
+
+    @property
+    def has_lapsed(self) -> bool:
+        """Whether it has ended because a lease or a deadline ran out."""
+        return not self.is_live and self.reason in _LAPSES
+
+
+def line_of(message: Message) -> bytes:
+    """Encode a message."""
+    return json.dumps(message).encode() + b"\n"
+
+
+def fields_of(session: Session) -> Message:
+    """Encode a session with its value, for `raftstore.client.reading.session_from`."""
+    value = {} if session.value is None else {"value": b64encode(session.value).decode()}
+    return {**session.as_dict(), **value}

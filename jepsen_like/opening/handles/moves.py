@@ -1,0 +1,155 @@
+"""Scenes in which a session gets its next handle, and nothing fails but a release."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from jepsen_like.opening.handles.clients import PROOFS, SLOW_RELEASE_S, WAYS, Client, NewProof, Way, outcome_of
+from jepsen_like.opening.handles.script import Script, scene
+from jepsen_like.opening.handles.workers import Handle, Refusal, Worker
+from jepsen_like.opening.scenes import together
+from jepsen_like.rules import handles as rules
+
+SAVES_AT_ONCE = 3
+STEADY_SAVES_MAX = 200  # far more than fit into one move
+
+
+@scene(rules.ONE_HANDLE, rules.FENCING, rules.SAVED_VALUE)
+async def roaming(script: Script) -> None:
+    """A client saves, and turns up at the same worker, at its neighbor, at each other node, and back home."""
+    stage = script.stage
+
+    async def roam(way: Way) -> None:
+        client = await Client.at(script, stage.home)
+        for worker in (*stage.shared, stage.neighbor, stage.home):
+            await together(*(client.save() for _ in range(SAVES_AT_ONCE)))
+            await client.confirm_live()
+            await client.move(way, worker)
+
+    await together(*map(roam, WAYS))
+
+
+@scene(rules.SAVED_VALUE)
+async def values_of_a_reconnect(script: Script) -> None:
+    """A reconnect brings a value, follows a close, or meets a handle that keeps saving."""
+
+    async def keep_saving(client: Client) -> None:
+        with suppress(Refusal):
+            for _ in range(STEADY_SAVES_MAX):
+                await client.save()
+
+    async def play(worker: Worker) -> None:
+        client = await Client.at(script, script.stage.home)
+        new, _ = await together(client.reconnect(worker), keep_saving(client))
+        await client.continue_with(new)
+        await client.continue_with(await client.reconnect(script.stage.home, value=client.new_value()))
+        await client.save()
+        await client.use(client.handle, "close")
+        await client.move(Client.reconnect, worker)
+
+    await together(*map(play, script.stage.places))
+
+
+@scene(rules.RELEASE_FIRST)
+async def slow_release(script: Script) -> None:
+    """The next handle is asked for, and `on_release` of the old one takes its time. It may have begun at a close."""
+
+    async def play(way: Way, worker: Worker, closes: bool) -> None:
+        client = await Client.at(script, script.stage.home)
+        await client.plan_release(takes_s=SLOW_RELEASE_S)
+        closing = [client.use(client.handle, "close")] if closes else []
+        await together(*closing, client.move(way, worker))
+
+    places = script.stage.places
+    await together(*(play(way, worker, closes) for way in WAYS for worker in places for closes in (False, True)))
+
+
+@scene(rules.LAST_VALUE)
+async def last_values(script: Script) -> None:
+    """`on_release` returns a value, quickly or slowly, at a move or at a close."""
+
+    async def play(worker: Worker, takes_s: float, closes: bool) -> None:
+        client = await Client.at(script, script.stage.home)
+        await client.save()
+        await client.plan_release(takes_s=takes_s, has_last_value=True)
+        if closes:
+            await client.use(client.handle, "close")
+        await client.move(Client.reconnect, worker)
+
+    variants = [(takes_s, closes) for takes_s in (0.0, SLOW_RELEASE_S) for closes in (False, True)]
+    await together(*(play(worker, *variant) for worker in script.stage.places for variant in variants))
+
+
+@scene(rules.VETO, rules.ISOLATION)
+async def failed_release(script: Script) -> None:
+    """`on_release` fails during a reconnect, a login or an end. A later reconnect has the refused one's proof."""
+    stage = script.stage
+
+    async def vetoed() -> Client:
+        client = await Client.at(script, stage.home)
+        await client.plan_release(fails=True)
+        return client
+
+    async def judge(client: Client, outcome: object, what: str) -> None:
+        sight = await client.look(client.handle)
+        await client.plan_release()
+        if isinstance(outcome, Refusal) and not sight.releases:
+            raise outcome
+        await client.expect(rules.VETO, isinstance(outcome, Refusal), f"{what} succeeded, although on_release failed")
+
+    async def reconnect(worker: Worker, new_proof: NewProof) -> None:
+        client = await vetoed()
+        proof = new_proof(client)
+        outcome = await outcome_of(client.reconnect(worker, proof))
+        await judge(client, outcome, "a reconnect")
+        if isinstance(outcome, Refusal) and not outcome.may_have_happened:
+            await client.expect_unspent(worker, proof)
+
+    async def login(worker: Worker) -> None:
+        client = await vetoed()
+        await judge(client, await outcome_of(client.login(worker)), "a login")
+
+    async def end(worker: Worker) -> None:
+        client = await vetoed()
+        await judge(client, await outcome_of(client.end(worker)), "end")
+
+    bystanders = [await Client.at(script, worker) for worker in (stage.home, stage.neighbor)]
+    try:
+        await together(
+            *(reconnect(worker, new_proof) for worker in stage.places for new_proof in PROOFS),
+            *map(login, stage.places),
+            *map(end, stage.places),
+        )
+    finally:
+        await together(*(one.expect_live(rules.ISOLATION, "another session's release failed") for one in bystanders))
+
+
+@scene(rules.STALE_HANDLE, rules.STAYS_ENDED)
+async def stale_handles(script: Script) -> None:
+    """A handle is used after the next one has begun, and after its session has come back to its worker."""
+
+    async def play(way: Way, worker: Worker) -> None:
+        client = await Client.at(script, script.stage.home)
+        old = client.handle
+        for place in (worker, script.stage.home):
+            await client.move(way, place)
+            await use_stale_handle(client, old)
+
+    await together(*(play(way, worker) for way in (Client.reconnect, Client.login) for worker in script.stage.places))
+
+
+async def use_stale_handle(client: Client, old: Handle) -> None:
+    """Require that a handle whose successor has begun is not live, and can do nothing to its session."""
+    sight = await client.look(old)
+    client.require(rules.STAYS_ENDED, not sight.is_live, f"{old} is live again")
+    saved = await outcome_of(client.use(old, "save", value="stale", timeout_ms=None))
+    client.require(rules.STALE_HANDLE, isinstance(saved, Refusal), f"{old} has ended, but its save succeeded")
+    logged_out = await outcome_of(client.use(old, "logout"))
+    client.require(rules.STALE_HANDLE, isinstance(logged_out, Refusal), f"{old} has ended, but its logout succeeded")
+    await client.use(old, "close")
+    await client.expect_live(rules.STALE_HANDLE, f"the calls of {old}")
+    session = await client.get(client.handle.worker)
+    client.require(rules.STALE_HANDLE, session.value != b"stale", f"the refused save of {old} has changed the value")
+
+
+SCENES = [roaming, values_of_a_reconnect, slow_release, last_values, failed_release, stale_handles]

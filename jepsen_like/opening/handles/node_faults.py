@@ -1,0 +1,199 @@
+"""Scenes in which a node is cut off, paused, killed, drained or stopped, and its clients go elsewhere.
+
+All that waits for a lost node's lease waits for the same one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from typing import Any
+
+from jepsen_like.opening.handles.clients import WAYS, Client, Proof, outcome_of
+from jepsen_like.opening.handles.ends import require_no_return, watch
+from jepsen_like.opening.handles.moves import use_stale_handle
+from jepsen_like.opening.handles.races import PAIRS_OF_PROOFS, Racer, race
+from jepsen_like.opening.handles.refusals import replay
+from jepsen_like.opening.handles.script import Script, scene
+from jepsen_like.opening.handles.stage import LEASE_S, NODES
+from jepsen_like.opening.handles.worker_faults import leaving_clients, saved_client
+from jepsen_like.opening.handles.workers import Handle, Refusal, Worker
+from jepsen_like.opening.scenes import together
+from jepsen_like.rules import handles as rules
+from jepsen_like.rules.rule import Rule
+
+CUT_OFF_CALL_MS = 500  # for calls at a node that cannot commit
+
+
+class _Exodus:
+    """The clients of a node that is about to be lost. An overlap of their handles breaks `rule`."""
+
+    def __init__(self, script: Script, node: str, rule: Rule) -> None:
+        self.victim = script.stage.worker_at(node)
+        self.survivors = [script.stage.worker_at(other) for other in NODES if other != node]
+        self._script = script
+        self._rule = rule
+        self._spent: dict[Client, list[Proof]] = {}
+        self._old: dict[Client, Handle] = {}
+
+    async def gather(self) -> None:
+        """Log the clients in: one for each way to a new handle, one to be ended, and one that stays away."""
+        *self._moving, self._ended, self._idle = await together(*(self._used_client() for _ in range(len(WAYS) + 2)))
+        await together(*(client.confirm_live() for client in self._old))
+
+    async def _used_client(self) -> Client:
+        client = await Client.at(self._script, self.victim)
+        self._spent[client] = [client.counter(), client.token()]
+        for proof in self._spent[client]:
+            await client.continue_with(await client.reconnect(self.victim, proof))
+        await client.save()
+        self._old[client] = client.handle
+        return client
+
+    async def leave(self, lost_s: float, *meanwhile: Awaitable[Any]) -> None:
+        """Let the clients turn to the survivors. The node was lost by the time `lost_s`."""
+        first, second = self.survivors
+        moves = (client.move(way, first, self._rule) for client, way in zip(self._moving, WAYS, strict=True))
+        await together(*moves, self._ended.end(second), self._watch_lease(lost_s), *meanwhile)
+
+    async def _watch_lease(self, lost_s: float) -> None:
+        handle = self._idle.handle
+        late_s = (await watch(self._idle, handle, until_s=lost_s + LEASE_S)).live_s - lost_s
+        problem = f"{handle} was live {late_s:.3f} s after its node was lost, although a lease lasts {LEASE_S:g} s"
+        self._idle.require(rules.WITHIN_LEASE, late_s <= LEASE_S, problem)
+
+    async def look_back(self) -> None:
+        """Require that the node's return has revived no handle, no spent proof and no ended session."""
+        await self.victim.wait_ready()
+        reconnected = self._moving[0]
+        await together(*(use_stale_handle(client, self._old[client]) for client in self._moving))
+        await replay(reconnected, self._spent[reconnected], [self.victim, *self.survivors])
+        await require_no_return(self._ended, [self.victim])
+        await self._idle.move(Client.reconnect, self.victim)
+
+
+@scene(rules.CUT_OFF, rules.CUT_OFF_REFUSES, rules.WITHIN_LEASE, rules.END_WAITS, is_alone=True)
+async def cut_off_node(script: Script) -> None:
+    """The leader is cut off. Its worker goes on serving and calling, and the others ask for its sessions."""
+    node = await script.leader()
+    exodus = _Exodus(script, node, rules.CUT_OFF)
+    victim, (survivor, _) = exodus.victim, exodus.survivors
+
+    async def stay(client: Client) -> None:
+        """Call the node while it has its lease, and afterwards. If it acknowledges a save, the value must last."""
+        proof = client.counter()
+        await outcome_of(client.save(CUT_OFF_CALL_MS))
+        await _require_refusals(client, victim, proof)
+        await client.move(Client.reconnect_with_token, survivor, rules.CUT_OFF)
+        await _require_refusals(client, victim, proof)
+        await outcome_of(client.end(victim))
+        await client.expect_unspent(survivor, proof)
+
+    staying, ended, replaced = await together(*(saved_client(script, victim) for _ in range(3)))
+    await exodus.gather()
+    async with script.cut_off(node) as lost_s:
+        await exodus.leave(
+            lost_s,
+            stay(staying),
+            _end_after_an_operator(script, ended, survivor),
+            _log_in_after_an_operator(script, replaced, survivor),
+        )
+    await exodus.look_back()
+
+
+async def _require_refusals(client: Client, worker: Worker, proof: Proof) -> None:
+    reconnected = await outcome_of(client.reconnect(worker, proof, timeout_ms=CUT_OFF_CALL_MS))
+    client.require(rules.CUT_OFF_REFUSES, isinstance(reconnected, Refusal), f"{worker.node} accepted a reconnect")
+    logged_in = await outcome_of(client.login(worker, timeout_ms=CUT_OFF_CALL_MS))
+    client.require(rules.CUT_OFF_REFUSES, isinstance(logged_in, Refusal), f"{worker.node} accepted a login")
+    for refusal in (reconnected, logged_in):
+        if isinstance(refusal, Refusal) and refusal.may_have_happened:
+            raise refusal
+
+
+async def _end_after_an_operator(script: Script, client: Client, worker: Worker) -> None:
+    await _terminate(script, client, worker)
+    await client.end(worker)
+
+
+async def _log_in_after_an_operator(script: Script, client: Client, worker: Worker) -> None:
+    await _terminate(script, client, worker)
+    await client.move(Client.login, worker, rules.CUT_OFF)
+
+
+async def _terminate(script: Script, client: Client, worker: Worker) -> None:
+    """Terminate a session as an operator can: at once, and without its owner's knowledge."""
+    session = await client.get(worker)
+    async with script.stage.nodes.client(worker.node) as api:
+        await api.terminate(client.id, expected_version=session.state_version, operator=True)
+    client.step(f"an operator has terminated it at {worker.node}")
+
+
+@scene(rules.LOST_NODE, rules.WITHIN_LEASE, rules.ONE_WINNER, is_alone=True)
+async def paused_node(script: Script) -> None:
+    """A follower is paused, so it cannot tell its worker anything. Both survivors race for some of its sessions."""
+    node = await script.follower()
+    exodus = _Exodus(script, node, rules.LOST_NODE)
+    contested = {proofs: await Client.at(script, exodus.victim) for proofs in PAIRS_OF_PROOFS}
+    await exodus.gather()
+    with script.paused(node) as lost_s:
+        races = (
+            race(client, list(map(Racer, exodus.survivors, proofs)), rules.LOST_NODE)
+            for proofs, client in contested.items()
+        )
+        await exodus.leave(lost_s, *races)
+    await exodus.look_back()
+
+
+@scene(rules.LOST_NODE, rules.WITHIN_LEASE, is_alone=True)
+async def killed_node(script: Script) -> None:
+    """A follower is killed, and starts again. One client waits for its new process."""
+    node = await script.follower()
+    exodus = _Exodus(script, node, rules.LOST_NODE)
+
+    async def wait_for_restart(client: Client) -> None:
+        await script.stage.nodes.wait_ready(node)
+        await exodus.victim.wait_ready()
+        await client.move(Client.reconnect, exodus.victim, rules.LOST_NODE)
+
+    loyal = await saved_client(script, exodus.victim)
+    await exodus.gather()
+    await exodus.leave(script.kill_and_restart(node), wait_for_restart(loyal))
+    await exodus.look_back()
+
+
+@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, is_alone=True)
+async def drained_node(script: Script) -> None:
+    """An operator drains a follower, and its clients reconnect at the leader."""
+    node = await script.follower()
+    clients = await leaving_clients(script, script.stage.worker_at(node))
+    await script.drain(node)
+    await _reconnect_at_the_leader(script, clients)
+
+
+@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, is_alone=True)
+async def stopped_node(script: Script) -> None:
+    """A follower stops gracefully, and its clients reconnect at the leader."""
+    node = await script.follower()
+    clients = await leaving_clients(script, script.stage.worker_at(node))
+    await script.stop_node(node)
+    await _reconnect_at_the_leader(script, clients)
+
+
+@scene(rules.PAUSED_WORKER, is_alone=True)
+async def stopped_node_of_a_paused_worker(script: Script) -> None:
+    """A follower stops gracefully, which ends its lease early, while one of its workers hears nothing."""
+    node = await script.follower()
+    async with script.own_worker(node) as worker:
+        client = await saved_client(script, worker)
+        await client.confirm_live()
+        await script.pause_worker(worker)
+        await script.stop_node(node)
+        await _reconnect_at_the_leader(script, [client], rules.PAUSED_WORKER)
+
+
+async def _reconnect_at_the_leader(script: Script, clients: Sequence[Client], rule: Rule = rules.ONE_HANDLE) -> None:
+    worker = script.stage.worker_at(await script.leader())
+    await together(*(client.move(Client.reconnect, worker, rule) for client in clients))
+
+
+SCENES = [cut_off_node, paused_node, killed_node, drained_node, stopped_node, stopped_node_of_a_paused_worker]

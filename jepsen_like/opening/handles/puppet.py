@@ -1,0 +1,198 @@
+"""A worker that does what it is told: `python -m jepsen_like.opening.handles.puppet SOCKET [CALLBACK ...]`.
+
+It has a real `WorkerHost` with the named callbacks. Its standard input is a socket, over which it gets the requests
+of `messages.py`. Each names a public method of `Puppet`. Meanwhile it checks its handles, as a server does for each
+packet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import socket
+import sys
+import time
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from jepsen_like.opening.handles.messages import Message, Sight, fields_of, line_of
+from raftstore import Binding, OutcomeUnknown, Rejected, SessionHandle, Unavailable, WorkerHost
+from raftstore.client.reading import session_from
+
+LOOK_EVERY_S = 0.005
+BINDING = Binding("tunnel", "udp", "192.0.2.1:4000")
+
+
+@dataclass
+class _Held:
+    """A handle, what was seen of it, and how its release shall go."""
+
+    handle: SessionHandle
+    number: int
+    began_s: float  # after the program has got it
+    sight: Sight = field(default_factory=Sight)
+    takes_s: float = 0.0
+    fails: bool = False
+    last_value: str | None = None
+    hurry: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def look(self) -> None:
+        now_s = time.monotonic()
+        self.sight.is_live = self.handle.is_live
+        self.sight.reason = self.handle.reason
+        if self.sight.is_live:
+            self.sight.live_s = now_s
+
+    def described(self) -> Message:
+        return {"number": self.number, "began_s": self.began_s, "session": fields_of(self.handle.session)}
+
+
+class Puppet:
+    """The commands. A handle is named by its `number`, and values are text."""
+
+    def __init__(self, endpoint: str, callbacks: list[str]) -> None:
+        self._held: list[_Held] = []
+        self._by_handle: dict[SessionHandle, _Held] = {}
+        self._arrivals: dict[str, Message] = {}  # the first one of each session
+        self._host = WorkerHost(
+            endpoint,
+            on_release=self._on_release if "on_release" in callbacks else None,
+            on_arrival=self._on_arrival if "on_arrival" in callbacks else None,
+        )
+
+    # --- the host -----------------------------------------------------------------------------------------------------
+    async def is_ready(self) -> bool:
+        return self._host.is_ready
+
+    async def stop(self) -> None:
+        await self._host.stop()
+
+    async def get(self, session_id: str) -> Message:
+        return fields_of(await self._host.get(session_id))
+
+    async def login(self, session_id: str, value: str | None = None, **options: Any) -> Message:
+        handle = await self._host.login(session_id, binding=BINDING, value=_encoded(value), **options)
+        return self._hold(handle).described()
+
+    async def reconnect(
+        self, session: Message, counter: int | None, token: str | None, value: str | None = None, **options: Any
+    ) -> Message:
+        handle = await self._host.reconnect(
+            session_from(session),
+            binding=BINDING,
+            counter=counter,
+            token=_encoded(token),
+            value=_encoded(value),
+            **options,
+        )
+        return self._hold(handle).described()
+
+    async def end(self, session_id: str) -> float:
+        """Return a time after the call has returned."""
+        await self._host.end(session_id)
+        returned_s = time.monotonic()
+        self._look_at_all()
+        return returned_s
+
+    async def arrival(self, session_id: str) -> Message | None:
+        return self._arrivals.get(session_id)
+
+    # --- handles ------------------------------------------------------------------------------------------------------
+    async def look(self, number: int) -> Message:
+        held = self._held[number]
+        held.look()
+        return asdict(held.sight)
+
+    async def save(self, number: int, value: str, timeout_ms: int | None) -> None:
+        await self._held[number].handle.save(value.encode(), timeout_ms=timeout_ms)
+
+    async def close(self, number: int) -> None:
+        await self._held[number].handle.close()
+
+    async def logout(self, number: int) -> None:
+        await self._held[number].handle.logout()
+
+    async def plan_release(self, number: int, takes_s: float, fails: bool, last_value: str | None) -> None:
+        held = self._held[number]
+        held.takes_s = takes_s
+        held.fails = fails
+        held.last_value = last_value
+
+    async def hurry_release(self, number: int) -> None:
+        self._held[number].hurry.set()
+
+    # --- the process --------------------------------------------------------------------------------------------------
+    async def pause(self) -> None:
+        """Stop this process until it gets SIGCONT, and then check the handles before any thread can read an event."""
+        os.kill(os.getpid(), signal.SIGSTOP)
+        self._look_at_all()
+
+    async def is_live_in_a_child(self, number: int) -> bool:
+        child = os.fork()
+        if child == 0:
+            os._exit(self._held[number].handle.is_live)
+        _, status = await asyncio.to_thread(os.waitpid, child, 0)
+        return os.waitstatus_to_exitcode(status) == 1
+
+    async def keep_looking(self) -> None:
+        while True:
+            self._look_at_all()
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    def _look_at_all(self) -> None:
+        for held in self._held:
+            if held.sight.is_live:
+                held.look()
+
+    def _hold(self, handle: SessionHandle) -> _Held:
+        """Start to watch a handle, unless `on_release` has already got it."""
+        if handle not in self._by_handle:
+            held = self._by_handle[handle] = _Held(handle, len(self._held), began_s=time.monotonic())
+            self._look_at_all()
+            self._held.append(held)
+            held.look()
+        return self._by_handle[handle]
+
+    def _on_arrival(self, handle: SessionHandle) -> None:
+        self._arrivals.setdefault(handle.session_id, self._hold(handle).described())
+
+    async def _on_release(self, handle: SessionHandle) -> bytes | None:
+        held = self._hold(handle)
+        held.sight.releases += 1
+        if held.fails:
+            raise RuntimeError("the scene lets this release fail")
+        if held.takes_s:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(held.hurry.wait(), held.takes_s)
+        held.sight.released_s = held.sight.released_s or time.monotonic()
+        return _encoded(held.last_value)
+
+
+def _encoded(text: str | None) -> bytes | None:
+    return None if text is None else text.encode()
+
+
+async def _answer(puppet: Puppet, request: Message, writer: asyncio.StreamWriter) -> None:
+    answer = {"id": request["id"]}
+    try:
+        answer["result"] = await getattr(puppet, request["command"])(**request["arguments"])
+    except (Rejected, Unavailable, OutcomeUnknown) as error:
+        answer["refusal"] = {"outcome": type(error).__name__, "reason": str(error.reason), "text": str(error)}
+    writer.write(line_of(answer))
+
+
+async def main(endpoint: str, *callbacks: str) -> None:
+    """Serve requests until the process is killed. Any unexpected error ends it."""
+    reader, writer = await asyncio.open_connection(sock=socket.socket(fileno=sys.stdin.fileno()))
+    puppet = Puppet(endpoint, list(callbacks))
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(puppet.keep_looking())
+        async for line in reader:
+            tasks.create_task(_answer(puppet, json.loads(line), writer))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))

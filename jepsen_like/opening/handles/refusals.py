@@ -1,0 +1,143 @@
+"""Scenes with a login or a reconnect that must be refused. Each refusal must also leave the live handle alone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from jepsen_like.opening.handles.clients import PROOFS, Client, NewProof, Proof, outcome_of
+from jepsen_like.opening.handles.script import Script, scene
+from jepsen_like.opening.handles.workers import Refusal, Worker
+from jepsen_like.opening.scenes import together
+from jepsen_like.rules import handles as rules
+from raftstore import Reason
+
+TOKENS_TRIED = 130  # more than a session can remember
+
+
+@scene(rules.PROOF_ONCE, rules.NO_EVICTION)
+async def replays(script: Script) -> None:
+    """A client roams and saves. After each step, every proof that it has spent is replayed at every worker."""
+    stage = script.stage
+
+    async def play(new_proofs: tuple[NewProof, ...]) -> None:
+        client = await Client.at(script, stage.home)
+        spent: list[Proof] = []
+        for worker, new_proof in zip(stage.places, new_proofs, strict=True):
+            spent.append(new_proof(client))
+            await client.continue_with(await client.reconnect(worker, spent[-1]))
+            await client.save()
+            await replay(client, spent, stage.shared)
+
+    counter, token = PROOFS
+    await together(*map(play, [(counter, counter, counter), (token, token, token), (counter, token, counter)]))
+
+
+async def replay(client: Client, spent: Iterable[Proof], workers: Iterable[Worker]) -> None:
+    """Require that each of these workers refuses each of these proofs."""
+    for worker in workers:
+        for proof in spent:
+            call = client.reconnect(worker, proof)
+            await client.require_refusal(rules.PROOF_ONCE, call, f"a replay of {proof}", Reason.REPLAY_DETECTED)
+
+
+@scene(rules.PROOF_ONCE)
+async def other_stale_proofs(script: Script) -> None:
+    """A counter that a later one has voided, and a replay after the client has left."""
+    stage = script.stage
+
+    async def voided() -> None:
+        client = await Client.at(script, stage.home)
+        lost = client.counter()
+        await client.move(Client.reconnect, stage.home)
+        await replay(client, [lost], stage.places)
+
+    async def after_a_close(new_proof: NewProof) -> None:
+        client = await Client.at(script, stage.home)
+        proof = new_proof(client)
+        await client.continue_with(await client.reconnect(stage.home, proof))
+        await client.use(client.handle, "close")
+        for worker in stage.places:
+            outcome = await outcome_of(client.reconnect(worker, proof))
+            client.judge_refusal(rules.PROOF_ONCE, outcome, f"a replay of {proof}", Reason.REPLAY_DETECTED)
+
+    await together(voided(), *map(after_a_close, PROOFS))
+
+
+@scene(rules.PROOF_ONCE)
+async def many_tokens(script: Script) -> None:
+    """A session spends tokens until it gets no more. It must not have made room by forgetting the first one."""
+    worker = script.stage.third
+    client = await Client.at(script, worker)
+    tokens = [client.token() for _ in range(TOKENS_TRIED)]
+    try:
+        for token in tokens:
+            await client.reconnect(worker, token)
+    except Refusal as refusal:
+        if not refusal.rejects_with(Reason.TOKENS_EXHAUSTED):
+            raise
+    outcome = await outcome_of(client.reconnect(worker, tokens[0]))
+    client.judge_refusal(rules.PROOF_ONCE, outcome, f"a replay of {tokens[0]}", Reason.REPLAY_DETECTED)
+
+
+@scene(rules.SAME_LIFE, rules.PROOF_UNSPENT)
+async def earlier_life(script: Script) -> None:
+    """A client logs in again between the `get` and the `reconnect` of another request."""
+
+    async def play(worker: Worker, new_proof: NewProof) -> None:
+        client = await Client.at(script, script.stage.home)
+        of_first_life = new_proof(client)
+        await client.continue_with(await client.reconnect(script.stage.home, of_first_life))
+        verified = await client.get(worker)
+        await client.move(Client.login, script.stage.home)
+        proof = new_proof(client)
+        call = client.reconnect(worker, proof, verified)
+        await client.require_refusal(rules.SAME_LIFE, call, "a reconnect to an earlier life", Reason.SESSION_TERMINATED)
+        await client.expect_unspent(worker, of_first_life)
+        await client.expect_unspent(worker, proof)
+
+    await together(*(play(worker, new_proof) for worker in script.stage.places for new_proof in PROOFS))
+
+
+@scene(rules.IF_UNCHANGED, rules.PROOF_UNSPENT)
+async def changed_value(script: Script) -> None:
+    """The value changes after a `get`: by a save, or by the last value that the reconnect itself causes."""
+    what = "a reconnect that has verified an older value"
+
+    async def by_a_save(worker: Worker, new_proof: NewProof) -> None:
+        client = await Client.at(script, script.stage.home)
+        verified = await client.get(worker)
+        await client.save()
+        proof = new_proof(client)
+        call = client.reconnect(worker, proof, verified, if_unchanged=True)
+        await client.require_refusal(rules.IF_UNCHANGED, call, what, Reason.VERSION_MISMATCH)
+        await client.expect_unspent(worker, proof)
+
+    async def by_a_last_value(worker: Worker) -> None:
+        client = await Client.at(script, script.stage.home)
+        await client.plan_release(has_last_value=True)
+        outcome = await outcome_of(client.reconnect(worker, if_unchanged=True))
+        is_unchanged = isinstance(outcome, Refusal) or outcome.value == client.handle.value
+        client.require(rules.IF_UNCHANGED, is_unchanged, f"{what} was accepted")
+
+    places = script.stage.places
+    await together(
+        *(by_a_save(worker, new_proof) for worker in places for new_proof in PROOFS), *map(by_a_last_value, places)
+    )
+
+
+@scene(rules.FREE_ID)
+async def taken_id(script: Script) -> None:
+    """A login with `replace=False` names a session that has a handle, and then one that has none."""
+    what = "a login with replace=False for an id in use"
+
+    async def play(worker: Worker) -> None:
+        client = await Client.at(script, script.stage.home, replace=False)
+        await client.require_refusal(rules.FREE_ID, client.login(worker, replace=False), what, Reason.SESSION_EXISTS)
+        await client.use(client.handle, "close")
+        outcome = await outcome_of(client.login(worker, replace=False))
+        client.judge_refusal(rules.FREE_ID, outcome, what, Reason.SESSION_EXISTS)
+
+    await together(*map(play, script.stage.places))
+
+
+SCENES = [replays, other_stale_proofs, many_tokens, earlier_life, changed_value, taken_id]

@@ -1,0 +1,177 @@
+"""One take of a scene: its faults, and the two ways in which it judges.
+
+Most rules hold however slow the machine is, and `require` judges those. Others hold only while no lease lapses: a node
+does not wait for the release of a worker that has missed its deadline, for example. `expect` judges those. Before it
+accuses, it looks at each worker's *canary*, a handle that nothing but a lapse may end. If one has lapsed, or there was
+an election, the take has missed. So the cluster's own claims can cause another take, but never a pass.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+
+from jepsen_like.cluster.cluster import STOP_WAIT_S
+from jepsen_like.opening.handles.stage import NODES, Stage
+from jepsen_like.opening.handles.workers import Worker
+from jepsen_like.opening.scenes import Missed, Scene, Take
+from jepsen_like.rules.rule import Rule
+
+# A graceful stop or a drain ends canaries too. So one that may have outlasted a worker's deadline can hide a lapse.
+QUICK_STOP_S = 1.0
+
+
+class Script:
+    """What a scene acts through. Use `begin`."""
+
+    def __init__(self, stage: Stage, take: Take) -> None:
+        self.stage = stage
+        self.take = take
+        self._canaries = dict(stage.canaries)
+        self._running = set(NODES)  # the nodes without a fault
+        self._term = 0
+        self._excuse = ""
+
+    @classmethod
+    async def begin(cls, stage: Stage, take: Take) -> Script:
+        """Return the script of a new take."""
+        script = cls(stage, take)
+        script._term = await script._highest_term()
+        return script
+
+    # --- verdicts -----------------------------------------------------------------------------------------------------
+    def require(self, rule: Rule, holds: bool, otherwise: str, about: str) -> None:
+        """Judge a rule that holds on any machine. `about` is the id of the session."""
+        self.take.judge(rule, holds, f"{about}: {otherwise}", about)
+
+    async def expect(self, rule: Rule, holds: bool, otherwise: str, about: str) -> None:
+        """Judge a rule that a lapsed lease or an election suspends."""
+        if not holds and (excuse := await self._find_excuse()):
+            raise Missed(excuse)
+        self.require(rule, holds, otherwise, about)
+
+    async def _find_excuse(self) -> str:
+        for worker, canary in list(self._canaries.items()):
+            if (await canary.look()).has_lapsed:
+                return f"the deadline of {worker} has passed"
+        return "there was an election" if await self._highest_term() != self._term else self._excuse
+
+    async def _highest_term(self) -> int:
+        terms = []
+        for node in sorted(self._running):
+            async with self.stage.nodes.client(node) as client:
+                terms.append((await client.status())["term"])
+        return max(terms)
+
+    # --- faults of workers --------------------------------------------------------------------------------------------
+    @asynccontextmanager
+    async def own_worker(self, node: str, *callbacks: str) -> AsyncIterator[Worker]:
+        """Run a worker that no other scene uses."""
+        worker = self.stage.start_worker(node, *callbacks)
+        try:
+            self._canaries[worker] = await self.stage.new_canary(worker)
+            yield worker
+        finally:
+            self._canaries.pop(worker, None)
+            worker.kill()
+
+    async def pause_worker(self, worker: Worker) -> None:
+        """Pause one of the scene's own workers, until something is asked of it."""
+        del self._canaries[worker]
+        await worker.pause()
+        self.take.step(f"{worker} is paused, until the next look at one of its handles")
+
+    def kill_worker(self, worker: Worker) -> None:
+        """Kill one of the scene's own workers."""
+        del self._canaries[worker]
+        worker.kill()
+        self.take.step(f"{worker} is killed")
+
+    async def stop_worker(self, worker: Worker) -> None:
+        """Stop the host of one of the scene's own workers gracefully. Its process stays."""
+        with self._ending_canaries(f"{worker} stops gracefully"):
+            await worker.ask("stop")
+
+    # --- faults of nodes ----------------------------------------------------------------------------------------------
+    async def leader(self) -> str:
+        """Return the node that leads."""
+        return await self.stage.nodes.leader()
+
+    async def follower(self) -> str:
+        """Return a node that does not lead."""
+        leader = await self.leader()
+        return next(node for node in NODES if node != leader)
+
+    @asynccontextmanager
+    async def cut_off(self, node: str) -> AsyncIterator[float]:
+        """Cut a node off from the others. Like the next two, this gives a time by which the fault had taken effect."""
+        try:
+            await self.stage.nodes.cut_off(node)
+            yield self._lose(node, "is cut off")
+        finally:
+            await self.stage.nodes.heal(node)
+            self.take.step(f"{node} is connected again")
+        self._term = await self._highest_term()  # The election that the cut has caused excuses nothing from now on.
+
+    @contextmanager
+    def paused(self, node: str) -> Iterator[float]:
+        """Pause a node."""
+        self.stage.nodes.freeze(node)
+        try:
+            yield self._lose(node, "is paused")
+        finally:
+            self.stage.nodes.thaw(node)
+            self.take.step(f"{node} runs again")
+
+    def kill_and_restart(self, node: str) -> float:
+        """Kill a node, and start its next process at once."""
+        self.stage.nodes.kill(node)
+        lost_s = self._lose(node, "is killed, and starts again")
+        self.stage.nodes.start(node)
+        return lost_s
+
+    async def stop_node(self, node: str) -> None:
+        """Stop a node gracefully. It starts again before the next take."""
+        with self._ending_canaries(f"{node} stops gracefully"):
+            self.stage.nodes.processes[node].terminate()
+            await self.stage.nodes.wait_ended(node, STOP_WAIT_S)
+        self._running.remove(node)
+
+    async def drain(self, node: str) -> None:
+        """Drain a node. It takes sessions again before the next take."""
+        self.stage.drained.add(node)
+        with self._ending_canaries(f"{node} is drained"):
+            async with self.stage.nodes.client(node) as api:
+                await api.drain()
+
+    def _lose(self, node: str, how: str) -> float:
+        self._running.remove(node)
+        self._canaries = {worker: canary for worker, canary in self._canaries.items() if worker.node != node}
+        self.take.step(f"{node} {how}")
+        return time.monotonic()
+
+    @contextmanager
+    def _ending_canaries(self, text: str) -> Iterator[None]:
+        began_s = time.monotonic()
+        yield
+        self.take.step(text, began_s=began_s)
+        if time.monotonic() - began_s > QUICK_STOP_S:
+            self._excuse = f"this took too long: {text}"
+
+
+Play = Callable[[Script], Awaitable[None]]
+
+
+def scene(*rules: Rule, is_alone: bool = False) -> Callable[[Play], Scene[Stage]]:
+    """Turn a function into the scene that exists for these rules."""
+
+    def decorate(play: Play) -> Scene[Stage]:
+        @functools.wraps(play)
+        async def with_script(stage: Stage, take: Take) -> None:
+            await play(await Script.begin(stage, take))
+
+        return Scene(with_script, rules, is_alone=is_alone)
+
+    return decorate

@@ -1,0 +1,104 @@
+"""Scenes in which a worker is paused, killed, stopped or forked, while its node is healthy."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, WAYS, Client, Way
+from jepsen_like.opening.handles.moves import use_stale_handle
+from jepsen_like.opening.handles.script import Script, scene
+from jepsen_like.opening.handles.workers import Worker
+from jepsen_like.opening.scenes import together
+from jepsen_like.rules import handles as rules
+
+
+@scene(rules.PAUSED_WORKER, rules.END_WAITS, rules.ISOLATION, rules.STAYS_ENDED)
+async def paused_worker(script: Script) -> None:
+    """A worker's sessions are reconnected, replaced and ended while it is paused. It wakes at the first answer."""
+    stage = script.stage
+    others = (stage.neighbor, stage.second)
+
+    async def move(client: Client, way: Way, worker: Worker) -> None:
+        old = client.handle
+        await client.move(way, worker, rules.PAUSED_WORKER)
+        await old.worker.wait_ready()
+        await use_stale_handle(client, old)
+
+    async with script.own_worker("n1", "on_release") as victim:
+        bystander = await Client.at(script, stage.home)
+        moves = [(await saved_client(script, victim), way, worker) for way in WAYS for worker in others]
+        ends = [(await saved_client(script, victim), worker) for worker in others]
+        await moves[0][0].confirm_live()
+        await script.pause_worker(victim)
+        try:
+            await together(*(move(*one) for one in moves), *(client.end(worker) for client, worker in ends))
+        finally:
+            await bystander.expect_live(rules.ISOLATION, f"{victim} was paused")
+
+
+@scene(rules.ISOLATION, rules.SAVED_VALUE)
+async def killed_worker(script: Script) -> None:
+    """The clients of a killed worker reconnect at its node, and at another."""
+    stage = script.stage
+
+    async def reconnect(client: Client, worker: Worker) -> None:
+        await client.inherit(await client.reconnect(worker))
+
+    async with script.own_worker("n2", "on_release") as victim:
+        bystander = await Client.at(script, stage.second)
+        clients = {worker: await saved_client(script, victim) for worker in (stage.second, stage.third)}
+        script.kill_worker(victim)
+        await together(*(reconnect(client, worker) for worker, client in clients.items()))
+        await bystander.expect_live(rules.ISOLATION, f"{victim} was killed")
+
+
+@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, is_alone=True)  # `on_arrival` would get the sessions of other scenes.
+async def reload(script: Script) -> None:
+    """A worker stops gracefully. Its sessions arrive at its successor, and are then reconnected elsewhere."""
+
+    async def follow(client: Client, successor: Worker) -> None:
+        await client.move(Client.arrival, successor)
+        await client.move(Client.reconnect, script.stage.home)
+
+    async with script.own_worker("n3", "on_release") as old, script.own_worker("n3", "on_arrival") as successor:
+        clients = await leaving_clients(script, old)
+        await script.stop_worker(old)
+        await together(*(follow(client, successor) for client in clients))
+        await script.stop_worker(successor)
+
+
+@scene(rules.LAST_VALUE)
+async def stopped_worker(script: Script) -> None:
+    """A worker stops gracefully, and no other one takes arrivals. Its clients reconnect at another node."""
+    async with script.own_worker("n3", "on_release") as worker:
+        clients = await leaving_clients(script, worker)
+        await script.stop_worker(worker)
+        await together(*(client.move(Client.reconnect, script.stage.home) for client in clients))
+
+
+@scene(rules.FORK)
+async def forked_worker(script: Script) -> None:
+    """A worker forks, and its child checks a handle that is live in the parent."""
+    client = await Client.at(script, script.stage.third)
+    is_live = await client.handle.ask("is_live_in_a_child")
+    client.step(f"{client.handle} is {'live' if is_live else 'not live'} in a forked child")
+    await client.confirm_live()
+    client.require(rules.FORK, not is_live, f"{client.handle} was live in two processes")
+
+
+async def saved_client(script: Script, worker: Worker) -> Client:
+    """Return a client of this worker that has saved a value."""
+    client = await Client.at(script, worker)
+    await client.save()
+    return client
+
+
+async def leaving_clients(script: Script, worker: Worker) -> Sequence[Client]:
+    """Return a client without a last value, one with a last value, and one whose last value comes slowly."""
+    plain, quick, slow = await together(*(saved_client(script, worker) for _ in range(3)))
+    await quick.plan_release(has_last_value=True)
+    await slow.plan_release(has_last_value=True, takes_s=SLOW_RELEASE_S)
+    return plain, quick, slow
+
+
+SCENES = [paused_worker, killed_worker, stopped_worker, forked_worker, reload]
