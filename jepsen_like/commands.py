@@ -333,10 +333,10 @@ def show(results: dict[str, Any], directory: Path) -> int:
     status = {True: PASS, False: FAIL}.get(results["valid"], UNKNOWN)
     for line in lines(results["covered"]):
         click.echo(f"  {line}")
-    click.echo(f"  Report: {directory / 'index.html'}")
     if tally.NAME in results["checkers"]:
         for line in tally.lines(tally.rows_of(Verdict.from_dict(results["checkers"][tally.NAME]))):
             click.echo(f"  {line}")
+    click.echo(f"  Report: {directory / 'index.html'}")
     click.echo(f"{_WORDS[status]}: {results['events']} events, {directory}")
     return status
 

@@ -16,9 +16,9 @@ from its first invoke to its last response.
 If the id of an op is known ("node:incarnation:seq"), it is in `op_id`, either in the event or in its value. A migration
 consists of several operations of the node, so it has a list in `op_ids`. `deadline_ms` is there too, in cluster time.
 
-Events of other processes stand alone: `fault` and `heal`, `owns`, `packet`, `role`, `quorum`, `final`. A `final` has
-the final state of a node: {"sessions": [...], "events": [...], "head": hex, "index": n}. It can also be in a file next
-to the history.
+Events of other processes stand alone: `fault` and `heal`, `owns`, `packet`, `role`, `quorum`, `lease`, `final`. A
+`final` has the final state of a node: {"sessions": [...], "events": [...], "head": hex, "index": n}. It can also be in
+a file next to the history. `rules/tally.py` describes the events of the process "opening".
 
 Writing and reading keep one line in memory at a time. A checker needs the whole history.
 """
@@ -35,6 +35,7 @@ Event = dict[str, Any]
 Finals = Mapping[str, Mapping[str, Any]]  # by node
 
 LINE_BYTES_MAX = 1 << 24  # a longer line is corrupt, and is never read in full
+OPENING_PREFIX = "opening-"  # of the ids of the opening's sessions. No workload uses such an id.
 TYPES = ("invoke", "ok", "fail", "info")
 READS = ("get", "get-local")
 BINDS = ("create", "revive", "login", "reattach", "reconnect", "resume", "failover")  # They can set a binding.

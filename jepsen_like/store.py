@@ -84,8 +84,9 @@ def judge(run_dir: Path, more: Sequence[Verdict] = ()) -> dict[str, Any]:
     finals = {path.stem: json.loads(path.read_text()) for path in sorted((run_dir / "final").glob("*.json"))}
     verdicts = check_all(loaded.events, test, finals)
     torn = [Verdict("unknown", "history", why=loaded.torn)] if loaded.torn else []
-    rules = tally.verdict(loaded.events, STORE_RULES, STORE_FINDINGS, verdicts.values())
-    all_verdicts = {**verdicts, **{verdict.checker: verdict for verdict in (rules, *more, *torn)}}
+    if not test.get("checkers"):  # A run that chooses its checkers does not test raftstore.
+        verdicts[tally.NAME] = tally.verdict(loaded.events, STORE_RULES, STORE_FINDINGS, verdicts.values())
+    all_verdicts = {**verdicts, **{verdict.checker: verdict for verdict in (*more, *torn)}}
     results = {
         "valid": worst(verdict.valid for verdict in all_verdicts.values()),
         "events": len(loaded.events),

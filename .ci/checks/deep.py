@@ -89,6 +89,13 @@ STEPS = [
         checks=[root],
         ignores=[*PAGES, *TESTS],
     ),
+    check(
+        "real-defects",
+        "require that real runs convict each planted defect under its rule",
+        'python -m jepsen_like defects --convict --seed "$(cat "$kept/series/first")"',
+        needs=["programs", "series"],
+        ignores=[*PAGES, *TESTS],
+    ),
     part("store-tests", "test the store and its hosts on the real clock", ignores=NOTES),
     part("cold-start", "start 32 nodes at once on one CPU", "-n 0", ignores=[*PAGES, *SIMULATOR, *CHECKERS]),
     part("aging", "age a cluster for three days on virtual time", "-n 0 -s", ignores=[*PAGES, *SIMULATOR, *CHECKERS]),

@@ -15,6 +15,11 @@ from sphinx.application import Sphinx
 from sphinx.pycode import ModuleAnalyzer
 from sphinx.util.docutils import SphinxDirective
 
+from jepsen_like.convictions import DEFECTS
+from jepsen_like.opening.store.script import SCENES, SHIM
+from jepsen_like.rules.handles import HANDLE_RULES
+from jepsen_like.rules.rule import Rule
+from jepsen_like.rules.store import STORE_RULES
 from jepsen_like.sim.checks import CHECKS
 from jepsen_like.sim.mutants import SUBJECTS, mode_of
 from jepsen_like.sim.schedules import SCHEDULES
@@ -123,6 +128,33 @@ class DefectReference(Generated):
                     checks += f", in the mode `{mode}`"
                 rows.append((f"`{name}`", plain(defect.what_is_wrong), checks))
             yield from table(("defect", "what is wrong", "the check that detects it"), rows)
+
+
+class StoreRuleReference(Generated):
+    """A row for each rule that `jepsen_like test` tries."""
+
+    def lines(self) -> Iterator[str]:
+        rows = ((f"`{rule.name}`", rule.text, needs_of(rule), defects_of(rule)) for rule in STORE_RULES)
+        return markdown_table(("rule", "what it says", "needs", "planted defects"), rows)
+
+
+class HandleRuleReference(Generated):
+    """A row for each rule that `jepsen_like workers` tries."""
+
+    def lines(self) -> Iterator[str]:
+        rows = ((f"`{rule.name}`", rule.text, defects_of(rule)) for rule in HANDLE_RULES)
+        return markdown_table(("rule", "what it says", "planted defects"), rows)
+
+
+def needs_of(rule: Rule) -> str:
+    """Return the faults with which a scene tries this rule, or nothing if one does without."""
+    needs = [scene.needs for scene in SCENES if rule in scene.rules]
+    words = dict.fromkeys("a C compiler" if need == SHIM else f"`{need}`" for one in needs for need in one)
+    return " or ".join(words) if all(needs) else ""
+
+
+def defects_of(rule: Rule) -> str:
+    return ", ".join(f"`{defect.name}`" for defect in DEFECTS if defect.rule == rule)
 
 
 class CheckReference(Generated):
@@ -359,9 +391,11 @@ def setup(app: Sphinx) -> None:
     app.add_directive("defect-reference", DefectReference)
     app.add_directive("deprecated-reference", DeprecatedReference)
     app.add_directive("event-reference", EventReference)
+    app.add_directive("handle-rule-reference", HandleRuleReference)
     app.add_directive("http-reference", HttpReference)
     app.add_directive("limit-reference", LimitReference)
     app.add_directive("metrics-reference", MetricsReference)
     app.add_directive("reason-reference", ReasonReference)
     app.add_directive("status-reference", StatusReference)
+    app.add_directive("store-rule-reference", StoreRuleReference)
     app.add_directive("timing-reference", TimingReference)

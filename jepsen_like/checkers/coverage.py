@@ -9,7 +9,7 @@ from typing import Any
 from jepsen_like.checkers import acknowledged, eras
 from jepsen_like.checkers.availability import faults
 from jepsen_like.checkers.verdict import Verdict
-from jepsen_like.history import Event, Finals, sessions_of
+from jepsen_like.history import OPENING_PREFIX, Event, Finals, sessions_of
 
 
 def covered(history: Sequence[Event], finals: Finals, verdicts: Mapping[str, Verdict]) -> dict[str, Any]:
@@ -33,7 +33,7 @@ def covered(history: Sequence[Event], finals: Finals, verdicts: Mapping[str, Ver
 
 
 def _owner_changes(history: Sequence[Event], finals: Finals) -> Counter[str]:
-    """Return the number of ownership changes of each session.
+    """Return the number of ownership changes of each session of the workload.
 
     Each change adds one to the epoch. In a cluster that has forgotten sessions, new sessions start at a higher epoch,
     so the counts are too high.
@@ -43,7 +43,8 @@ def _owner_changes(history: Sequence[Event], finals: Finals) -> Counter[str]:
         begun = eras.first_state(era.history)
         first = {session_id: session["epoch"] for session_id, session in sessions_of(begun).items()}
         for session_id, epoch in _highest_epochs(era.history, era.finals).items():
-            changes[session_id] += epoch - first.get(session_id, begun["floor"] + 1)
+            if not session_id.startswith(OPENING_PREFIX):
+                changes[session_id] += epoch - first.get(session_id, begun["floor"] + 1)
     return changes
 
 

@@ -7,6 +7,7 @@ from jepsen_like.rules import store as rules
 from jepsen_like.sim.patching import edit, several
 from raftstore.store.audit import verify
 from raftstore.store.core import lease
+from raftstore.store.core.core import Core
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.ownership import records, sweep, transitions
@@ -149,7 +150,7 @@ _DEFECTS = [
         "cut-off-node-queues-requests",
         rules.FAIL_CLOSED,
         "A node without a majority or a lease keeps requests for later.",
-        edit(Admission.submit, "why_not_taken(self.core, request)", "None"),
+        edit(Core.why_not_taken, "self.why_refused()", "None"),
         "partition",
     ),
     Defect(

@@ -21,6 +21,7 @@ from jepsen_like.checkers import (
 
 # Each value replaces {}. A key that is not listed here is shown by its name.
 WORDS = {
+    "compared": "Comparisons: {}",
     "sessions": "Sessions: {}",
     "keys": "Sessions: {}",
     "nodes": "Nodes with an audit trail: {}",
@@ -68,6 +69,8 @@ WORDS_OF_THE_RUN = {
     "check_s": "Its checks took {} s",
     "digest": "Digest of the history: {}",
 }
+# How long a checker ran says nothing about the run, and its verdict names the kinds without a comparison.
+NOT_SHOWN = ("seconds", "compared_by_kind")
 ERROR_TITLES = {
     acknowledged.MISSING: "an acknowledged op is missing from the audit trail, or differs from its response",
     acknowledged.REFUSED: "a refused op took effect",
@@ -103,7 +106,7 @@ def sentences(checker: str, figures: Mapping[str, Any]) -> list[str]:
     found = []
     for name, value in figures.items():
         has_own_table = name in ("faults", "rules") and isinstance(value, list)
-        if value and not has_own_table and name != "seconds":  # How long a checker ran says nothing about the run.
+        if value and not has_own_table and name not in NOT_SHOWN:
             before, _, after = words.get(name, f"{name.replace('_', ' ').capitalize()}: {{}}").partition("{}")
             found.append(f"{before}{_said(value)}{after}")
     return found

@@ -17,13 +17,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from jepsen_like.checkers.verdict import EXAMPLES_MAX, ErrorKind, Valid, Verdict
+from jepsen_like.checkers.verdict import COMPARED, EXAMPLES_MAX, ErrorKind, Valid, Verdict
 from jepsen_like.history import Event
 from jepsen_like.rules.rule import Finding, Rule
 
 NAME = "rules"
 PROCESS = "opening"
-SESSION_PREFIX = "opening-"  # No workload uses such an id.
 NO_OPENING = "this run had no opening"
 UNFINISHED = "the opening ended before it"
 NO_OCCASION = "the opening gave it no occasion"
@@ -56,7 +55,7 @@ def verdict(
         for rule in rules
         if (failures := opening.failures.get(rule.name))
     ]
-    stats = {"compared": opening.trials.total(), NAME: [row._asdict() for row in rows]}
+    stats = {COMPARED: opening.trials.total(), NAME: [row._asdict() for row in rows]}
     return Verdict(valid, NAME, kinds, _why(valid, rows), stats)
 
 

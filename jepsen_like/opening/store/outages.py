@@ -213,12 +213,19 @@ async def _inherit(calls: Calls, estate: Estate, heirs: Sequence[str]) -> None:
     """Get the sessions of a lost owner as early as the cluster allows, and see what its policies make of the rest."""
     heir = heirs[0]
 
-    async def revive() -> Session:
-        ended = await _until_accepted(calls, heir, "terminate", estate.revived, operator=True)
-        return await _until_accepted(calls, heir, "create", ended, policy="deny")
+    async def take_over() -> None:
+        taken = estate.taken = await _race_for(calls, estate.taken, heirs[:2])
+        await calls.refused(rules.REPLAY, Reason.REPLAY_DETECTED, taken.owner, "reattach", taken, nonce=NONCE)
 
-    estate.taken, estate.revived = await together(_race_for(calls, estate.taken, heirs[:2]), revive())
-    await calls.refused(rules.REPLAY, Reason.REPLAY_DETECTED, estate.taken.owner, "reattach", estate.taken, nonce=NONCE)
+    async def revive() -> None:
+        ended = await _until_accepted(calls, heir, "terminate", estate.revived, operator=True)
+        estate.revived = await _until_accepted(calls, heir, "create", ended, policy="deny")
+        await _follow_their_policies(calls, estate, heir)  # The cluster has now declared the owner lost.
+
+    await together(take_over(), revive())
+
+
+async def _follow_their_policies(calls: Calls, estate: Estate, heir: str) -> None:
     await _has_ended_with_owner(calls, heir, estate.doomed)
     if calls.stage.policy == "terminate":
         await _has_ended_with_owner(calls, heir, estate.plain)

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from jepsen_like.cluster.cluster import POLL_S, READY_WAIT_S, ClusterError
 from jepsen_like.cluster.faulty import FaultyCluster
+from jepsen_like.history import OPENING_PREFIX
 from jepsen_like.nemeses.network import both_ways
 from jepsen_like.opening.scenes import Missed, Take
 from jepsen_like.rules.rule import Rule
-from jepsen_like.rules.tally import SESSION_PREFIX
 from raftstore import Binding, RaftstoreError, Session
 from raftstore.client import Client
 from raftstore.testing.waiting import until
@@ -68,7 +68,7 @@ class Stage:
             raise
 
     def new_id(self) -> str:
-        return f"{SESSION_PREFIX}{next(self._numbers)}"
+        return f"{OPENING_PREFIX}{next(self._numbers)}"
 
     def new_binding(self) -> Binding:
         return Binding(f"t{next(self._numbers)}", "udp", "198.51.100.7:4500")

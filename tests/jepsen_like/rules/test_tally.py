@@ -175,7 +175,7 @@ def test_a_stored_run_without_an_opening_has_no_verdict_on_the_rules(tmp_path):
     run = write_run(tmp_path / "run", history(1, ops=0, sessions=1))
     output = CliRunner().invoke(main, ["analyze", str(run)]).output
     assert json.loads((run / "results.json").read_text())["checkers"]["rules"]["valid"] == "not checked"
-    assert tally.NO_OPENING in output.splitlines()[-2]
+    assert tally.NO_OPENING in output.splitlines()[-3]
 
 
 @pytest.mark.usefixtures("no_pictures")
