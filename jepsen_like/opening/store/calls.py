@@ -59,7 +59,7 @@ class Calls:
         if isinstance(outcome, Session):
             self._judge_result(node, op, outcome, arguments)
             self._judge_transition(op, before, outcome, arguments)
-            await self._judge_change_of_owner(before, outcome)
+            await self.judge_change_of_owner(before, outcome)
         return outcome
 
     async def refused(self, rule: Rule, due: Reason, node: str, op: str, before: Session, **arguments: Any) -> None:
@@ -144,8 +144,9 @@ class Calls:
             moved_ms = after.expires_at_ms - before.expires_at_ms
             judge(rules.TTL, not moved_ms, f"this {op} moved the session's expiry by {moved_ms} ms", about)
 
-    async def _judge_change_of_owner(self, before: Session, after: Session) -> None:
-        if after.owner != before.owner and not self.stage.cluster.is_frozen(before.owner):
+    async def judge_change_of_owner(self, before: Session, after: Session) -> None:
+        """Require that a previous owner has stopped. One that cannot be asked now is asked when it returns."""
+        if after.owner != before.owner and self.stage.can_answer(before.owner):
             await self.does_not_act(rules.NEVER_TWO, before.owner, after, f"{after.owner} had become its owner")
 
     # -- questions -----------------------------------------------------------------------------------------------------

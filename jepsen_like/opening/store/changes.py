@@ -37,7 +37,7 @@ async def strangers(stage: Stage, take: Take) -> None:
     leader, owner, follower, *_ = await stage.leader_first()
     session = await calls.create(owner)
     for stranger, target in ((leader, follower), (follower, leader)):
-        for op, arguments in owners_calls(target):
+        for op, arguments in [*owners_calls(target), ("resume", {})]:
             await calls.refused(rules.ONLY_OWNER, Reason.OWNERSHIP_CONFLICT, stranger, op, session, **arguments)
         await calls.does_not_act(rules.ONLY_OWNER, stranger, session, f"{owner} had created it")
         await calls.refused(rules.ONLY_OWNER, Reason.SESSION_EXISTS, stranger, "create", session, expected_version=None)
@@ -65,7 +65,9 @@ async def wrong_versions(stage: Stage, take: Take) -> None:
         session = await only_right_version(owner, op, await second_version(), **arguments)
     await only_right_version(other, "create", session)  # The last operation has ended it.
     await only_right_version(other, "terminate", await second_version(), operator=True)
-    await only_right_version(owner, "reattach", await calls.change(owner, "detach", await calls.create(owner)))
+    detached = await calls.change(owner, "detach", await calls.create(owner))
+    await calls.refused(rules.VERSION_CHECKED, Reason.VERSION_MISMATCH, owner, "resume", detached, expected_version=1)
+    await only_right_version(owner, "reattach", detached)
 
 
 async def replays(stage: Stage, take: Take) -> None:

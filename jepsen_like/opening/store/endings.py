@@ -22,32 +22,39 @@ async def expiry(stage: Stage, take: Take) -> None:
     owner, other, *_ = stage.nodes
     renewed = await _renewed(calls, await calls.create(owner, ttl_ms=TTLS_MS[-1]))
 
-    if not any(await together(*(_expires(calls, owner, other, ttl_ms) for ttl_ms in TTLS_MS))):
-        raise Missed("each session had been swept before its calls")
+    async def expire_in_state(is_attached: bool) -> None:
+        if not any(await together(*(_expires(calls, owner, other, ttl_ms, is_attached) for ttl_ms in TTLS_MS))):
+            raise Missed("each session had been swept before its calls")
+
+    await together(expire_in_state(is_attached=True), expire_in_state(is_attached=False))
     now = await calls.get(other, renewed.session_id)
     if await calls.cluster_time_ms(other) < renewed.expires_at_ms:
         take.judge(rules.TTL, now.reason != "TTL_EXPIRED", "it expired although it had been renewed", now.session_id)
 
 
-async def _expires(calls: Calls, owner: str, other: str, ttl_ms: int) -> bool:
+async def _expires(calls: Calls, owner: str, other: str, ttl_ms: int, is_attached: bool) -> bool:
     """Let a session expire, and request all operations. Returns whether they came before the sweep."""
     judge = calls.take.judge
-    session = await calls.create(owner, ttl_ms=ttl_ms)
+    session = await calls.create(owner, ttl_ms=ttl_ms, binding=calls.stage.new_binding() if is_attached else None)
     about = session.session_id
 
     async def has_expired() -> bool:
         return await calls.cluster_time_ms(owner) >= session.expires_at_ms
 
-    async def too_late(op: str, arguments: dict[str, object]) -> Reason:
-        outcome = await calls.send(owner, op, about, calls.arguments(op, session, arguments))
-        judge(rules.TTL, not isinstance(outcome, Session), f"{owner} accepted this {op} after the TTL", about)
-        return rejection(outcome).reason
+    async def too_late(node: str, op: str, arguments: dict[str, object]) -> Reason:
+        outcome = await calls.send(node, op, about, calls.arguments(op, session, arguments))
+        judge(rules.TTL, not isinstance(outcome, Session), f"{node} accepted this {op} after the TTL", about)
+        reason = rejection(outcome).reason
+        is_due = reason in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
+        judge(rules.TTL, is_due, f"{node} refused this {op} with {reason}, as if the session were alive", about)
+        return reason
 
     await asyncio.sleep(ttl_ms / 1_000)
     judge(rules.TTL, await calls.eventually(owner, has_expired), "cluster time stood still", about)
     _, *reasons = await together(
         calls.does_not_act(rules.TTL, owner, session, "its TTL had expired"),
-        *(too_late(op, arguments) for op, arguments in owners_calls(other)),
+        *(too_late(owner, op, arguments) for op, arguments in owners_calls(other)),
+        too_late(other, "failover", {}),
     )
     await _is_swept(calls, session)
     return set(reasons) == {Reason.SESSION_EXPIRED}

@@ -9,6 +9,7 @@ from jepsen_like.opening.scenes import Missed, Take, together
 from jepsen_like.opening.store.calls import Calls, Outcome
 from jepsen_like.opening.store.stage import Stage
 from jepsen_like.rules import store as rules
+from jepsen_like.rules.rule import Rule
 from raftstore import Reason, Rejected, Session, SessionState
 
 PROMISE_MS = 400
@@ -133,7 +134,7 @@ async def drain(stage: Stage, take: Take) -> None:
         if answer["running"] or answer["failed"] or answer["remaining"]:
             raise Missed(f"the drain did not finish: {answer['last_problem']}")
         for before in (attached, detached):
-            await _has_left(calls, before)
+            await has_left(calls, before, rules.DRAIN, "drain")
         await calls.refused(rules.DRAIN, Reason.NODE_DRAINING, other, "migrate", elsewhere, to=node)
         created = await calls.send(node, "create", new_id := stage.new_id(), {"policy": "deny"})
         take.judge(rules.DRAIN, not isinstance(created, Session), f"{node} took a session after its drain", new_id)
@@ -141,15 +142,17 @@ async def drain(stage: Stage, take: Take) -> None:
         await stage.undrain(node)
 
 
-async def _has_left(calls: Calls, before: Session) -> None:
+async def has_left(calls: Calls, before: Session, rule: Rule, procedure: str) -> Session:
+    """Require that a procedure for all sessions of a node has moved this one. Returns it attached at its new owner."""
     judge = calls.take.judge
     about = before.session_id
-    after = await calls.get(before.owner, about)
-    if after.state is SessionState.TERMINATED and after.reason == "REATTACH_WINDOW":
-        raise Missed("the drain took longer than the reattach window")
+    after = await calls.get(next(node for node in calls.stage.nodes if node != before.owner), about)
+    if after.reason == "REATTACH_WINDOW":
+        raise Missed(f"the {procedure} took longer than the reattach window")
     has_moved = after.owner != before.owner and after.state is not SessionState.TERMINATED
-    judge(rules.DRAIN, has_moved, "the drain reported success, but did not move the session", about)
-    judge(rules.EPOCH, after.epoch > before.epoch, f"the epoch before the drain was {before.epoch}", about)
-    judge(rules.VALUE, after.value == before.value, "the drain changed the session's value", about)
-    await calls.does_not_act(rules.NEVER_TWO, before.owner, after, f"its drain had moved it to {after.owner}")
-    await calls.change(after.owner, "reattach", await _thawed(calls, after))
+    judge(rule, has_moved, f"the {procedure} reported success, but did not move the session", about)
+    judge(rules.EPOCH, after.epoch > before.epoch, f"the epoch before the {procedure} was {before.epoch}", about)
+    judge(rules.VALUE, after.value == before.value, f"the {procedure} changed the session's value", about)
+    judge(rules.TTL, after.expires_at_ms == before.expires_at_ms, f"the {procedure} moved the session's expiry", about)
+    await calls.judge_change_of_owner(before, after)
+    return await calls.change(after.owner, "reattach", await _thawed(calls, after))

@@ -1,4 +1,4 @@
-"""Scenes in which nodes are cut off, paused or killed."""
+"""Scenes in which an owner is cut off or paused."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from typing import Any
 from jepsen_like.opening.scenes import Missed, Take, together
 from jepsen_like.opening.store.calls import Calls, Outcome, rejection
 from jepsen_like.opening.store.changes import fresh_read
+from jepsen_like.opening.store.moves import has_left
 from jepsen_like.opening.store.stage import Stage
 from jepsen_like.rules import store as rules
-from raftstore import OutcomeUnknown, Reason, Rejected, Session, SessionState, Unavailable
+from raftstore import OutcomeUnknown, Reason, Rejected, Session, Unavailable
 
 RETRY_S = 0.04
 TAKEOVER_WAIT_S = 20.0
@@ -69,6 +70,8 @@ async def leader_cut_off(stage: Stage, take: Take) -> None:
         await _reads_nothing_stale(calls, minority, estate.taken)
     await _returns(calls, estate, owner)
     await calls.unchanged(owner, refused)
+    await _is_waiting(calls, owner, estate.waiting)
+    await calls.change(owner, "attach", estate.waiting)
 
 
 async def follower_cut_off(stage: Stage, take: Take) -> None:
@@ -98,11 +101,14 @@ async def owner_paused(stage: Stage, take: Take) -> None:
     calls = Calls(stage, take)
     *others, owner = await stage.leader_first()
     estate = await Estate.create(calls, owner)
+    arriving = await calls.create(others[0])
     asked: asyncio.Future[list[Any]] | None = None
     try:
         with stage.paused(take, owner):
+            arriving = await _stays_frozen(calls, arriving, owner, bystander=others[1])
             await _inherit(calls, estate, others)
-            lost = (estate.taken, estate.revived, estate.doomed)
+            lost = [estate.taken, estate.revived, estate.doomed]
+            lost += await _ordered_failover(calls, others[0], [estate.waiting, arriving])
             asks = (calls.does_not_act(rules.LEASE, owner, session, "a pause beyond its lease") for session in lost)
             asked = asyncio.ensure_future(together(*asks))
             await asyncio.sleep(QUEUE_S)
@@ -110,49 +116,6 @@ async def owner_paused(stage: Stage, take: Take) -> None:
         if asked is not None:
             await asked
     await _returns(calls, estate, owner)
-
-
-async def all_killed(stage: Stage, take: Take) -> None:
-    """All nodes are killed at once, right after each has acknowledged a change."""
-    calls = Calls(stage, take)
-    first, second, *_ = stage.nodes
-    spent = await calls.change(second, "attach", await calls.create(first), nonce=NONCE)
-    ended = await calls.change(first, "terminate", await calls.create(first))
-    sessions = [await calls.create(node) for node in stage.nodes]
-    until_s = await calls.lease_until_s(first, sessions[0].session_id)
-    sessions = await together(*(calls.change(session.owner, "set_value", session) for session in sessions))
-    async with stage.killed(take, stage.nodes):
-        pass
-    await stage.serves_again(take, rules.CRASH)
-    await together(*(_has_survived(calls, node, one) for node in stage.nodes for one in (spent, ended, *sessions)))
-
-    # The cluster cannot know that the previous process is dead. On a slow machine its lease is over by now.
-    about = sessions[0].session_id
-    outcome = await calls.send(first, "reattach", about, calls.arguments("reattach", sessions[0], {}))
-    if time.monotonic() < until_s:
-        too_early = f"the new process of {first} bound the session within the lease of the previous one"
-        take.judge(rules.FAILOVER, not isinstance(outcome, Session), too_early, about)
-
-    arguments = calls.arguments("attach", spent, {"nonce": NONCE, "timeout_ms": LONG_TIMEOUT_MS})
-    outcome = await calls.send(first, "attach", spent.session_id, arguments)
-    take.judge(rules.CRASH, not isinstance(outcome, Session), "a spent nonce was accepted again", spent.session_id)
-    rejection(outcome)
-
-
-async def _has_survived(calls: Calls, node: str, before: Session) -> None:
-    """Require an acknowledged state, or a later one. The cluster unbinds the sessions of a process that has died."""
-    about = before.session_id
-    lost = f"{node} has lost version {before.state_version}, which had been acknowledged"
-    try:
-        after = await calls.get(node, about)
-    except Rejected:
-        calls.take.judge(rules.CRASH, False, lost, about)
-        raise
-    if after.state_version > before.state_version and after.state is SessionState.TERMINATED:
-        raise Missed(f"the restart took so long that {about} has ended")
-    is_same = after == before if after.state_version == before.state_version else after.epoch == before.epoch
-    is_kept = after.state_version >= before.state_version and is_same and after.value == before.value
-    calls.take.judge(rules.CRASH, is_kept, lost, about)
 
 
 # -- the minority ------------------------------------------------------------------------------------------------------
@@ -198,7 +161,7 @@ async def _refuses_outright(calls: Calls, own: Session, foreign: Session) -> Non
 
 async def _reads_nothing_stale(calls: Calls, minority: Sequence[str], session: Session) -> None:
     """Change a session in the majority as soon as that can, and then read it in the minority."""
-    session = await _until_accepted(calls, session.owner, "set_value", session)
+    session = await until_accepted(calls, session.owner, "set_value", session)
     for node in minority:
         try:
             await fresh_read(calls, node, session, timeout_ms=SHORT_TIMEOUT_MS)
@@ -218,17 +181,37 @@ async def _inherit(calls: Calls, estate: Estate, heirs: Sequence[str]) -> None:
         await calls.refused(rules.REPLAY, Reason.REPLAY_DETECTED, taken.owner, "reattach", taken, nonce=NONCE)
 
     async def revive() -> None:
-        ended = await _until_accepted(calls, heir, "terminate", estate.revived, operator=True)
-        estate.revived = await _until_accepted(calls, heir, "create", ended, policy="deny")
+        ended = await until_accepted(calls, heir, "terminate", estate.revived, operator=True)
+        estate.revived = await until_accepted(calls, heir, "create", ended, policy="deny")
         await _follow_their_policies(calls, estate, heir)  # The cluster has now declared the owner lost.
 
     await together(take_over(), revive())
 
 
+async def _stays_frozen(calls: Calls, session: Session, paused: str, bystander: str) -> Session:
+    """Move a session to a node that cannot resume it. Nobody else may complete the move."""
+    source = session.owner
+    frozen = await calls.change(source, "migrate", session, to=paused)
+    for node in (source, bystander):
+        for op in ("resume", "reattach"):
+            await calls.refused(rules.MOVE, Reason.OWNERSHIP_CONFLICT, node, op, frozen)
+    return frozen
+
+
+async def _ordered_failover(calls: Calls, heir: str, sessions: Sequence[Session]) -> list[Session]:
+    """Order the takeover of all that a lost owner still has, as an operator would. Returns these sessions."""
+    owner = sessions[0].owner
+    answer = await calls.stage.clients[heir].failover_all(owner)
+    calls.take.step(f"failover of all sessions of {owner} at {heir}: {answer['refused']} remain")
+    if answer["refused"]:
+        raise Missed(f"the failover did not finish: {answer['last_problem']}")
+    return [await has_left(calls, session, rules.DENY, "failover") for session in sessions]
+
+
 async def _follow_their_policies(calls: Calls, estate: Estate, heir: str) -> None:
-    await _has_ended_with_owner(calls, heir, estate.doomed)
+    await has_ended_with_owner(calls, heir, estate.doomed)
     if calls.stage.policy == "terminate":
-        await _has_ended_with_owner(calls, heir, estate.plain)
+        await has_ended_with_owner(calls, heir, estate.plain)
     else:
         await _is_waiting(calls, heir, estate.plain)
     await _is_waiting(calls, heir, estate.waiting)
@@ -258,7 +241,7 @@ async def _race_for(calls: Calls, session: Session, rivals: Sequence[str]) -> Se
     return winners[0]
 
 
-async def _until_accepted(calls: Calls, node: str, op: str, session: Session, **arguments: Any) -> Session:
+async def until_accepted(calls: Calls, node: str, op: str, session: Session, **arguments: Any) -> Session:
     """Repeat a change while the cluster has no leader, or waits for a lease."""
     async with asyncio.timeout(TAKEOVER_WAIT_S):
         while not isinstance(outcome := await calls.attempt(node, op, session, **arguments), Session):
@@ -274,7 +257,8 @@ def _miss_if_changed(session: Session, outcomes: Sequence[Outcome]) -> None:
             raise Missed(f"{session.session_id} has changed meanwhile: {outcome.session.reason}")
 
 
-async def _has_ended_with_owner(calls: Calls, heir: str, session: Session) -> None:
+async def has_ended_with_owner(calls: Calls, heir: str, session: Session) -> None:
+    """Require that the policy terminate ends a lost owner's session, while `heir` keeps trying to save it."""
     about = session.session_id
 
     async def is_swept() -> bool:
@@ -296,12 +280,10 @@ async def _is_waiting(calls: Calls, node: str, session: Session) -> None:
 
 
 async def _returns(calls: Calls, estate: Estate, owner: str) -> None:
-    """The lost owner serves again. Of its sessions, it may continue only those that have waited."""
+    """The lost owner serves again. It may continue no session that others have taken or ended."""
     await calls.stage.settle()
     for session in (estate.taken, estate.revived):
         await calls.does_not_act(rules.NEVER_TWO, owner, session, f"{session.owner} had become its owner")
     await calls.does_not_act(rules.TERMINATE, owner, estate.doomed, "the cluster had ended it")
     doomed = await calls.get(owner, estate.doomed.session_id)
     await calls.refused(rules.TERMINATE, Reason.SESSION_TERMINATED, owner, "reattach", doomed)
-    await _is_waiting(calls, owner, estate.waiting)
-    await calls.change(owner, "attach", estate.waiting)

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.opening import scenes
 from jepsen_like.opening.scenes import Record, Scene
-from jepsen_like.opening.store import audit, changes, disks, endings, moves, outages, sticky
+from jepsen_like.opening.store import audit, changes, disks, endings, moves, outages, restarts, sticky
 from jepsen_like.opening.store.stage import Stage
 from jepsen_like.rules import store as rules
 
@@ -36,9 +36,10 @@ SCENES: list[Scene[Stage]] = [
     Scene(outages.follower_cut_off, (rules.DEADLINE, rules.MINORITY, rules.FRESH_READ), ["partition"], is_alone=True),
     Scene(outages.leader_cut_off, (*LOST_OWNER, rules.MINORITY, rules.FAIL_CLOSED), ["partition"], is_alone=True),
     Scene(outages.owner_paused, LOST_OWNER, ["pause"], is_alone=True),
+    Scene(restarts.owner_shuts_down, (rules.PROMISE, rules.TERMINATE), ["leader"], is_alone=True),
     Scene(disks.failing_disks, (rules.FAILED_WRITE,), ["disk"], is_alone=True),
     Scene(disks.torn_log, (rules.PARTIAL_WRITE,), ["disk"], is_alone=True),
-    Scene(outages.all_killed, (rules.CRASH,), ["kill"], is_alone=True),
+    Scene(restarts.all_killed, (rules.CRASH,), ["kill"], is_alone=True),
     Scene(audit.whole_trail, (rules.AUDIT_CHANGE, rules.AUDIT_REFUSAL, rules.MOVE), is_alone=True),
 ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -15,6 +16,7 @@ from jepsen_like.opening.scenes import Missed, Take
 from jepsen_like.rules.rule import Rule
 from raftstore import Binding, RaftstoreError, Session
 from raftstore.client import Client
+from raftstore.store.storage.snapshot_format import parse_name
 from raftstore.testing.waiting import until
 
 CALL_WAIT_S = 10.0
@@ -67,6 +69,15 @@ class Stage:
                 take.judge(rule, False, f"after the restart, {problem}")
             raise
 
+    def can_answer(self, node: str) -> bool:
+        """Return whether a node is neither paused, nor down, nor shutting down."""
+        return node in self.cluster.running() and not self.cluster.processes[node].is_told_to_end
+
+    def newest_snapshot(self, node: str) -> int:
+        """Return the log index of the newest snapshot on a node's disk, or 0."""
+        snapshots = (parse_name(path.name) for path in self.cluster.data_dir(node).rglob("*"))
+        return max((index for index, _term in filter(None, snapshots)), default=0)
+
     def new_id(self) -> str:
         return f"{OPENING_PREFIX}{next(self._numbers)}"
 
@@ -115,6 +126,17 @@ class Stage:
             take.step(f"{node} runs again")
 
     @asynccontextmanager
+    async def stopped(self, take: Take, node: str) -> AsyncIterator[None]:
+        """Shut a node down gracefully while the block runs, and then start it again. It need not serve yet."""
+        take.step(f"fault: {node} is told to stop")
+        stopping = asyncio.ensure_future(self.cluster.stop(node))
+        try:
+            yield
+        finally:
+            await stopping
+            await self._start_again(take, [node])
+
+    @asynccontextmanager
     async def killed(self, take: Take, nodes: Sequence[str]) -> AsyncIterator[None]:
         """Kill these nodes at once, and start them again after the block. They need not serve yet."""
         self.cluster.kill(*nodes)
@@ -122,7 +144,10 @@ class Stage:
         try:
             yield
         finally:
-            for node in nodes:
-                await self.clients[node].close()  # Its connections are dead.
-            self.cluster.start_all()
-            take.step(f"{', '.join(nodes)} started again")
+            await self._start_again(take, nodes)
+
+    async def _start_again(self, take: Take, nodes: Sequence[str]) -> None:
+        for node in nodes:
+            await self.clients[node].close()  # Its connections are dead.
+        self.cluster.start_all()
+        take.step(f"{', '.join(nodes)} started again")
