@@ -9,7 +9,6 @@ from jepsen_like.defects.defect import Defect, of_the_simulator
 from jepsen_like.rules import handles as rules
 from jepsen_like.sim.patching import attribute, edit, several
 from raftstore.client.worker.held import HeldHandles
-from raftstore.client.worker.link import NodeLink
 from raftstore.client.worker.worker import WorkerClient
 from raftstore.errors import Rejected
 from raftstore.store.core.lease import LeaseKeeper
@@ -144,10 +143,13 @@ _DEFECTS = [
         attribute(Reconnect, "_attempt", _serves_alone),
     ),
     Defect(
-        "deadline-in-the-wrong-unit",
+        "worker-ignores-its-deadline",
         rules.LOST_NODE,
-        "A worker thinks that each deadline is ten times as long as its node has granted.",
-        edit(NodeLink._deadline_ns, "1_000_000", "10_000_000"),
+        "A worker serves a handle until its node says otherwise, even after its deadline has passed.",
+        several(
+            edit(BaseHandle.__bool__, "self._owns(self.session_id, self.epoch) and ", ""),
+            edit(HeldHandles.lapsed, "self.end(held, LEASE_LAPSED)", "pass"),
+        ),
     ),
     of_the_simulator("deadline-beyond-the-lease", rules.WITHIN_LEASE),
     Defect(
