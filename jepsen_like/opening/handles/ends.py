@@ -10,7 +10,7 @@ from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_
 from jepsen_like.opening.handles.messages import Sight
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.stage import LEASE_S
-from jepsen_like.opening.handles.workers import Handle, Refusal, Worker, eventually
+from jepsen_like.opening.handles.workers import Handle, Worker, eventually
 from jepsen_like.opening.scenes import Missed, together
 from jepsen_like.rules import handles as rules
 from raftstore import Reason
@@ -72,10 +72,21 @@ async def _outlive_ttl(client: Client, returns_at: Worker) -> None:
     late_s = sight.live_s - expired_s
     await client.expect(rules.HANDLE_TTL, late_s <= LEASE_S, f"{client.handle} was live {late_s:.1f} s after its TTL")
     await asyncio.sleep(expired_s - time.monotonic())
-    outcome = await outcome_of(client.reconnect(returns_at))
-    if isinstance(outcome, Refusal) and not outcome.rejects_with(*ENDED):
+    is_accepted = await _is_reconnected(client, returns_at)
+    await client.expect(rules.NO_RETURN, not is_accepted, "a reconnect after the TTL was accepted")
+
+
+async def _is_reconnected(client: Client, worker: Worker) -> bool:
+    """A node opens no handle beyond the TTL, so a reconnect that the cluster has accepted may show only in a read."""
+    outcome = await outcome_of(client.reconnect(worker))
+    if isinstance(outcome, Handle):
+        return True
+    if outcome.rejects_with(*ENDED):
+        return False
+    session = await client.get(worker)
+    if session.binding is None or session.state_version == client.handle.session.state_version:
         raise outcome
-    await client.expect(rules.NO_RETURN, isinstance(outcome, Refusal), "a reconnect after the TTL was accepted")
+    return True
 
 
 async def watch(client: Client, handle: Handle, until_s: float) -> Sight:
