@@ -1,25 +1,34 @@
-"""The nodes beside which `workers` runs its workers."""
+"""Nodes of `raftstore run` on loopback: those beside which `workers` runs its workers, and sticky ones."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from jepsen_like.cluster.cluster import ClusterError
 from jepsen_like.cluster.programs import with_defect
 from raftstore import RaftstoreError
+from raftstore.testing.files import Nodes
 from raftstore.testing.processes import LocalProcesses
 
 
-class LocalNodes(LocalProcesses):
-    """Processes of `raftstore run` that take over from each other, and may have a planted defect."""
+class PlantedProcesses(LocalProcesses):
+    """Processes of `raftstore run` that have the planted `defect`, if there is one."""
 
-    def __init__(self, nodes: Sequence[str], directory: Path, timing_ms: Mapping[str, int], defect: str | None) -> None:
-        super().__init__(nodes, directory=directory, takeover="auto", timing=timing_ms)
+    def __init__(self, nodes: Nodes, directory: Path, defect: str | None, **settings: Any) -> None:
+        super().__init__(nodes, directory=directory, **settings)
         self._defect = defect
 
     def program(self) -> list[str]:
         return with_defect(super().program(), self._defect)
+
+
+class LocalNodes(PlantedProcesses):
+    """Nodes that take over from each other, and can be cut off."""
+
+    def __init__(self, nodes: Sequence[str], directory: Path, timing_ms: Mapping[str, int], defect: str | None) -> None:
+        super().__init__(nodes, directory, defect, takeover="auto", timing=timing_ms)
 
     async def cut_off(self, node: str) -> None:
         """Cut a node off from all others. Its workers still reach it."""

@@ -14,7 +14,6 @@ from typing import Protocol
 
 from jepsen_like.cluster.hosts import Hosts
 from raftstore.testing.files import write_cluster, write_config
-from raftstore.testing.processes import LocalProcesses
 
 TIMING_MS = {
     "election_timeout_min_ms": 300,
@@ -77,15 +76,6 @@ class Raftstore:
     def parameters(self) -> dict[str, object]:
         known = {"policy": self.policy, "max_clock_drift_ppm": MAX_CLOCK_DRIFT_PPM}
         return {**known, **self.timing_ms, **self.sessions_ms}
-
-
-class PlantedProcesses(LocalProcesses):
-    """Nodes of `raftstore run` on this machine. Those that start after `defect` is set have that planted defect."""
-
-    defect: str | None = None
-
-    def program(self) -> list[str]:
-        return with_defect(super().program(), self.defect)
 
 
 def _tables(nodes: Sequence[str], hosts: Hosts) -> dict[str, dict[str, str]]:

@@ -8,6 +8,7 @@ from jepsen_like.sim.patching import edit, several
 from raftstore.store.audit import verify
 from raftstore.store.core import lease
 from raftstore.store.core.core import Core
+from raftstore.store.core.proposals import Proposals
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.ownership import records, sweep, transitions
@@ -137,6 +138,13 @@ _DEFECTS = [
         rules.NO_EFFECT,
         "A request with a wrong version is refused, but extends the session's TTL.",
         edit(Step.refuse, "return (reason, record)", _EXTENDS_TTL),
+    ),
+    Defect(
+        "proposed-request-is-refused",
+        rules.NO_EFFECT,
+        "A leader that steps down refuses the requests in its log, which can still commit.",
+        edit(Proposals.send_again, "ticket.group = None", "ticket.group = None\nticket.proposed = False"),
+        "partition",
     ),
     of_the_simulator("deadline-not-checked", rules.DEADLINE, "partition"),
     Defect(

@@ -13,6 +13,7 @@ from raftstore import RaftstoreError
 
 TAKES_MAX = 8  # After these the scene has missed for good, and the run's verdict is unknown.
 TAKE_WAIT_S = 90.0  # longer than a restart of all nodes may take
+RETAKE_PAUSE_S = 0.25  # so that one hiccup does not spoil all takes
 STEPS_SHOWN = 8  # of those that led to a failure
 MISS_CHARS_MAX = 200
 
@@ -135,6 +136,7 @@ async def play(
             missed = await _one_take(scene, stage, Take(scene.name, record, transcript))
             if not missed:
                 break
+            await asyncio.sleep(RETAKE_PAUSE_S)
         record("scene", {"scene": scene.name, "missed": missed})
 
     await together(*(insist(scene) for scene in scenes if not scene.is_alone))

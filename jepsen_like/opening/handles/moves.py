@@ -31,7 +31,7 @@ async def roaming(script: Script) -> None:
 
 @scene(rules.SAVED_VALUE)
 async def values_of_a_reconnect(script: Script) -> None:
-    """A reconnect brings a value, follows a close, or meets a handle that keeps saving."""
+    """A reconnect brings a value, follows a close, or meets a handle whose saves keep overlapping."""
 
     async def keep_saving(client: Client) -> None:
         with suppress(Refusal):
@@ -40,7 +40,7 @@ async def values_of_a_reconnect(script: Script) -> None:
 
     async def play(worker: Worker) -> None:
         client = await Client.at(script, script.stage.home)
-        new, _ = await together(client.reconnect(worker), keep_saving(client))
+        new, *_ = await together(client.reconnect(worker), *(keep_saving(client) for _ in range(SAVES_AT_ONCE * 2)))
         await client.continue_with(new)
         await client.continue_with(await client.reconnect(script.stage.home, value=client.new_value()))
         await client.save()

@@ -20,6 +20,7 @@ FLUSH_WAIT_S = 20.0  # Nodes write their events twice a second.
 CALLER = "local:"  # how the trail names whoever asks over a Unix socket
 NAMES_AN_OWNER = ("SessionCreated", "Revived", "OwnerChanged")
 AFTER_A_TRANSFER = ("Resumed", "Thawed", "Terminated", "Expired", "OwnerChanged")
+OF_THE_CLUSTER = ("sweep", "resume", "thaw", "detach")  # Nodes also do these on their own.
 VERIFY_FAILED = 1
 
 Line = Mapping[int, Sequence[Event]]  # the transitions of one session, by version
@@ -40,6 +41,12 @@ async def whole_trail(stage: Stage, take: Take) -> None:
         for change in stage.changes:
             _is_explained(take, change, lines[change.session.session_id])
 
+    async def callers() -> None:
+        for event in filter(trail.is_transition, events):
+            if event["op"] not in OF_THE_CLUSTER:
+                nameless = f"version {event['state_version']} ({event['event']}) does not say who asked"
+                take.judge(rules.AUDIT_CHANGE, bool(event["asked_by"]), nameless, event["session_id"])
+
     async def moves() -> None:
         for line in lines.values():
             _has_whole_moves(take, line)
@@ -47,7 +54,7 @@ async def whole_trail(stage: Stage, take: Take) -> None:
     async def refusals() -> None:
         _are_explained(take, stage.refusals, events)
 
-    await together(changes(), moves(), refusals())
+    await together(changes(), callers(), moves(), refusals())
 
 
 async def _events(stage: Stage, nodes: Sequence[str]) -> list[Event]:

@@ -85,7 +85,8 @@ class Calls:
     def arguments(self, op: str, before: Session, given: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments of a valid call, except for those that are `given`."""
         expects = {"create": False} if op == "attach" else {"expected_version": before.state_version}
-        return self._completed(op, {**expects, **given})
+        policy = {"policy": "deny"} if op == "create" else {}
+        return self._completed(op, {**expects, **policy, **given})
 
     def _completed(self, op: str, given: dict[str, Any]) -> dict[str, Any]:
         if op in BINDS:
@@ -122,9 +123,17 @@ class Calls:
             judge(rules.ONE_BINDING, is_so, f"this {op} should have left {_argument(binding)} as the binding", about)
         if "value" in arguments:
             judge(rules.VALUE, after.value == arguments["value"], f"this {op} did not store its value", about)
-        if op == "create" and (ttl_ms := arguments.get("ttl_ms")):
+        if op == "create":
             lasts_ms = after.expires_at_ms - after.created_at_ms
-            judge(rules.TTL, lasts_ms == ttl_ms, f"the session expires after {lasts_ms} ms", about)
+            ttl_ms = arguments.get("ttl_ms", self.stage.ttl_default_ms)
+            judge(rules.TTL, lasts_ms == ttl_ms, f"the session expires after {lasts_ms} ms, and not {ttl_ms}", about)
+            self._judge_policy(op, after, arguments.get("policy") or self.stage.policy)
+
+    def _judge_policy(self, op: str, after: Session, due: str) -> None:
+        """A wrong policy convicts. The right one is no trial, because only the loss of an owner shows its effect."""
+        if after.policy != due:
+            rule = rules.DENY if due == "deny" else rules.TERMINATE
+            self.take.judge(rule, False, f"this {op} gave the session the policy {after.policy}", after.session_id)
 
     def _judge_transition(self, op: str, before: Session, after: Session, arguments: dict[str, Any]) -> None:
         judge = self.take.judge
@@ -138,6 +147,7 @@ class Calls:
             judge(rules.EPOCH, False, f"this {op} lowered the epoch from {before.epoch}", about)
         if op in ("create", "terminate"):
             return
+        self._judge_policy(op, after, before.policy)
         if "value" not in arguments:
             judge(rules.VALUE, after.value == before.value, f"this {op} changed the session's value", about)
         if op != "renew":

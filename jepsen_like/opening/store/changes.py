@@ -35,16 +35,15 @@ async def strangers(stage: Stage, take: Take) -> None:
     """Other nodes request each operation with the right version."""
     calls = Calls(stage, take)
     leader, owner, follower, *_ = await stage.leader_first()
-    session = await calls.create(owner)
-    for stranger, target in ((leader, follower), (follower, leader)):
+    attached = await calls.create(owner)
+    detached = await calls.change(owner, "detach", await calls.create(owner))
+    await calls.does_not_act(rules.ONE_BINDING, owner, detached, "it had detached it")
+    for session, stranger, target in ((detached, leader, follower), (attached, follower, leader)):
         for op, arguments in [*owners_calls(target), ("resume", {})]:
             await calls.refused(rules.ONLY_OWNER, Reason.OWNERSHIP_CONFLICT, stranger, op, session, **arguments)
         await calls.does_not_act(rules.ONLY_OWNER, stranger, session, f"{owner} had created it")
         await calls.refused(rules.ONLY_OWNER, Reason.SESSION_EXISTS, stranger, "create", session, expected_version=None)
         await calls.refused(rules.ONLY_OWNER, Reason.SESSION_EXISTS, stranger, "create", session)
-    session = await calls.change(owner, "detach", session)
-    await calls.does_not_act(rules.ONE_BINDING, owner, session, "it had detached it")
-    await calls.refused(rules.ONLY_OWNER, Reason.OWNERSHIP_CONFLICT, leader, "reattach", session)
 
 
 async def wrong_versions(stage: Stage, take: Take) -> None:
@@ -53,9 +52,7 @@ async def wrong_versions(stage: Stage, take: Take) -> None:
     owner, other, *_ = stage.nodes
 
     async def only_right_version(node: str, op: str, session: Session, **arguments: Any) -> Session:
-        for wrong in (session.state_version - 1, session.state_version + 1):
-            given = {**arguments, "expected_version": wrong}
-            await calls.refused(rules.VERSION_CHECKED, Reason.VERSION_MISMATCH, node, op, session, **given)
+        await _wrong_versions_are_refused(calls, node, op, session, arguments)
         return await calls.change(node, op, session, **arguments)
 
     async def second_version() -> Session:
@@ -63,11 +60,27 @@ async def wrong_versions(stage: Stage, take: Take) -> None:
 
     for op, arguments in owners_calls(other):
         session = await only_right_version(owner, op, await second_version(), **arguments)
-    await only_right_version(other, "create", session)  # The last operation has ended it.
+    revived = await only_right_version(other, "create", session, policy="terminate")  # The last operation ended it.
+    await calls.change(owner, "create", await calls.change(other, "terminate", revived), policy="deny")
     await only_right_version(other, "terminate", await second_version(), operator=True)
-    detached = await calls.change(owner, "detach", await calls.create(owner))
-    await calls.refused(rules.VERSION_CHECKED, Reason.VERSION_MISMATCH, owner, "resume", detached, expected_version=1)
-    await only_right_version(owner, "reattach", detached)
+
+
+async def wrong_versions_while_detached(stage: Stage, take: Take) -> None:
+    """The same for a session that waits for its client."""
+    calls = Calls(stage, take)
+    other, owner, *_ = stage.nodes
+    session = await calls.change(owner, "detach", await calls.create(owner))
+    for op, arguments in [*owners_calls(other), ("resume", {})]:
+        await _wrong_versions_are_refused(calls, owner, op, session, arguments)
+    await calls.change(owner, "reattach", session)
+
+
+async def _wrong_versions_are_refused(
+    calls: Calls, node: str, op: str, session: Session, arguments: dict[str, Any]
+) -> None:
+    for wrong in (session.state_version - 1, session.state_version + 1):
+        given = {**arguments, "expected_version": wrong}
+        await calls.refused(rules.VERSION_CHECKED, Reason.VERSION_MISMATCH, node, op, session, **given)
 
 
 async def replays(stage: Stage, take: Take) -> None:

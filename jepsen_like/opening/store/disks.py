@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from jepsen_like.nemeses.disk import written_bytes
 from jepsen_like.opening.scenes import Missed, Take
@@ -11,6 +12,8 @@ from jepsen_like.opening.store.calls import Calls
 from jepsen_like.opening.store.stage import Stage
 from jepsen_like.rules import store as rules
 from raftstore import Session
+from raftstore.store.storage import hard_state
+from raftstore.store.storage.wal_reading import SEGMENT_SUFFIX, UNFINISHED_SUFFIX
 
 COUNTED_CHANGES = 5  # at each node
 SLOW_CHANGES = 2  # for each choice of slow disks
@@ -82,33 +85,61 @@ async def failing_disks(stage: Stage, take: Take) -> None:
     take.judge(rules.FAILED_WRITE, not isinstance(outcome, Session), "a change was acknowledged all the same")
 
 
-async def torn_log(stage: Stage, take: Take) -> None:
-    """A follower crashes, and the end of its log has a fragment of a write."""
+async def partial_writes(stage: Stage, take: Take) -> None:
+    """Two followers crash. Between them, they are left with a partial write of each kind."""
     calls = Calls(stage, take)
-    cluster = stage.cluster
-    *_, node = await stage.leader_first()
-    session = await calls.change(node, "terminate", await calls.create(node))  # The restart cannot change it.
-    async with stage.killed(take, [node]):
-        log = max(cluster.data_dir(node).rglob("*.wal"))
-        offset, fragment = _tear(log)
-        take.step(f"fault: {len(fragment)} bytes of a write are left at the end of the log of {node}")
+    *_, first, second = await stage.leader_first()
+    session = await calls.change(first, "terminate", await calls.create(first))  # The restart cannot change it.
+    torn: list[tuple[str, _Remains]] = []
+    async with stage.killed(take, [first, second]):
+        for node, tear in ((first, _tear_log), (second, _tear_vote), (second, _tear_new_segment)):
+            torn.append((node, remains := tear(stage.cluster.data_dir(node))))
+            take.step(f"fault: {node} has a partial write in {remains.path.name}")
     await stage.serves_again(take, rules.PARTIAL_WRITE)
-    is_gone = log.read_bytes()[offset : offset + len(fragment)] != fragment
-    take.judge(rules.PARTIAL_WRITE, is_gone, f"the fragment is still in the log of {node}")
-    events = [event["kind"] for event in (await stage.clients[node].status())["security_events"]]
-    take.step(f"status at {node}: its security events are {events}")
-    take.judge(rules.PARTIAL_WRITE, "PARTIAL_WRITE" in events, f"{node} did not report the partial write")
-    await calls.unchanged(node, session, rules.PARTIAL_WRITE)
+    for node, remains in torn:
+        name = remains.path.name
+        take.judge(rules.PARTIAL_WRITE, not remains.are_there(), f"{node} has not undone the partial write in {name}")
+        events = (await stage.clients[node].status())["security_events"]
+        take.step(f"status at {node}: its security events are {[event['kind'] for event in events]}")
+        is_reported = any(event["kind"] == "PARTIAL_WRITE" and name in event["detail"] for event in events)
+        take.judge(rules.PARTIAL_WRITE, is_reported, f"{node} did not report the partial write in {name}")
+        await calls.unchanged(node, session, rules.PARTIAL_WRITE)
 
 
-def _tear(log: Path) -> tuple[int, bytes]:
+class _Remains(NamedTuple):
+    """What an interrupted write has left in a file."""
+
+    path: Path
+    offset: int
+    data: bytes
+
+    def write(self) -> _Remains:
+        self.path.touch()
+        with self.path.open("r+b") as file:
+            file.seek(self.offset)
+            file.write(self.data)
+        return self
+
+    def are_there(self) -> bool:
+        return self.path.exists() and self.path.read_bytes().startswith(self.data, self.offset)
+
+
+def _tear_log(data_dir: Path) -> _Remains:
     """Leave a copy of the last bytes of a log behind its end, as a write of which only a later part has arrived."""
+    log = max(data_dir.rglob(f"*{SEGMENT_SUFFIX}"))
     end = written_bytes(log)
-    fragment = log.read_bytes()[end - TORN_BYTES : end]
-    offset = end + TORN_GAP_BYTES
-    if offset + len(fragment) > log.stat().st_size:
+    if end + TORN_GAP_BYTES + TORN_BYTES > log.stat().st_size:
         raise Missed("the last segment of the log was full")
-    with log.open("r+b") as file:
-        file.seek(offset)
-        file.write(fragment)
-    return offset, fragment
+    return _Remains(log, end + TORN_GAP_BYTES, log.read_bytes()[end - TORN_BYTES : end]).write()
+
+
+def _tear_vote(data_dir: Path) -> _Remains:
+    """Spoil the copy of the term and the vote that is written first. The other one has all that was acknowledged."""
+    [path] = data_dir.rglob(hard_state.FILE_NAME)
+    return _Remains(path, len(hard_state.MAGIC), b"\xff" * TORN_GAP_BYTES).write()
+
+
+def _tear_new_segment(data_dir: Path) -> _Remains:
+    """Leave a segment of the log that was still being created."""
+    log = max(data_dir.rglob(f"*{SEGMENT_SUFFIX}"))
+    return _Remains(log.with_name(f"next{UNFINISHED_SUFFIX}"), 0, bytes(TORN_BYTES)).write()

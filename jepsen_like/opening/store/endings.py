@@ -7,12 +7,14 @@ import asyncio
 from jepsen_like.opening.scenes import Missed, Take, together
 from jepsen_like.opening.store.calls import Calls, rejection
 from jepsen_like.opening.store.changes import owners_calls
+from jepsen_like.opening.store.moves import moved
 from jepsen_like.opening.store.stage import Stage
 from jepsen_like.rules import store as rules
 from raftstore import Reason, Session, SessionState
 
 # Sweeps come about twice a second. With these TTLs, some sessions are asked for between their expiry and their sweep.
 TTLS_MS = (200, 370, 540)
+LAST_MOMENTS_MS = 1_500  # less than the freeze timeout, the reattach window and the lease
 LONG_TTL_MS = 60_000
 
 
@@ -77,6 +79,23 @@ async def _is_swept(calls: Calls, session: Session) -> None:
 
     never = "the cluster did not end the session after its TTL had expired"
     calls.take.judge(rules.TTL, await calls.eventually(session.owner, has_ended), never, session.session_id)
+
+
+async def last_moments(stage: Stage, take: Take) -> None:
+    """Sessions change and move shortly before they expire. No timeout that a transition starts may extend them."""
+    calls = Calls(stage, take)
+    owner, other, *_ = stage.nodes
+
+    async def changed(op: str) -> None:
+        session = await calls.create(owner, ttl_ms=LAST_MOMENTS_MS)
+        if op == "migrate":
+            await moved(calls, session, other)
+        elif op == "attach":
+            await calls.change(other, op, session, nonce=1)
+        else:
+            await calls.change(owner, op, session)
+
+    await together(*map(changed, ("reattach", "detach", "set_value", "migrate", "attach")))
 
 
 async def tombstone(stage: Stage, take: Take) -> None:

@@ -30,6 +30,7 @@ async def moved(calls: Calls, session: Session, target: str) -> Session:
     calls.take.judge(rules.MOVE, is_next, "the resume is not the step after the transfer", about)
     calls.take.judge(rules.VALUE, resumed.value == session.value, "the move changed the session's value", about)
     calls.take.judge(rules.EPOCH, resumed.epoch >= frozen.epoch, "the resume lowered the epoch", about)
+    calls.take.judge(rules.TTL, resumed.expires_at_ms == session.expires_at_ms, "the resume moved the expiry", about)
     return resumed
 
 
@@ -125,7 +126,7 @@ async def drain(stage: Stage, take: Take) -> None:
     """A follower is drained. Then it is offered sessions in every way."""
     calls = Calls(stage, take)
     other, *_, node = await stage.leader_first()
-    attached = await calls.create(node)
+    attached = await calls.change(node, "reattach", await calls.create(node), nonce=1)
     detached = await calls.change(node, "detach", await calls.create(node))
     elsewhere = await calls.create(other)
     try:
@@ -133,8 +134,9 @@ async def drain(stage: Stage, take: Take) -> None:
         take.step(f"drain at {node}: {answer['moved']} sessions moved, and {answer['remaining']} remain")
         if answer["running"] or answer["failed"] or answer["remaining"]:
             raise Missed(f"the drain did not finish: {answer['last_problem']}")
-        for before in (attached, detached):
-            await has_left(calls, before, rules.DRAIN, "drain")
+        await has_left(calls, detached, rules.DRAIN, "drain")
+        attached = await has_left(calls, attached, rules.DRAIN, "drain")
+        await calls.refused(rules.REPLAY, Reason.REPLAY_DETECTED, attached.owner, "reattach", attached, nonce=1)
         await calls.refused(rules.DRAIN, Reason.NODE_DRAINING, other, "migrate", elsewhere, to=node)
         created = await calls.send(node, "create", new_id := stage.new_id(), {"policy": "deny"})
         take.judge(rules.DRAIN, not isinstance(created, Session), f"{node} took a session after its drain", new_id)

@@ -10,17 +10,20 @@ from typing import Any
 
 from jepsen_like.opening.scenes import Missed, Take, together
 from jepsen_like.opening.store.calls import Calls, Outcome, rejection
-from jepsen_like.opening.store.changes import fresh_read
+from jepsen_like.opening.store.changes import fresh_read, owners_calls
 from jepsen_like.opening.store.moves import has_left
 from jepsen_like.opening.store.stage import Stage
 from jepsen_like.rules import store as rules
 from raftstore import OutcomeUnknown, Reason, Rejected, Session, Unavailable
+from raftstore.testing.waiting import until
 
 RETRY_S = 0.04
 TAKEOVER_WAIT_S = 20.0
 PROMISE_MS = 1_000
 SHORT_TIMEOUT_MS = 150  # A node that was just cut off takes a request, and gives up on it before any link does.
+STEP_DOWN_MS = 800  # A leader without a majority has stepped down by then.
 LONG_TIMEOUT_MS = 5_000  # outlasts the partition, so a request that was secretly kept would still take effect
+OVERTAKERS_MAX = 40  # later requests that a node may answer while a refusal is due
 QUEUE_S = 0.02  # for a request to reach the socket of a paused node
 NONCE = 5
 
@@ -33,12 +36,14 @@ class Estate:
     revived: Session  # an operator ends it, and another node begins it again
     waiting: Session  # has the policy deny, and nobody asks for it
     doomed: Session  # has the policy terminate
+    detached: Session  # has that policy too, and no binding
     plain: Session  # has the cluster's policy
 
     @classmethod
     async def create(cls, calls: Calls, owner: str) -> Estate:
-        sessions = await together(*(calls.create(owner, policy=p) for p in ("deny", "deny", "deny", "terminate", None)))
-        estate = cls(*sessions)
+        policies = ("deny", "deny", "deny", "terminate", "terminate", None)
+        estate = cls(*await together(*(calls.create(owner, policy=policy) for policy in policies)))
+        estate.detached = await calls.change(owner, "detach", estate.detached)
         estate.taken = await calls.change(owner, "reattach", estate.taken, nonce=NONCE)
         estate.waiting = await calls.change(owner, "reattach", estate.waiting)  # so that there is an older version
         if not await calls.owns(owner, estate.taken.session_id):
@@ -72,6 +77,31 @@ async def leader_cut_off(stage: Stage, take: Take) -> None:
     await calls.unchanged(owner, refused)
     await _is_waiting(calls, owner, estate.waiting)
     await calls.change(owner, "attach", estate.waiting)
+
+
+async def leader_alone(stage: Stage, take: Take) -> None:
+    """A leader takes a request when all links are cut, steps down, and must answer without knowing the outcome.
+
+    Then it is elected again, and commits the request. So it must not have refused it.
+    """
+    calls = Calls(stage, take)
+    nodes = await stage.leader_first()
+    leader = nodes[0]
+    session = await calls.create(leader)
+    about = session.session_id
+    arguments = calls.arguments("set_value", session, {"timeout_ms": STEP_DOWN_MS})
+    async with stage.cut_off(take, [leader]):
+        await stage.regroup(take, [])
+        outcome = await calls.send(leader, "set_value", about, arguments)
+        take.judge(rules.MINORITY, not isinstance(outcome, Session), f"{leader} accepted a change alone", about)
+        if (await stage.clients[leader].status())["role"] == "leader":
+            raise Missed(f"{leader} had not stepped down")
+        await stage.regroup(take, nodes[: stage.majority])  # Only the longest log can win their election.
+        await until(stage.cluster.leader, within_s=TAKEOVER_WAIT_S, poll_s=RETRY_S, error=lambda _: TimeoutError())
+    await stage.settle()
+    if (await calls.get(leader, about)).value != arguments["value"]:
+        raise Missed("the request did not survive the election")
+    take.judge(rules.NO_EFFECT, isinstance(outcome, OutcomeUnknown), "the refused request took effect", about)
 
 
 async def follower_cut_off(stage: Stage, take: Take) -> None:
@@ -144,19 +174,38 @@ async def _accepts_nothing(calls: Calls, session: Session) -> None:
 
     await together(
         ask("create", calls.stage.new_id(), {"policy": "deny"}),
-        *(ask(op, session.session_id, calls.arguments(op, session, {})) for op in ("reattach", "attach", "set_value")),
+        *(ask(op, session.session_id, calls.arguments(op, session, more)) for op, more in _all_calls(calls, node)),
     )
 
 
 async def _refuses_outright(calls: Calls, own: Session, foreign: Session) -> None:
     """Ask a node whose lease the majority has seen expire. It must know that it can do nothing."""
     node = own.owner
-    for op, session in (("reattach", own), ("attach", own), ("set_value", own), ("failover", foreign)):
+    requests = [(own, op, more) for op, more in _all_calls(calls, node)]
+    for session, op, more in [*requests, (foreign, "failover", {}), (foreign, "attach", {})]:
         about = session.session_id
-        outcome = await calls.send(node, op, about, calls.arguments(op, session, {"timeout_ms": LONG_TIMEOUT_MS}))
+        arguments = calls.arguments(op, session, {**more, "timeout_ms": LONG_TIMEOUT_MS})
+        sent = asyncio.ensure_future(calls.send(node, op, about, arguments))
+        is_quick, outcome = await together(_is_answered_first(calls, node, sent), sent)
         calls.take.judge(rules.MINORITY, not isinstance(outcome, Session), f"{node} accepted this {op} alone", about)
         in_doubt = f"{node} took this {op} without a lease, and left its caller in doubt"
         calls.take.judge(rules.FAIL_CLOSED, not isinstance(outcome, OutcomeUnknown), in_doubt, about)
+        slow = f"{node} kept this {op} waiting while it answered {OVERTAKERS_MAX} later requests"
+        calls.take.judge(rules.FAIL_CLOSED, is_quick, slow, about)
+
+
+async def _is_answered_first(calls: Calls, node: str, sent: asyncio.Future[Outcome]) -> bool:
+    """Return whether a node answers without waiting for anything. A slow machine delays the later requests too."""
+    for _ in range(OVERTAKERS_MAX):
+        done, _ = await asyncio.wait([sent], timeout=RETRY_S)
+        if done:
+            return True
+        await calls.stage.clients[node].status()
+    return False
+
+
+def _all_calls(calls: Calls, owner: str) -> list[tuple[str, dict[str, Any]]]:
+    return [("attach", {}), *owners_calls(target=next(node for node in calls.stage.nodes if node != owner))]
 
 
 async def _reads_nothing_stale(calls: Calls, minority: Sequence[str], session: Session) -> None:
@@ -209,7 +258,7 @@ async def _ordered_failover(calls: Calls, heir: str, sessions: Sequence[Session]
 
 
 async def _follow_their_policies(calls: Calls, estate: Estate, heir: str) -> None:
-    await has_ended_with_owner(calls, heir, estate.doomed)
+    await together(*(has_ended_with_owner(calls, heir, session) for session in (estate.doomed, estate.detached)))
     if calls.stage.policy == "terminate":
         await has_ended_with_owner(calls, heir, estate.plain)
     else:

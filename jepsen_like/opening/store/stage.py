@@ -47,6 +47,7 @@ class Stage:
         self.clients = {node: Client(cluster.endpoint(node), timeout_s=CALL_WAIT_S) for node in self.nodes}
         parameters = cluster.program.parameters()
         self.policy = str(parameters["policy"])
+        self.ttl_default_ms = int(str(parameters["ttl_default_ms"]))
         self.lease_s = int(str(parameters["lease_ttl_ms"])) / 1_000
         self.changes: list[Change] = []
         self.refusals: list[Refusal] = []
@@ -114,6 +115,12 @@ class Stage:
         finally:
             await self.cluster.cut([])
             take.step("the partition is healed")
+
+    async def regroup(self, take: Take, nodes: Sequence[str]) -> None:
+        """Within `cut_off`, let these nodes reach each other, and cut each of the others off alone."""
+        pairs = itertools.permutations(self.nodes, 2)
+        await self.cluster.cut([pair for pair in pairs if not set(pair) <= set(nodes)])
+        take.step(f"fault: only {', '.join(nodes)} reach each other" if nodes else "fault: all nodes are cut off")
 
     @contextmanager
     def paused(self, take: Take, node: str) -> Iterator[None]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable
 
-from jepsen_like.cluster.programs import PlantedProcesses
+from jepsen_like.cluster.local_nodes import PlantedProcesses
 from jepsen_like.opening.scenes import Take
 from jepsen_like.opening.store.calls import rejection
 from jepsen_like.opening.store.stage import Stage
@@ -19,9 +19,7 @@ async def wrong_sticky_node(stage: Stage, take: Take) -> None:
     """A session's requests reach the node that its id does not name."""
     directory = stage.cluster.directory / stage.new_id()
     directory.mkdir(mode=0o700)
-    cluster = PlantedProcesses(NODES, directory=directory, strategy="sticky")
-    cluster.defect = stage.cluster.defect
-    async with cluster:
+    async with PlantedProcesses(NODES, directory, stage.cluster.defect, strategy="sticky") as cluster:
         right, wrong = cluster.clients.values()
         session = await right.create(binding=stage.new_binding())
         about, version = session.session_id, session.state_version
