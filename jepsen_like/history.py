@@ -35,6 +35,7 @@ Event = dict[str, Any]
 Finals = Mapping[str, Mapping[str, Any]]  # by node
 
 LINE_BYTES_MAX = 1 << 24  # a longer line is corrupt, and is never read in full
+OPENING = "opening"  # the process of the fixed scenes before the random faults
 OPENING_PREFIX = "opening-"  # of the ids of the opening's sessions. No workload uses such an id.
 TYPES = ("invoke", "ok", "fail", "info")
 READS = ("get", "get-local")
@@ -313,6 +314,11 @@ def by_key(ops: Iterable[Op]) -> dict[str, list[Op]]:
     return keys
 
 
+def end_of_opening(history: Iterable[Event]) -> int:
+    """Return the time at which the opening of a run ended, or 0 if it had none. The load begins after that."""
+    return max((event["time"] for event in history if event.get("process") == OPENING), default=0)
+
+
 def binding_of(value: Any) -> str | None:
     """Return the transport id of a binding: of the id itself, of an object, or of a list of three fields."""
     if isinstance(value, Mapping):
@@ -360,6 +366,7 @@ __all__ = [
     "Writer",
     "binding_of",
     "by_key",
+    "end_of_opening",
     "finals_of",
     "load",
     "pair",

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from jepsen_like.checkers.trail import Trail, is_transition, merged, op_id, op_name, trails_of
 from jepsen_like.checkers.verdict import Comparisons, Verdict
-from jepsen_like.history import BINDS, Event, Finals, Op, binding_of, finals_of, pair
+from jepsen_like.history import BINDS, OPENING_PREFIX, Event, Finals, Op, binding_of, finals_of, pair
 
 NAME = "acknowledged"
 MISSING = "an acknowledged op is not in the audit trail as its caller was told"
@@ -220,7 +220,7 @@ def _strays(ops: Sequence[Op], log: _Log, made: dict[int, Op], errors: Compariso
         version = 1 if op_name(event) == "create" else event["state_version"]  # `create` names no version
         at = (event["session_id"], version, event["node"], op_name(event))
         fits = [] if _moved_by_node(event, log) else [op for op in asked.get(at, ()) if _fits(op, event)]
-        strays += not fits
+        strays += not fits and not event["session_id"].startswith(OPENING_PREFIX)
         unknown = [op for op in fits if op.type == "info"]
         if unknown:
             made[place] = unknown[0]

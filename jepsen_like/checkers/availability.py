@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from jepsen_like.checkers.verdict import Comparisons, Verdict
-from jepsen_like.history import Event, Finals, pair
+from jepsen_like.history import Event, Finals, end_of_opening, pair
 
 NAME = "availability"
 TOO_LONG = "nothing succeeded for too long after a fault was healed"
@@ -102,7 +102,7 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     stats = {
         "ok": len(good),
         "ops": len(ops),
-        "longest_gap_ms": round(_longest_gap(good, 0, end) / MS, 3),
+        "longest_gap_ms": round(_longest_gap(good, end_of_opening(history), end) / MS, 3),
         "recovery_max_ms": max(recoveries, default=None),
         "faults": per_fault[:FAULTS_MAX],
     }

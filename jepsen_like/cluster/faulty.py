@@ -107,6 +107,10 @@ class FaultyCluster(Cluster):
             page = self.directory / f"{node}.page"
             self.shims[node] = Shim(library, page, self.disk(node))
 
+    def has_loaded_shims(self) -> bool:
+        """Return whether each node has called into its shim. The loader only warns if it cannot load one."""
+        return bool(self.shims) and all(shim.get("clock_reads") for shim in self.shims.values())
+
     async def close(self) -> None:
         """Stop all processes, and remove everything but `directory`."""
         await self.feed()

@@ -129,20 +129,28 @@ async def play(
     announce(scenes, left_out, record)
     transcript = Transcript()
 
-    async def insist(scene: Scene[Stage]) -> None:
-        missed = ""
-        for _ in range(TAKES_MAX):
-            await settle()
-            missed = await _one_take(scene, stage, Take(scene.name, record, transcript))
-            if not missed:
-                break
-            await asyncio.sleep(RETAKE_PAUSE_S)
-        record("scene", {"scene": scene.name, "missed": missed})
+    async def take_of(scene: Scene[Stage]) -> str:
+        await settle()
+        missed = await _one_take(scene, stage, Take(scene.name, record, transcript))
+        if not missed:
+            record("scene", {"scene": scene.name, "missed": ""})
+        return missed
 
-    await together(*(insist(scene) for scene in scenes if not scene.is_alone))
+    async def insist(scene: Scene[Stage], missed: str) -> None:
+        for _ in range(TAKES_MAX - 1):
+            if not missed:
+                return
+            await asyncio.sleep(RETAKE_PAUSE_S)
+            missed = await take_of(scene)
+        if missed:
+            record("scene", {"scene": scene.name, "missed": missed})
+
+    shared = [scene for scene in scenes if not scene.is_alone]
+    for scene, missed in zip(shared, await together(*map(take_of, shared)), strict=True):
+        await insist(scene, missed)  # alone, because the load of the others may have been the cause
     for scene in scenes:
         if scene.is_alone:
-            await insist(scene)
+            await insist(scene, await take_of(scene))
 
 
 async def _one_take(scene: Scene[Stage], stage: Stage, take: Take) -> str:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from jepsen_like.checkers.availability import Fault
-from jepsen_like.history import Op
+from jepsen_like.history import Op, end_of_opening
 from jepsen_like.report.material import Material
 
 if TYPE_CHECKING:
@@ -122,7 +122,8 @@ def _figure(material: Material, draw: Callable[[Axes, Material], None], path: Pa
     axes = figure.add_subplot()
     bands = shade(axes, material.faults, material.end_ns)
     draw(axes, material)
-    axes.set_xlim(0, max(material.end_ns / NS, 0.001))
+    begin_s = end_of_opening(material.events) / NS
+    axes.set_xlim(begin_s, max(material.end_ns / NS, begin_s + 0.001))
     axes.set_xlabel("seconds since the run began")
     axes.set_title(f"{material.name}: {axes.get_title()}", fontsize=11)
     for side in ("top", "right"):

@@ -18,11 +18,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 from jepsen_like.checkers.verdict import COMPARED, EXAMPLES_MAX, ErrorKind, Valid, Verdict
-from jepsen_like.history import Event
+from jepsen_like.history import OPENING, Event
 from jepsen_like.rules.rule import Finding, Rule
 
 NAME = "rules"
-PROCESS = "opening"
+PROCESS = OPENING
 NO_OPENING = "this run had no opening"
 UNFINISHED = "the opening ended before it"
 NO_OCCASION = "the opening gave it no occasion"

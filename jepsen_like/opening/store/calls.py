@@ -69,6 +69,8 @@ class Calls:
         if isinstance(outcome, Session):
             self.take.judge(rule, False, f"{node} accepted this {op}, but {due} was due", session_id)
         refusal = rejection(outcome)
+        if refusal.reason is Reason.SESSION_EXPIRED:  # A read shows that only after the sweep.
+            raise Missed(f"the scene took so long that {session_id} has expired")
         await self.unchanged(node, before)
         gave_another = f"{node} refused this {op} with {refusal.reason}, but {due} was due"
         self.take.judge(rules.REASON, refusal.reason is due, gave_another, session_id)

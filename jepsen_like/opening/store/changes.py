@@ -69,8 +69,8 @@ async def wrong_versions_while_detached(stage: Stage, take: Take) -> None:
     """The same for a session that waits for its client."""
     calls = Calls(stage, take)
     other, owner, *_ = stage.nodes
-    session = await calls.change(owner, "detach", await calls.create(owner))
     for op, arguments in [*owners_calls(other), ("resume", {})]:
+        session = await calls.change(owner, "detach", await calls.create(owner))  # Each has a new reattach window.
         await _wrong_versions_are_refused(calls, owner, op, session, arguments)
     await calls.change(owner, "reattach", session)
 

@@ -64,6 +64,8 @@ async def play(cluster: FaultyCluster, faults: Collection[str], played: set[str]
                 return f"it needs --nemesis {need}"
             if need in cluster.unavailable:
                 return cluster.unavailable[need]
+            if need in (SHIM, "disk") and not cluster.has_loaded_shims():
+                return "the nodes could not preload the library that watches their disks; TMPDIR must allow programs"
         return "an earlier run has tried it" if scene.name in played else ""
 
     chosen, left_out = scenes.select(SCENES, why_not)

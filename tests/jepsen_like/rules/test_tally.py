@@ -1,5 +1,6 @@
 """Tests of the table of rules, on openings whose scenes are made up."""
 
+import asyncio
 import json
 
 import pytest
@@ -99,6 +100,25 @@ async def test_a_scene_that_has_missed_is_repeated(slowness):
 
     verdict, rows = table(await opening_of(Scene(slow, [ONE])), rules=[ONE])
     assert (verdict.valid, rows["one"].tried) == (True, 1)
+
+
+async def test_a_scene_that_has_missed_beside_others_is_repeated_alone():
+    busy = set()
+
+    async def shy(stage, take):
+        await asyncio.sleep(0.01)
+        if busy:
+            raise Missed("the machine is busy")
+        take.judge(ONE, True, "")
+
+    async def long(stage, take):
+        busy.add(take)
+        await asyncio.sleep(60)
+        busy.clear()
+        take.judge(TWO, True, "")
+
+    verdict, _ = table(await opening_of(Scene(shy, [ONE]), Scene(long, [TWO])))
+    assert verdict.valid is True
 
 
 async def test_a_scene_that_always_misses_makes_the_run_unknown_despite_other_trials():
