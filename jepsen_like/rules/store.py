@@ -45,7 +45,7 @@ EPOCH = _rule("epoch", "Each change of owner raises the epoch.")
 VALUE = _rule("value", "The next owner finds the last acknowledged value.")
 FRESH_READ = _rule("fresh-read", "A read at any node shows every acknowledged change.")
 SYNCED = _rule("synced", "A majority syncs its log for each change.")
-SYNC_FIRST = _rule("sync-first", "An acknowledgement waits for those syncs, however slow.")
+SYNC_FIRST = _rule("sync-first", "An acknowledgement waits for a majority's slow syncs.")
 CRASH = _rule("crash", "What was acknowledged survives a crash of all nodes.")
 FAILED_WRITE = _rule("failed-write", "Nothing is acknowledged while the disks of a majority fail.")
 PARTIAL_WRITE = _rule("partial-write", "A partial write is undone, and reported as a security event.")
@@ -60,13 +60,13 @@ DEADLINE = _rule("deadline", "A request of unknown outcome is void after its dea
 MINORITY = _rule("minority", "The minority of a partition accepts no change.")
 FAIL_CLOSED = _rule("fail-closed", "A node without a lease refuses at once, and leaves no doubt.")
 DENY = _rule("deny", "With the policy deny, a lost owner's session waits.")
-TERMINATE = _rule("terminate", "With the policy terminate, it ends, and nothing saves it.")
+TERMINATE = _rule("terminate", "With the policy terminate, a lost owner's session ends.")
 TTL = _rule("ttl", "A session ends exactly when its TTL expires.")
 ENDED = _rule("ended", "A session that has ended accepts no change.")
 
 # Everything is explained
 AUDIT_CHANGE = _rule("audit-change", "Each transition has one audit event that says who asked.")
-AUDIT_REFUSAL = _rule("audit-refusal", "So has each refusal by the cluster.")
+AUDIT_REFUSAL = _rule("audit-refusal", "Each refusal by the cluster has an audit event.")
 AUDIT_CHAIN = _rule("audit-chain", "Verification shows when an audit trail was altered.")
 
 STORE_FINDINGS = [
