@@ -23,7 +23,8 @@ UNBINDS = ("detach", "migrate", "terminate")
 TAKES = ("create", "attach", "failover")  # These make the node that is asked the owner.
 STEPS = {"migrate": 2}  # how many transitions a call makes, if not one. Those of `attach` depend on what it finds.
 WORD = "OPENING"  # the reason that scenes give
-OUR_REASONS = (None, WORD, "MIGRATION", "FAILOVER")  # With any other, the cluster has changed a session on its own.
+# What a scene's own requests can leave in a session. With any other reason, the cluster has changed it on its own.
+OUR_REASONS = (None, WORD, "MIGRATION", "FAILOVER", "LATE_COMMIT")
 # A healthy cluster refuses anything with these if the machine is slow.
 OF_SLOW_MACHINES = (Reason.NODE_NOT_LIVE, Reason.REQUEST_EXPIRED, Reason.NOT_RELEASED)
 

@@ -84,9 +84,9 @@ async def _reattach_during_move(calls: Calls, session: Session, target: str) -> 
 
     async def move() -> None:
         try:
-            await _thawed(calls, await calls.change(session.owner, "migrate", session, to=target))
-        except Rejected as refusal:
-            raise Missed(f"the move was refused: {refusal.reason}") from None
+            frozen = await calls.attempt(session.owner, "migrate", session, to=target)
+            if isinstance(frozen, Session):  # A binding between the freeze and the transfer makes the move fail.
+                await _thawed(calls, frozen)
         finally:
             is_over.set()
 
