@@ -11,7 +11,7 @@ own map, because the candidate's map may be newer.
 Three more rules keep a healthy leader in place (dissertation, sections 4.2.3 and 9.6):
 
 - **Pre-vote.** A node first asks whether it could win, and starts a new term only if a majority says yes. A partitioned
-  node therefore does not disrupt the cluster when it returns.
+  node therefore does not disrupt the cluster when it returns. A node that adopts a higher term closes its round.
 - **Leader stickiness.** A node that has just heard from its leader grants no votes for the minimum election timeout.
   Reads rely on this too (see reads.py). A node that restarts may have forgotten when it last heard from a leader, so it
   waits just as long. Only the leader itself can exempt the others from this rule, when it transfers leadership.
@@ -296,6 +296,7 @@ class Elections(Seams, ABC):
         if term <= self.term:
             return False
         self._step_down()
+        self._pre_vote_round += 1  # Late pre-votes would start an election that deposes the leader of this term.
         self._set_term(term, None)
         return True
 

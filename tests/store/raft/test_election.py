@@ -73,10 +73,22 @@ def test_votes_of_other_terms_and_refusals_do_not_count(late):
     node.hear("b", heartbeat(1))
     node.cluster.now += 700 * MS
     node.member.step()
-    node.hear("b", {"type": "pre_vote_response", "term": 1, "granted": True, "round": 1})
+    node.hear("b", {"type": "pre_vote_response", "term": 1, "granted": True, "round": node.raft._pre_vote_round})
     assert (node.raft.role, node.raft.term) == (CANDIDATE, 2)
     node.hear("c", late)
     assert node.raft.role != LEADER
+
+
+def test_late_pre_votes_start_no_election_after_a_vote_for_another():
+    """They were granted for the term that the other has now begun. A campaign in the next term would depose it."""
+    node = Alone("abcde")
+    node.cluster.now += 700 * MS
+    node.member.step()
+    number = node.raft._pre_vote_round
+    assert granted(node.hear("b", request_vote(1))) == [True]
+    for peer in "cd":
+        node.hear(peer, {"type": "pre_vote_response", "term": 0, "granted": True, "round": number})
+    assert (node.raft.role, node.raft.term) == (FOLLOWER, 1)
 
 
 def test_pre_vote_changes_nothing():
