@@ -340,6 +340,7 @@ class Reconnect(Binder):
 
         The client may have given up on this node, and asked another. The longer a call has waited, the later it starts,
         so the newest one wins without any message. In a storm the queues decide the order, and waiting only costs time.
+        The leader learns of the lease's end first, so over slow links an older call there can still win.
         """
         runtime, now_ms = self._runtime, self._now_ms()
         self._met = self._met or (record.owner, now_ms)
@@ -350,7 +351,8 @@ class Reconnect(Binder):
         if owner not in runtime.machine.nodes or len(self._bindings.calls_by_session) > slots.HAND_OVER_SLOTS_MAX:
             return 0
         ended_ms = min(now_ms, runtime.machine.nodes[owner].lease_until_ms)
-        share = min(1.0, (ended_ms - met_ms) / lease_length_ms(runtime.machine.params))
+        longest_wait_ms = runtime.core.config.timing.short_lease_ms or lease_length_ms(runtime.machine.params)
+        share = min(1.0, (ended_ms - met_ms) / longest_wait_ms)
         return max(0, min(ended_ms + round(share * OLD_CALL_DELAY_MS) - now_ms, self._left_ms() // 2))
 
     async def _ask_owner(self, session: Session) -> None:

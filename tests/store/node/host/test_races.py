@@ -8,6 +8,7 @@ from itertools import cycle, permutations
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, Rejected, SessionState
+from raftstore.config.timings import TIMINGS
 from raftstore.protocol import ops
 from raftstore.store.node.host.binders import Reconnect
 from raftstore.store.node.moves.fetch import Fetch
@@ -94,14 +95,18 @@ async def test_exactly_one_node_takes_over_from_a_dead_owner(waiting_after_read,
 
 
 @pytest.mark.parametrize("takeover", ["manual", "auto"])
-async def test_the_newest_request_wins_when_the_lease_of_a_dead_owner_ends(takeover):
+@pytest.mark.parametrize("timing", [None, *TIMINGS])
+async def test_the_newest_request_wins_when_the_lease_of_a_dead_owner_ends(takeover, timing):
+    keys = {} if timing is None else dict(TIMINGS[timing].keys)
+    gives_up_s = keys.get("short_lease_ms", 3_000) / 3_000  # after a third of the wait
+
     async def give_up_and_ask_the_other(name, first, second):
         abandoned = asyncio.create_task(first.reconnect(name, counter=1))
-        await asyncio.sleep(1)
+        await asyncio.sleep(gives_up_s)
         outcomes = await asyncio.gather(abandoned, second.reconnect(name, counter=2), return_exceptions=True)
         return outcomes[1]
 
-    async with servers(settings={"timing": {}, "takeover": takeover}) as (owner, *survivors):
+    async with servers(settings={"timing": keys, "takeover": takeover}) as (owner, *survivors):
         names = [f"user-{number}" for number in range(10)]
         for name in names:
             await owner.login(name)
