@@ -24,7 +24,7 @@ from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.callbacks import checked
-from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.store.node.serving.dispatch import Dispatcher, StillRunningError
 from raftstore.store.node.serving.pacing import Pacer
 from raftstore.types import Reason
 
@@ -140,7 +140,7 @@ class HostCallbacks:
         """Call `on_release`, unless an earlier call is still running or has succeeded. This runs where callbacks do."""
         assert self._options.on_release is not None
         if handle._release_call is not None and not handle._release_call.done():
-            raise TimeoutError
+            raise StillRunningError
         if (result := _result_so_far(handle)) is not _NOT_RELEASED:
             return result
         call = handle._release_call = Future()

@@ -31,6 +31,7 @@ from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving import dispatch
+from raftstore.store.node.serving.last_releases import UnsavedValues
 from raftstore.store.node.serving.pacing import ReleasePacer
 from raftstore.store.node.serving.server import LastValueNotSavedError
 from raftstore.store.node.serving.serving_node import ServingNode
@@ -68,6 +69,7 @@ class Unreleased:
         self._progress_ns = 0  # when a handle was last released, or a last value saved
         self._is_skipping = False  # whether the node's stop has given up, so that no further callback starts
         self.skipped: set[str] = set()  # the sessions whose handles the node's stop has left unreleased
+        self.unsaved = UnsavedValues()  # the last values that it has left behind
 
     def must_release(self, session_id: str) -> bool:
         """Return whether the program has a handle of this session that it has not released yet."""
@@ -212,6 +214,7 @@ class Unreleased:
             if entry.state is State.UNSAVED:
                 outcome = "may be lost," if entry.may_be_saved else "was not saved, and is lost"
                 log.warning("the last value of session %s %s because %s", entry.session_id, outcome, cause)
+                self.unsaved.count(may_be_saved=entry.may_be_saved)
                 self._advance(entry, Event.DROPPED)
             elif entry.state in UNCONFIRMED:
                 self.skipped.add(entry.session_id)
@@ -321,8 +324,7 @@ class Unreleased:
     def _needs_background_save(self, entry: HandleEntry) -> bool:
         if entry.state is not State.UNSAVED or entry.waiters:
             return False
-        core = self._runtime.core
-        return why_not_taken(core) is None or (core.is_stopping and core.stopped is None and core.raft.has_quorum)
+        return why_not_taken(self._runtime.core) is None or self._runtime.saves_while_stopping()
 
     async def _save_in_background(self, session_id: str) -> None:
         """Save a last value for which no caller waits.

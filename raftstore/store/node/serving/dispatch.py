@@ -51,6 +51,10 @@ class LoopNotRunningError(RuntimeError):
     """A callback cannot run, because its event loop is idle or closed."""
 
 
+class StillRunningError(TimeoutError):
+    """A callback was not called again, because its previous call has timed out and is still running."""
+
+
 class _TimedRelease:
     """One run of the release callbacks. It is timed from its start, on whichever thread that is."""
 
@@ -241,6 +245,10 @@ class Dispatcher:
                 raise RuntimeError("the callback was cancelled") from None
             except (SystemExit, KeyboardInterrupt) as problem:  # These would stop the node's loop.
                 raise RuntimeError(f"the callback raised {problem!r}") from None
+            except StillRunningError:
+                raise
+            except TimeoutError as problem:  # This would pass for the callback's time limit.
+                raise RuntimeError(f"the callback raised {problem!r}") from problem
 
     def _begin_release(self, work: Work, session_id: str | None, is_repeat: bool) -> ThreadFuture[object]:
         """Raises RuntimeError if the application's loop is closed, because its data path's state is then unknown."""

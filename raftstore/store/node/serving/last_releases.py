@@ -15,6 +15,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Collection
+from dataclasses import dataclass
 
 from raftstore.errors import Unavailable
 from raftstore.store.node.intake import session_lists
@@ -29,6 +30,24 @@ log = logging.getLogger("raftstore.node")
 HUNG_SHARE = 0.9  # A failure after this share of a callback's time is a timeout, which a worker measures on its own.
 
 _NS_PER_S = 1_000_000_000
+
+
+@dataclass
+class UnsavedValues:
+    """Counts the last values that `on_release` has returned during a stop, and that the cluster has not confirmed."""
+
+    lost: int = 0
+    unconfirmed: int = 0  # These were proposed, and may still commit.
+
+    def count(self, *, may_be_saved: bool) -> None:
+        if may_be_saved:
+            self.unconfirmed += 1
+        else:
+            self.lost += 1
+
+    def __str__(self) -> str:
+        parts = (("lost", self.lost), ("may have lost", self.unconfirmed))
+        return " and ".join(f"{verb} {counted(count, 'last value')}" for verb, count in parts if count)
 
 
 class LastReleases:
@@ -113,7 +132,7 @@ class LastReleases:
         self._finished.add(session_id)
         return True
 
-    def log_summary(self, unreleased_handles: Collection[str]) -> None:
+    def log_summary(self, unreleased_handles: Collection[str], unsaved: UnsavedValues) -> None:
         """Log what the stop has achieved. Handles are counted apart, because some are released only afterwards."""
         node = self._node
         unreleased = set(unreleased_handles)
@@ -123,21 +142,26 @@ class LastReleases:
         skipped = len(unreleased) + unstarted
         released = max(0, len((self._finished | self._unfinished) - unreleased) - unstarted)
         took_s = (node.clock.now_ns() - self._begun_ns) / _NS_PER_S
+        losses = f". It {unsaved}, because the cluster has not confirmed the writes" if str(unsaved) else ""
         if skipped:
             log.warning(
-                "%s is stopping, and skipped %s after it had released %s, because %s",
+                "%s is stopping, and skipped %s after it had released %s, because %s%s",
                 node.node_id,
                 counted(skipped, "release"),
                 counted(released, "session"),
                 self._why_skipped(),
+                losses,
             )
         elif self._has_timed_out:  # The rest was released after the limit, perhaps too late to save anything.
             log.warning(
-                "%s is stopping, and released %s, but may have lost last values, because %s",
+                "%s is stopping, and released %s, but may have lost last values, because %s%s",
                 node.node_id,
                 counted(released, "session"),
                 self._why_skipped(),
+                losses,
             )
+        elif losses:
+            log.warning("%s is stopping, and released %s%s", node.node_id, counted(released, "session"), losses)
         elif released:
             log.info("%s is stopping, and released %s in %.1f s", node.node_id, counted(released, "session"), took_s)
 

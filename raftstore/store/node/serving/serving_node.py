@@ -77,11 +77,18 @@ class ServingNode(Admission):
             return
         if ticket.request.op.is_write:
             self.releases.note_write(ticket)
-        core = self.core
-        if ticket.request.is_in_release and core.is_stopping and core.stopped is None and core.raft.has_quorum:
-            core.submit(ticket)  # A stopping node accepts no other operations, but it waits for a last value.
+        if ticket.request.is_in_release and self.saves_while_stopping():
+            self.core.submit(ticket)
         else:
             super().submit(ticket)
+
+    def saves_while_stopping(self) -> bool:
+        """Return whether this node is stopping, and still proposes last values. It accepts no other operations then.
+
+        A majority without a leader is enough, because an operation waits for the election until its deadline.
+        """
+        core = self.core
+        return core.is_stopping and core.stopped is None and core.raft.sees_majority()
 
     def submit_ordered(self, ticket: Ticket) -> None:
         """Propose a failover that an operator has ordered. The order is committed, but may not be applied here yet."""

@@ -1,0 +1,66 @@
+"""A stop saves last values through an election, and its summary counts those that it could not save."""
+
+import asyncio
+import logging
+
+import pytest
+
+from raftstore import Unavailable
+from raftstore.testing.waiting import until
+from tests.store.node.host.rig import both_hosts, servers
+
+NAMES = [f"user-{number}" for number in range(10)]
+
+pytestmark = pytest.mark.usefixtures("without_tls")
+
+
+@both_hosts
+async def test_a_stop_waits_out_an_election(is_worker):
+    has_begun = asyncio.Event()
+    may_return = asyncio.Event()
+
+    async def on_release(handle):
+        has_begun.set()
+        await may_return.wait()
+        return b"last"
+
+    async with servers(5, on_release=on_release, is_worker=is_worker) as (stopping, other, *_, leader):
+        for name in NAMES:
+            await stopping.login(name, value=b"first")
+        stop = asyncio.create_task(stopping.node.stop())
+        await has_begun.wait()
+        leader.node.isolate(set(leader.node.config.node_ids))
+        await until(lambda: not stopping.node._runtime.core.raft.has_quorum)
+        may_return.set()
+        await stop
+        assert [(await other.host.get(name)).value for name in NAMES] == [b"last"] * len(NAMES)
+        leader.node.isolate(set())
+
+
+@both_hosts
+async def test_the_summary_counts_the_values_that_are_lost_without_a_majority(is_worker, caplog):
+    caplog.set_level(logging.INFO, "raftstore.node")
+    async with servers(on_release=lambda handle: b"last", is_worker=is_worker) as (stopping, *others):
+        for name in NAMES:
+            await stopping.login(name)
+        stopping.node.isolate({other.id for other in others})
+        await until(lambda: not stopping.node._runtime.core.raft.sees_majority())
+        await stopping.node.stop()
+    [summary] = (one for one in caplog.records if one.getMessage().startswith(f"{stopping.id} is stopping, and"))
+    assert summary.levelno == logging.WARNING and "lost 10 last values" in summary.getMessage()
+
+
+@both_hosts
+async def test_a_timeout_inside_the_callback_is_not_taken_for_its_time_limit(is_worker, caplog):
+    failures = [TimeoutError("the database did not answer")]
+
+    def on_release(handle):
+        if failures:
+            raise failures[0]
+
+    async with servers(on_release=on_release, is_worker=is_worker) as (first, *_):
+        await first.login()
+        with pytest.raises(Unavailable, match="the database did not answer"):
+            await first.host.end("alice")
+        failures.clear()
+    assert "did not finish within" not in caplog.text
