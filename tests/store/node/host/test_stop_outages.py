@@ -51,6 +51,17 @@ async def test_the_summary_counts_the_values_that_are_lost_without_a_majority(is
 
 
 @both_hosts
+async def test_a_cluster_whose_handles_are_closed_first_stops_without_a_loss(is_worker, caplog):
+    """The manual advises that."""
+    async with servers(on_release=lambda handle: b"last", is_worker=is_worker) as everyone:
+        handles = [await server.login(server.id, value=b"first") for server in everyone]
+        await asyncio.gather(*(handle.close() for handle in handles))
+        assert [(await server.node.get(server.id)).value for server in everyone] == [b"last"] * len(everyone)
+        await asyncio.gather(*(server.node.stop() for server in everyone))
+    assert "last value" not in caplog.text
+
+
+@both_hosts
 async def test_a_timeout_inside_the_callback_is_not_taken_for_its_time_limit(is_worker, caplog):
     failures = [TimeoutError("the database did not answer")]
 
