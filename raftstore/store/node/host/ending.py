@@ -207,6 +207,13 @@ class End(PatientCall[bool]):
         async with self._long_wait():
             try:
                 await slot.take(self._left_ms(), Rank.BIND)
+            except Unavailable as refusal:
+                detail = (
+                    f"other calls of end are waiting for on_release at {owner}, and only a few run at once; "
+                    "`raftstore status` names the releases that fail or hang"
+                )
+                raise Unavailable(refusal.reason, detail) from None
+            try:
                 yield
             finally:
                 slot.give_back()
