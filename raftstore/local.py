@@ -103,16 +103,18 @@ async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[
 
 
 @contextlib.contextmanager
-def blocking_local_cluster(size: Nodes = 3, **settings: Any) -> Iterator[dict[str, BlockingNode]]:
+def blocking_local_cluster(
+    size: Nodes = 3, *, hide_loop: bool = False, **settings: Any
+) -> Iterator[dict[str, BlockingNode]]:
     """Like `local_cluster`, but for threaded programs. For example::
 
         with blocking_local_cluster(3) as nodes:
             session = nodes["vpn-1"].create("alice")
 
-    Each node is a `BlockingNode`, which any thread may use.
+    Each node is a `BlockingNode`, which any thread may use. It gets `hide_loop`.
     """
     with _files(size, settings) as config:
-        nodes = {node_id: BlockingNode(config, node_id) for node_id in config.node_ids}
+        nodes = {node_id: BlockingNode(config, node_id, hide_loop=hide_loop) for node_id in config.node_ids}
         try:
             for node in nodes.values():
                 node.start(wait_ms=None)

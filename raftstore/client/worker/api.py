@@ -19,6 +19,7 @@ from raftstore.store.node.host.handles import BlockingSessionHandle, MakeHandle,
 from raftstore.store.node.host.methods import BlockingHostMethods, HostMethods
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving.callback_threads import CallbackThreads
+from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
 from raftstore.system.clock import SystemClock
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.system.threads import LoopThread, NoThreadError
@@ -152,7 +153,8 @@ class BlockingWorkerHost(BlockingHostMethods):
     """`WorkerHost` for threaded programs. Any thread may call it, and each call blocks until it is done.
 
     It renews its deadline on a dedicated thread, so neither a busy program nor a blocked callback ends its handles.
-    Callbacks run on another thread, as those of a `BlockingNode` do.
+    Callbacks run on another thread, as those of a `BlockingNode` do. With `hide_loop=True`, plain callbacks see no
+    running event loop, so they can use Django or `asyncio.run`.
     """
 
     def __init__(
@@ -164,7 +166,11 @@ class BlockingWorkerHost(BlockingHostMethods):
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
         release_veto: bool = True,
+        hide_loop: bool = False,
     ) -> None:
+        HIDE_LOOP.validate(hide_loop)
+        on_arrival = wrapped_if_plain(on_arrival, hide_loop)
+        on_release = wrapped_if_plain(on_release, hide_loop)
         make_handle = partial(BlockingSessionHandle, self._run)
         options = Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto)
         self._host = self._worker = _worker_at(socket, make_handle, options, lambda: _with_queued_log(on_this_loop()))

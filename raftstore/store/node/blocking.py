@@ -11,13 +11,14 @@ import copy
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
 from raftstore.status import AuditEvent
 from raftstore.store.node.node import START_TIMEOUT_MS, Node
 from raftstore.store.node.serving.callback_threads import CallbackThreads
+from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
 from raftstore.system.threads import LoopThread
 from raftstore.types import Reason
 
@@ -49,6 +50,17 @@ def _same(method: Callable[Concatenate[Node, P], T]) -> Callable[Concatenate[Blo
     return call
 
 
+def _registers(method: Callable[Concatenate[Node, P], None]) -> Callable[Concatenate[BlockingNode, P], None]:
+    """Wrap a method of `Node` that registers a callback, so that `hide_loop` applies to that callback."""
+    register: Callable[..., None] = method
+
+    @functools.wraps(method)
+    def call(self: BlockingNode, /, callback: Callable[..., object] | None) -> None:
+        register(self._node, wrapped_if_plain(callback, self._hide_loop))
+
+    return cast("Callable[Concatenate[BlockingNode, P], None]", call)
+
+
 class BlockingNode:
     """A `Node` for programs that use threads instead of asyncio.
 
@@ -60,6 +72,15 @@ class BlockingNode:
 
     A callback may call the node. If that call needs `on_release`, as `detach` does, `on_release` runs on another thread
     while the callback waits. To avoid a deadlock, do not make such a call while holding a lock that `on_release` takes.
+
+    By default, a plain function runs inside that event loop too, where Django refuses queries and `asyncio.run` fails.
+    **With `hide_loop=True`, plain functions see no running loop,** so they can use such libraries, but not
+    `asyncio.create_task`. An `async def`, or an awaitable that a function returns, still runs on the loop. The option
+    also covers this node's `BlockingSessionHost`, and changes neither the order, the timeouts nor the threads.
+
+    A callback can count only on the context variables that it sets itself, and only until it returns. It may see those
+    of a local call that has caused it, but it sees none when another node takes the session. So enter what it needs,
+    such as Flask's `app.app_context()`, inside the callback. This holds for every kind of node and host.
     """
 
     def __init__(
@@ -71,7 +92,10 @@ class BlockingNode:
         api: bool = False,
         wait_for_address: bool = False,
         health_port: int = 0,
+        hide_loop: bool = False,
     ) -> None:
+        HIDE_LOOP.validate(hide_loop)
+        self._hide_loop = hide_loop
         self._node = Node(
             config, node_id, insecure=insecure, api=api, wait_for_address=wait_for_address, health_port=health_port
         )
@@ -206,13 +230,13 @@ class BlockingNode:
     audit_end = _same(Node.audit_end)
     successors = _same(Node.successors)
     isolate = _same(Node.isolate)
-    on_fenced = _same(Node.on_fenced)
-    on_assigned = _same(Node.on_assigned)
-    on_release = _same(Node.on_release)
-    on_node_gone = _same(Node.on_node_gone)
-    on_node_back = _same(Node.on_node_back)
-    on_late_commit = _same(Node.on_late_commit)
-    on_table_changed = _same(Node.on_table_changed)
+    on_fenced = _registers(Node.on_fenced)
+    on_assigned = _registers(Node.on_assigned)
+    on_release = _registers(Node.on_release)
+    on_node_gone = _registers(Node.on_node_gone)
+    on_node_back = _registers(Node.on_node_back)
+    on_late_commit = _registers(Node.on_late_commit)
+    on_table_changed = _registers(Node.on_table_changed)
     mapping = _same(Node.mapping)  # deprecated
     change_mapping = _waits(Node.change_mapping)  # deprecated
 

@@ -14,6 +14,7 @@ from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle,
 from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.host.methods import BlockingHostMethods, HostMethods
 from raftstore.store.node.node import Node
+from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
 from raftstore.types import Session
 
 T = TypeVar("T")
@@ -148,7 +149,11 @@ class SessionHost(HostMethods):
 
 
 class BlockingSessionHost(BlockingHostMethods):
-    """A `SessionHost` for a `BlockingNode`. You can call it from any thread, and each call blocks until it is done."""
+    """A `SessionHost` for a `BlockingNode`. You can call it from any thread, and each call blocks until it is done.
+
+    If you pass `hide_loop=True`, here or to the node, plain callbacks see no running event loop, so they can use Django
+    or `asyncio.run`. `BlockingNode` has the rules for callbacks and their context variables.
+    """
 
     def __init__(
         self,
@@ -159,10 +164,15 @@ class BlockingSessionHost(BlockingHostMethods):
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
         release_veto: bool = True,
+        hide_loop: bool = False,
     ) -> None:
         if not isinstance(node, BlockingNode):
             advice = "; a Node needs a SessionHost" if isinstance(node, Node) else ""
             raise InvalidArgument("node", f"must be a BlockingNode, not {type(node).__name__}{advice}")
+        HIDE_LOOP.validate(hide_loop)
+        hide_loop = hide_loop or node._hide_loop
+        on_arrival = wrapped_if_plain(on_arrival, hide_loop)
+        on_release = wrapped_if_plain(on_release, hide_loop)
         self._node = node
         make_handle = partial(BlockingSessionHandle, node._run)
         self._host = _Host(node._node, make_handle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))

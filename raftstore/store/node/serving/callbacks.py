@@ -17,6 +17,7 @@ from types import CodeType
 from typing import Any, TypeVar
 
 from raftstore.errors import InvalidArgument
+from raftstore.store.node.serving.plain_callbacks import PlainCallback
 from raftstore.system.stack import level_of_caller
 
 log = logging.getLogger("raftstore.callbacks")
@@ -35,9 +36,10 @@ def checked(callback: Callback, name: str, *arguments: str) -> Callback:
         raise InvalidArgument(
             "callback", f"must be a function, not {type(callback).__name__}; pass it without calling it"
         )
-    if _has_yield(callback):
+    function = callback.function if isinstance(callback, PlainCallback) else callback
+    if _has_yield(function):
         raise InvalidArgument("callback", "must not contain `yield`, because a call would not run its body")
-    if problem := _why_call_fails(callback, arguments):
+    if problem := _why_call_fails(function, arguments):
         notice = f"The callback will be called as {name}({', '.join(arguments)}), but {problem}."
         warnings.warn(notice, RuntimeWarning, stacklevel=level_of_caller())
     return callback
