@@ -19,9 +19,16 @@ def send_packets(workers: Executor, *handles: BlockingSessionHandle) -> None:
     print("a packet for alice: " + ", ".join(workers.map(handle_packet, handles)))
 
 
+def on_release(handle: BlockingSessionHandle) -> None:
+    """Clean up after a connection. This runs on a thread for callbacks, and may block for up to three seconds."""
+    print(f"{handle.binding.transport_id} is released")
+
+
 def main() -> None:
     with blocking_local_cluster(3) as nodes, ThreadPoolExecutor() as workers:
-        vpn1, vpn2 = BlockingSessionHost(nodes["vpn-1"]), BlockingSessionHost(nodes["vpn-2"])
+        # With `hide_loop`, callbacks can use libraries that refuse to run inside an event loop, such as Django.
+        vpn1 = BlockingSessionHost(nodes["vpn-1"], on_release=on_release, hide_loop=True)
+        vpn2 = BlockingSessionHost(nodes["vpn-2"], on_release=on_release, hide_loop=True)
 
         # A login replaces any earlier session of alice, so first prove that the request is authentic and fresh.
         first = vpn1.login("alice", binding=WIFI, value=b"a new key, sealed")

@@ -27,7 +27,9 @@ vpn-2 serves alice: False
 """,
     "threads.py": """\
 a packet for alice: tunnel-1 forwards it under epoch 1
+tunnel-1 is released
 a packet for alice: tunnel-1 drops it \\(MOVED\\), tunnel-2 forwards it under epoch 2
+tunnel-2 is released
 a packet for alice: tunnel-1 drops it \\(MOVED\\), tunnel-2 drops it \\(DETACHED\\)
 """,
 }

@@ -115,6 +115,7 @@ async def test_the_example_stops_although_a_stream_is_open(cluster, web, text):
     [
         pytest.param(WSGI_RECIPE, "wsgi_service.py", [], id="sync"),
         pytest.param(WSGI_RECIPE, "wsgi_service.py", ["--worker-class=gthread", "--threads=2"], id="gthread"),
+        pytest.param(WSGI_RECIPE, "django_service.py", [], id="django"),
         pytest.param(ASGI_RECIPE, "asgi_service.py", [], id="uvicorn"),
     ],
 )
