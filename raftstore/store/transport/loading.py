@@ -20,11 +20,24 @@ _TOO_WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")
 
 
 def load_authorities(context: ssl.SSLContext, path: str | Path) -> None:
-    """Make the context trust the certificates in this file. Raises TransportError if it cannot be used."""
+    """Make the context trust the certificates in this file.
+
+    Raises TransportError if the file cannot be used, or if the context turns out to trust other CAs too.
+    """
+    authorities = certificates_in(path)
     try:
-        context.load_verify_locations(cadata=pem_of(certificates_in(path)).decode())
+        context.load_verify_locations(cadata=pem_of(authorities).decode())
     except ssl.SSLError:
         raise TransportError(f"{path}: a certificate in this file is damaged (copy the file again)") from None
+    if _count_trusted(context) > len(set(authorities)):
+        advice = "remove the package or the code that patches the methods of ssl.SSLContext"
+        raise TransportError(f"{path}: TLS in this process also trusts CAs that are not in this file ({advice})")
+
+
+def _count_trusted(context: ssl.SSLContext) -> int:
+    """Return how many certificates the context trusts once it is in use, because a patch may add some only then."""
+    context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=context.protocol == ssl.PROTOCOL_TLS_SERVER)
+    return context.cert_store_stats()["x509"]
 
 
 def load_identity(

@@ -43,6 +43,7 @@ from raftstore.store.transport.revocations import (
     shown_names,
     why_revoked,
 )
+from raftstore.store.transport.standard_context import StandardContext
 from raftstore.system.shell import shell_command
 from raftstore.system.text_files import expanded
 
@@ -459,7 +460,7 @@ def own_certificates(path: str | Path) -> list[x509.Certificate]:
 
 
 def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
+    context = StandardContext(protocol)
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # The name of the node in the certificate is checked instead.
     context.verify_mode = ssl.CERT_REQUIRED
