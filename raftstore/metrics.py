@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Iterator
+from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING
 
 from prometheus_client.metrics_core import Metric
@@ -10,12 +13,17 @@ from prometheus_client.registry import Collector
 
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.store.admin.metrics import status_metrics, up_metric
+from raftstore.store.node.node import Node
+from raftstore.system.threads import NoThreadError, fulfil, start_thread
 
 if TYPE_CHECKING:
+    from raftstore.status import Status
     from raftstore.store.node.blocking import BlockingNode
-    from raftstore.store.node.node import Node
 
 __all__ = ["NodeCollector"]
+
+# How long a scrape waits for all its nodes together. If Prometheus gives up first, it loses the program's metrics too.
+STATUS_WAIT_S = 1.5
 
 
 class NodeCollector(Collector):
@@ -23,7 +31,7 @@ class NodeCollector(Collector):
 
     It reports what `GET /metrics` does, except for the metrics of the HTTP API itself, and adds the labels `cluster`
     and `node` to each series. Any thread may scrape it at any time. A node that has not started, has stopped, or has
-    not responded for ten seconds reports only that `raftstore_up` is 0.
+    not responded for 1.5 seconds reports only that `raftstore_up` is 0.
 
     Give all nodes of a registry to one collector. Several collectors work too, but the page then describes each metric
     more than once, which stricter parsers than Prometheus's refuse.
@@ -40,18 +48,43 @@ class NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Read each node's status, and yield each metric once, with the series of all nodes."""
+        answers = [_request_status(node) for node in self._nodes]
+        wait(answers, STATUS_WAIT_S)
         merged: dict[str, Metric] = {}
-        for node in self._nodes:
+        for node, answer in zip(self._nodes, answers, strict=True):
             identity = {"cluster": node.config.cluster, "node": node.node_id}
-            for metric in _metrics_of(node):
+            for metric in _metrics_of(answer):
                 family = merged.setdefault(metric.name, Metric(metric.name, metric.documentation, metric.type))
                 family.samples += [sample._replace(labels=sample.labels | identity) for sample in metric.samples]
         yield from merged.values()
 
 
-def _metrics_of(node: Node | BlockingNode) -> list[Metric]:
+def _request_status(node: Node | BlockingNode) -> Future[Status]:
+    """Call `status` on a thread of its own, because that call waits longer for a blocked node than a scrape may."""
+    answer: Future[Status] = Future()
+    if _runs_on_this_loop(node):  # It could not answer another thread while this one waits.
+        fulfil(answer, node.status)
+        return answer
     try:
-        status = node.status()
+        start_thread(threading.Thread(target=fulfil, args=(answer, node.status), name="raftstore-scrape", daemon=True))
+    except NoThreadError:
+        fulfil(answer, node.status)
+    return answer
+
+
+def _runs_on_this_loop(node: Node | BlockingNode) -> bool:
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return isinstance(node, Node) and node._runtime.is_open and node._bridge.loop is loop
+
+
+def _metrics_of(answer: Future[Status]) -> list[Metric]:
+    if not answer.done():
+        return [up_metric(False)]
+    try:
+        status = answer.result()
     except Unavailable:  # An exception would cost the program its own metrics too.
         return [up_metric(False)]
     return [up_metric(True), *status_metrics(status)]

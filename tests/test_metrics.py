@@ -85,6 +85,37 @@ async def test_a_blocked_node_does_not_fail_the_scrape(monkeypatch):
     assert (metric.name, metric.samples[0].value) == ("raftstore_up", 0)
 
 
+@pytest.mark.real_clock
+async def test_a_scrape_gives_up_on_a_blocked_node_sooner_than_other_calls(monkeypatch):
+    monkeypatch.setattr("raftstore.store.node.intake.bridge.CALL_WAIT_S", 3_600)
+    async with local_cluster(3, timing=CALM) as nodes:
+        with paused(nodes["vpn-1"]):
+            [up, *_] = NodeCollector(*nodes.values()).collect()
+    assert {one.labels["node"]: one.value for one in up.samples} == {"vpn-1": 0, "vpn-2": 1, "vpn-3": 1}
+
+
+@pytest.mark.real_clock
+async def test_a_scrape_on_the_loop_of_the_node_finds_it_up(config):
+    node = Node(config, "vpn-1", insecure=True, own_thread=False)
+    await node.start(wait_ms=None)
+    try:
+        assert registry_with(NodeCollector(node)).get_sample_value("raftstore_up", IDENTITY) == 1
+    finally:
+        await node.stop()
+
+
+@pytest.mark.real_clock
+async def test_a_scrape_works_when_python_refuses_new_threads(monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    async with local_cluster(1, timing=CALM) as nodes:
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", refuse)
+            [up, *_] = NodeCollector(nodes["vpn-1"]).collect()
+    assert up.samples[0].value == 1
+
+
 async def test_the_series_are_those_of_the_api_with_the_identity_of_the_node():
     async with servers(1) as (server,):
         await (await server.login()).close()
