@@ -13,13 +13,11 @@ from raftstore.store.node.service_api import SessionCounts
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
 
-pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="its collector may have no fixed generations")
-
 # Python's own collections are off, as they are in effect while as many objects are freed as are created.
 PROBED_SERVICE = """
 import gc, runpy
 gc.disable()
-gc.callbacks.append(lambda phase, info: info["generation"] == 1 and print("collected by the clock", flush=True))
+gc.callbacks.append(lambda phase, info: info["generation"] < 2 and print("collected by the clock", flush=True))
 runpy.run_module("raftstore", run_name="__main__")
 """
 
@@ -69,6 +67,15 @@ def test_a_new_cycle_is_freed_by_the_next_collection(process):
     garbage = weakref.ref(Cycle())
     process.collect_after(0)
     assert garbage() is None
+
+
+def test_the_collection_of_each_second_leaves_old_objects_alone(process):
+    garbage = process.old_garbage()
+    survivors = []
+    for _ in range(100):  # An incremental collector visits old objects in proportion to the new ones.
+        survivors.append([[] for _ in range(10_000)])
+        process.collect_after(0)
+    assert garbage() is not None
 
 
 def test_a_small_node_frees_old_cycles_every_minute(process):
