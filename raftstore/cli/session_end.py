@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from dataclasses import replace
 
 from raftstore.cli.exits import Failure, failure_of
@@ -10,6 +11,7 @@ from raftstore.cli.output import print_progress, show, table_of
 from raftstore.cli.target import Target
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.manage.ending import end_sessions
+from raftstore.protocol.ops import ID_CHARS_MAX, SESSION_ID
 from raftstore.system.wording import counted
 from raftstore.types import Reason
 
@@ -23,7 +25,7 @@ _NOT_ONE_ID = "Give each id in full, and separate them with spaces. `raftstore s
 
 
 def run_end(target: Target, session_ids: tuple[str, ...], reason: str, force: bool) -> None:
-    """End the sessions, print the result for each, and fail if any of them may still be served."""
+    """End the sessions, print the result for each, and fail if any is invalid or may still be served."""
     timeout_ms = None if target.status_timeout_s is None else target.timeout_ms  # Only the node knows its lease.
     patient = replace(target, timeout_s=target.timeout_s + RELEASE_ALLOWANCE_S)
     results = asyncio.run(end_sessions(patient, session_ids, reason, force=force, timeout_ms=timeout_ms))
@@ -34,22 +36,43 @@ def run_end(target: Target, session_ids: tuple[str, ...], reason: str, force: bo
         {"session_id": one, "error": failures[one].body} if one in failures else {"session_id": one, "found": result}
         for one, result in results.items()
     ]
-    rows = ((one, _in_words(result)) for one, result in results.items())
+    rows = ((_printable(one), _in_words(one, result)) for one, result in results.items())
     show(target.output, {"sessions": shown}, table_of(("session", "result"), rows))
     if any(result is False and _looks_like_several(one) for one, result in results.items()):
         print_progress(_NOT_ONE_ID)
     for session_id, failure in failures.items():
-        print_progress(f"{session_id}: {failure.message}")
+        print_progress(f"{_printable(session_id)}: {failure.message}")
     if failures:
         exit_code = next(iter(failures.values())).exit_code
-        raise Failure(f"{counted(len(failures), 'session')} may still be served.", exit_code)
+        raise Failure(_summary(failures), exit_code)
+
+
+def _printable(session_id: str) -> str:
+    """Quote, escape and shorten an invalid id, because it may be of any length and hold terminal control characters."""
+    if SESSION_ID.allows(session_id):
+        return session_id
+    ellipsis = "..." if len(session_id) > ID_CHARS_MAX else ""
+    return f"{session_id[:ID_CHARS_MAX]!r}{ellipsis}"
+
+
+def _summary(failed_ids: Collection[str]) -> str:
+    unconfirmed = sum(SESSION_ID.allows(one) for one in failed_ids)
+    invalid = len(failed_ids) - unconfirmed
+    sentences = []
+    if invalid:
+        sentences.append(f"{counted(invalid, 'id is', 'ids are')} invalid.")
+    if unconfirmed:
+        sentences.append(f"{counted(unconfirmed, 'session')} may still be served.")
+    return " ".join(sentences)
 
 
 def _looks_like_several(session_id: str) -> bool:
     return "," in session_id or session_id.endswith(("*", "/"))
 
 
-def _in_words(result: bool | RaftstoreError) -> str:
+def _in_words(session_id: str, result: bool | RaftstoreError) -> str:
+    if not SESSION_ID.allows(session_id):
+        return "invalid id"
     if isinstance(result, RaftstoreError):
         return "NOT CONFIRMED"
     return "ended" if result else "no session"

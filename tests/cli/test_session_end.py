@@ -92,6 +92,40 @@ async def test_a_wireguard_client_is_a_mistake_of_usage():
         assert "raftstore wireguard disable alice" in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("typed", "shown"),
+    [("a\x1b[2Jb\n", r"'a\x1b[2Jb\n'"), ("x" * 100_000, f"'{'x' * 64}'...")],
+    ids=["control characters", "long"],
+)
+async def test_an_invalid_id_is_reported_as_invalid(typed, shown):
+    async with servers_with_api(size=1) as (only,):
+        handle = await only.login()
+        result = await end(only, typed, "alice")
+        assert (result.exit_code, handle.is_live) == (USAGE, False)
+    assert [line.split() for line in result.stdout.splitlines()[1:]] == [[shown, "invalid", "id"], ["alice", "ended"]]
+    assert result.stderr.startswith(f"{shown}: session_id")
+    assert result.stderr.endswith("1 id is invalid.\n")
+    assert "may still be served" not in result.stderr
+
+
+async def test_json_has_an_invalid_id_as_it_was_typed():
+    typed = "\x1b" * 100
+    async with servers_with_api(size=1) as (only,):
+        result = await end(only, typed, "alice", "-o", "json")
+    problem = "must be 1 to 64 printable ASCII characters without spaces"
+    invalid = {"session_id": typed, "error": {"outcome": "invalid", "field": "session_id", "problem": problem}}
+    assert json.loads(result.stdout) == {"sessions": [invalid, {"session_id": "alice", "found": False}]}
+    assert result.exit_code == USAGE
+
+
+async def test_invalid_ids_are_counted_apart_from_sessions_that_may_be_served():
+    async with servers_with_api(on_release=veto) as (first, second, _):
+        await first.login()
+        result = await end(second, "alice", "a b", "c d")
+    assert result.exit_code == ERROR
+    assert result.stderr.endswith("2 ids are invalid. 1 session may still be served.\n")
+
+
 async def test_a_timeout_fails_the_command():
     async with servers_with_api() as (first, second, _):
         handle = await first.login()
