@@ -5,13 +5,13 @@ unknown. It is safe to retry with the same `expected_version`: if the first atte
 second. The exception is a `create` without an id, where a retry creates a second session.
 
 Responses are cast to the types in `raftstore.status`. `CheckedAnswer` validates each field when it is read.
+`transport.py` sends the requests.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import re
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -20,35 +20,30 @@ from types import MappingProxyType
 from typing import Any, Self, cast, overload
 from urllib.parse import quote
 
-import aiohttp
-from yarl import URL
-
 from raftstore.client.reading import (
-    CertificateEnded,
     CheckedAnswer,
     NoAnswer,
     Placed,
     RequestFailed,
     Unreachable,
     placed_from,
-    raise_outcome,
 )
-from raftstore.client.streams import BACKUP_SILENCE_S, STREAM_SILENCE_S, Stream
-from raftstore.client.tcp_connector import LOCAL_SHARE, LocalPort, NodeConnector, NodeResolver
-from raftstore.client.unix_connector import unix_connector
+from raftstore.client.streams import BACKUP_SILENCE_S, Stream
+from raftstore.client.transport import ANSWER_BYTES_MAX as ANSWER_BYTES_MAX
+from raftstore.client.transport import ANSWER_MARGIN_S as ANSWER_MARGIN_S
+from raftstore.client.transport import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
+from raftstore.client.transport import CONNECT_TIMEOUT_S as CONNECT_TIMEOUT_S
+from raftstore.client.transport import HttpTransport, Query
+from raftstore.client.writing import QUERY_CHARS_MAX as QUERY_CHARS_MAX
+from raftstore.client.writing import check_field
 from raftstore.compat import client as compat
-from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
 from raftstore.protocol.ending import FORCE, REASON, too_old_for_end
 from raftstore.protocol.ops import (
     SESSION_ID,
-    Field,
-    Number,
     Operation,
-    Text,
-    Transport,
     Value,
     not_bytes,
     revive_with_value,
@@ -70,9 +65,6 @@ from raftstore.status import (
 from raftstore.types import Binding, OpId, Session, SessionState, Table
 
 TIMEOUT_S = 10.0
-CONNECT_TIMEOUT_S = 3.0
-CALLS_AT_ONCE_MAX = 256  # each uses its own connection; further calls queue
-ANSWER_BYTES_MAX = 4 << 20  # the rest is not read; the longest page of sessions is about 2 MiB
 AFTER_MOST_NAMES = "~"  # A page of the table that starts here is short.
 # The most pages that one `read_table` fetches before it raises RequestFailed. 64 are enough unless the table changes in
 # the meantime.
@@ -81,16 +73,10 @@ TABLE_PAGES_MAX = 1_000
 # reconnect, and then raises NoAnswer.
 REOPEN_TRIES = 3
 REOPEN_PAUSE_S = 1.0
-ANSWER_MARGIN_S = 1.0  # at its deadline the node returns "unknown" with an op id, so wait a little longer
 
-QUERY_CHARS_MAX = 1_024  # per parameter. No valid one is this long, and the node would reject the request.
 
 # The fields of each operation, by name. `create` covers all its variants.
 _FIELDS = {name: op.fields for name, op in SESSION_OPS.items()} | {"create": revive_with_value.fields}
-_BINDING_PARTS = [Text(f"binding.{name}") for name in Binding._fields]
-_TIMEOUT_MS = Number("timeout_ms", 1)  # Only the node knows its limit.
-
-_Query = Mapping[str, str | int | None]  # None omits the parameter.
 
 
 class Client(SessionOps):
@@ -128,21 +114,9 @@ class Client(SessionOps):
         local_endpoint: str | None = None,
     ) -> None:
         self.endpoint = endpoint
-        self._node_id = node_id
-        self._who = f"{node_id} at {endpoint}" if node_id else endpoint
-        self._tls = tls
-        self._revoked = revoked or {}
-        self._timeout_s = timeout_s
-        self._is_plain = tls is None and accepts_plain(endpoint)
-        if not self._is_plain and not re.match(r"unix:." if tls is None else "https://", endpoint):
-            raise InvalidArgument("endpoint", "must be unix:PATH, or https://HOST:PORT with a TLS context")
-        if local_endpoint is not None and not (tls and node_id and local_endpoint.startswith("https://")):
-            raise InvalidArgument("local_endpoint", "must be https://HOST:PORT, and needs a TLS context and node_id")
-        self._local = None if local_endpoint is None else LocalPort(URL(local_endpoint), timeout_s * LOCAL_SHARE)
-        self._base = "http://raftstore" if endpoint.startswith("unix:") else endpoint.rstrip("/")
-        self._http: aiohttp.ClientSession | None = None
-        self._resolver = NodeResolver(endpoint, timeout_s)
-        self._turns = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+        self._transport = HttpTransport(
+            endpoint, tls, timeout_s, node_id=node_id, revoked=revoked or {}, local_endpoint=local_endpoint
+        )
 
     async def __aenter__(self) -> Self:
         return self
@@ -152,9 +126,7 @@ class Client(SessionOps):
 
     async def close(self) -> None:
         """Close the connections. The next call opens new ones."""
-        if self._http is not None:
-            await self._http.close()
-            self._http = None
+        await self._transport.close()
 
     # ---- sessions
 
@@ -172,12 +144,12 @@ class Client(SessionOps):
         body = {key: value._asdict() if isinstance(value, Binding) else value for key, value in given.items()}
         for field in _FIELDS.get(name, ()):
             if field.name in body:
-                _check(field, body[field.name])
+                check_field(field, body[field.name])
         if "value" in body:
             Value().validate(body["value"])
             body["value"] = b64encode(cast(bytes, body["value"])).decode()
         path = "/v1/sessions" if session_id is None and name == "create" else _of(session_id, f"/{name}")
-        return self._placed(await self._json("POST", path, body))
+        return self._placed(await self._transport.json("POST", path, body))
 
     async def end(
         self, session_id: str, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
@@ -186,11 +158,11 @@ class Client(SessionOps):
 
         This can take a lease and the time of `on_release`, so the client's `timeout_s` should allow for both.
         """
-        _check(REASON, reason)
-        _check(FORCE, force)
+        check_field(REASON, reason)
+        check_field(FORCE, force)
         body: dict[str, object] = {"reason": reason, "force": force, "timeout_ms": timeout_ms}
         try:
-            return bool((await self._json("POST", _of(session_id, "/end"), body))["found"])
+            return bool((await self._transport.json("POST", _of(session_id, "/end"), body))["found"])
         except InvalidArgument as problem:
             if problem.field != "path":
                 raise
@@ -201,7 +173,7 @@ class Client(SessionOps):
     ) -> Placed:
         """Like `get`, but also return the session's preferred node."""
         query = {"consistency": consistency, "timeout_ms": timeout_ms}
-        return self._placed(await self._json("GET", _of(session_id), query=query))
+        return self._placed(await self._transport.json("GET", _of(session_id), query=query))
 
     async def get(
         self, session_id: str, consistency: str = "linearizable", *, timeout_ms: int | None = None
@@ -239,11 +211,13 @@ class Client(SessionOps):
         `for_ms`.
         """
         query = {"epoch": epoch, "for_ms": None if for_ms == PROMISE_MS else for_ms}
-        return cast(Ownership, {"valid_ms": 0, **await self._json("GET", _of(session_id, "/owns"), query=query)})
+        return cast(
+            Ownership, {"valid_ms": 0, **await self._transport.json("GET", _of(session_id, "/owns"), query=query)}
+        )
 
     async def explain(self, session_id: str) -> Explanation:
         """Who owns the session, since when, and why a reattach at this node would be refused."""
-        return cast(Explanation, await self._json("GET", _of(session_id, "/explain")))
+        return cast(Explanation, await self._transport.json("GET", _of(session_id, "/explain")))
 
     async def preferred_owner(self, session_id: str) -> str | None:
         """The node that the id names, or for any other id, the best node on which to create the session."""
@@ -295,18 +269,24 @@ class Client(SessionOps):
         found = await self._page(query | {"after": start_of_page(after, prefix)})
         return [placed for placed in found if placed.session.session_id.startswith(prefix)]
 
-    async def _page(self, query: _Query) -> list[Placed]:
-        body = await self._json("GET", "/v1/sessions", query=query)
+    async def _page(self, query: Query) -> list[Placed]:
+        body = await self._transport.json("GET", "/v1/sessions", query=query)
         try:
             return [placed_from(item) for item in body["sessions"]]
         except (KeyError, TypeError, ValueError):
             raise RequestFailed(self.endpoint, 200, "the response contains no sessions") from None
 
+    def _placed(self, body: CheckedAnswer) -> Placed:
+        try:
+            return placed_from(body["session"])
+        except (KeyError, TypeError, ValueError):
+            raise RequestFailed(self.endpoint, 200, "the response contains no session") from None
+
     # ---- node
 
     async def status(self) -> Status:
         """What the node knows about itself and the cluster."""
-        return cast(Status, await self._json("GET", "/v1/status"))
+        return cast(Status, await self._transport.json("GET", "/v1/status"))
 
     async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> DrainAnswer:
         """Stop accepting sessions on the node and move its sessions away, or let them end if the strategy is "sticky".
@@ -317,27 +297,27 @@ class Client(SessionOps):
         body: dict[str, object] = {"end_in_ms": end_in_ms}
         if force:
             try:
-                return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", body | {"force": force}))
+                return cast(DrainAnswer, await self._transport.json("POST", "/v1/node/drain", body | {"force": force}))
             except InvalidArgument as problem:
                 # An earlier release does not recognize the field, and forces every drain.
                 if problem.field != "force" or force is not True:
                     raise
-        return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", body))
+        return cast(DrainAnswer, await self._transport.json("POST", "/v1/node/drain", body))
 
     async def undrain(self) -> UndrainAnswer:
         """Cancel a drain, so that the node accepts sessions again. See `Node.undrain`."""
-        return cast(UndrainAnswer, await self._json("POST", "/v1/node/undrain", {}))
+        return cast(UndrainAnswer, await self._transport.json("POST", "/v1/node/undrain", {}))
 
     async def failover_all(self, owner: str) -> FailoverAnswer:
         """Take over all sessions of a failed node. Like `drain`, this returns when it is done.
 
         If the node is a gateway without a gate, stop its VPN first. raftstore cannot verify this.
         """
-        return cast(FailoverAnswer, await self._json("POST", "/v1/failover", {"owner": owner}))
+        return cast(FailoverAnswer, await self._transport.json("POST", "/v1/failover", {"owner": owner}))
 
     async def bootstrap(self) -> ClusterMap:
         """Bootstrap the cluster. All nodes must be running with empty data directories. This is idempotent."""
-        return self._map_in(await self._json("POST", "/v1/bootstrap", {}))
+        return self._map_in(await self._transport.json("POST", "/v1/bootstrap", {}))
 
     async def cluster_map(self, *, consistency: str = "local") -> ClusterMap | None:
         """The cluster's members and shared settings, or None before bootstrap.
@@ -347,13 +327,15 @@ class Client(SessionOps):
         """
         if consistency != "local":
             # After this read, the node's copy includes every change completed before it. All releases support it.
-            await self._json("GET", "/v1/table", query={"consistency": consistency, "after": AFTER_MOST_NAMES})
-        body = await self._json("GET", "/v1/map")
+            await self._transport.json(
+                "GET", "/v1/table", query={"consistency": consistency, "after": AFTER_MOST_NAMES}
+            )
+        body = await self._transport.json("GET", "/v1/map")
         return None if body.get("map") is None else self._map_in(body)
 
     async def change_map(self, wanted: ClusterMap) -> ClusterMap:
         """Apply a new cluster map. The version of `wanted` must be one higher than that of the current map."""
-        return self._map_in(await self._json("POST", "/v1/map", {"map": map_as_dict(wanted)}))
+        return self._map_in(await self._transport.json("POST", "/v1/map", {"map": map_as_dict(wanted)}))
 
     def _map_in(self, body: dict[str, object]) -> ClusterMap:
         found = map_from_dict(body.get("map"))
@@ -367,7 +349,7 @@ class Client(SessionOps):
         version = None
         after = ""
         for _ in range(TABLE_PAGES_MAX):
-            body = await self._json("GET", "/v1/table", query={"consistency": consistency, "after": after})
+            body = await self._transport.json("GET", "/v1/table", query={"consistency": consistency, "after": after})
             if after and body["version"] != version:  # The table has changed since the last page.
                 entries = {}
                 after = ""
@@ -388,25 +370,25 @@ class Client(SessionOps):
                 raise InvalidArgument("changes", not_bytes(name, value))
         shown = {name: None if value is None else b64encode(value).decode() for name, value in changes.items()}
         body = {"expected_version": expected_version, "changes": shown}
-        return int((await self._json("POST", "/v1/table", body))["version"])
+        return int((await self._transport.json("POST", "/v1/table", body))["version"])
 
     async def transfer_leadership(self, to: str | None = None) -> TransferAnswer:
         """Transfer leadership to the node `to`, or to the best candidate.
 
         Only the current leader can do this.
         """
-        return cast(TransferAnswer, await self._json("POST", "/v1/leader/transfer", {"to": to}))
+        return cast(TransferAnswer, await self._transport.json("POST", "/v1/leader/transfer", {"to": to}))
 
     async def outcome(self, op_id: OpId) -> Outcome | None:
         """Return the result of an operation whose outcome was unknown, or None if this node has no record of it."""
-        status, body = await self._call("GET", f"/v1/ops/{op_id}")
+        status, body = await self._transport.call("GET", f"/v1/ops/{op_id}")
         if status == 404 and body.get("outcome") == "not known here":
             return None
-        return cast(Outcome, self._good(status, body))
+        return cast(Outcome, self._transport.successful(status, body))
 
     async def isolate(self, peers: Sequence[str]) -> IsolateAnswer:
         """Cut the node off from these other nodes. Works only if the node was started with `--debug-faults`."""
-        return cast(IsolateAnswer, await self._json("POST", "/v1/debug/isolate", {"peers": list(peers)}))
+        return cast(IsolateAnswer, await self._transport.json("POST", "/v1/debug/isolate", {"peers": list(peers)}))
 
     async def cluster_id(self) -> str:
         """The id of the node's cluster, to store with a cursor for `events`. See `Node.cluster_id`."""
@@ -414,7 +396,7 @@ class Client(SessionOps):
         if found is None and (cluster_map := await self.cluster_map()):  # The status of an earlier release lacks it.
             found = cluster_map.cluster_id
         if not found:
-            raise no_cluster_yet(self._who)
+            raise no_cluster_yet(self._transport.who)
         return found
 
     @overload
@@ -464,37 +446,39 @@ class Client(SessionOps):
         query = {"after": str(after), "follow": "1" if follow else "0"}
         async with AsyncExitStack() as stack:
             try:
-                stream = await stack.enter_async_context(self._stream("/v1/audit", {**query, "cluster_id": cluster_id}))
+                stream = await stack.enter_async_context(
+                    self._transport.stream("/v1/audit", {**query, "cluster_id": cluster_id})
+                )
             except InvalidArgument as problem:
                 if cluster_id is None or problem.field != "cluster_id":
                     raise
                 # The node runs an earlier release. Ask for its id second, or a restore in between would go unnoticed.
-                stream = await stack.enter_async_context(self._stream("/v1/audit", query))
-                require_cluster(cluster_id, await self.cluster_id(), self._who)
+                stream = await stack.enter_async_context(self._transport.stream("/v1/audit", query))
+                require_cluster(cluster_id, await self.cluster_id(), self._transport.who)
             yield stream
 
     async def audit_files(self) -> dict[str, int]:
         """The names of the node's audit files and their sizes. Archived files end in ".gz"."""
-        files = (await self._json("GET", "/v1/audit/files"))["files"]
+        files = (await self._transport.json("GET", "/v1/audit/files"))["files"]
         if not isinstance(files, dict) or not all(type(size) is int and size >= 0 for size in files.values()):
             raise RequestFailed(self.endpoint, 200, "the response contains no list of files")
         return dict(files)
 
     async def audit_piece(self, name: str, offset: int) -> bytes:
         """A raw chunk of an audit file on the node's disk. It is empty past the end of the file."""
-        async with self._stream(f"/v1/audit/files/{quote(name, safe='')}", {"offset": offset}) as stream:
+        async with self._transport.stream(f"/v1/audit/files/{quote(name, safe='')}", {"offset": offset}) as stream:
             return await stream.whole(ANSWER_BYTES_MAX)
 
     async def audit_head(self) -> str:
         """The newest chain head in the node's audit files, as a line signed by the node. It is not verified."""
-        return str((await self._json("GET", "/v1/audit/head"))["signed"])
+        return str((await self._transport.json("GET", "/v1/audit/head"))["signed"])
 
     async def snapshot(self, *, consistency: str = "linearizable") -> AsyncIterator[bytes]:
         """Stream a backup of the whole cluster's state. The file's trailer proves that it is complete.
 
         With `consistency="local"` the node reads its local copy, which may be stale.
         """
-        async with self._stream("/v1/snapshot", {"consistency": consistency}, BACKUP_SILENCE_S) as stream:
+        async with self._transport.stream("/v1/snapshot", {"consistency": consistency}, BACKUP_SILENCE_S) as stream:
             while piece := await stream.piece():
                 yield piece
 
@@ -503,195 +487,12 @@ class Client(SessionOps):
     mapping = compat.mapping
     change_mapping = compat.change_mapping
 
-    # ---- transport
-
-    @asynccontextmanager
-    async def _stream(self, path: str, query: _Query, silence_s: float = STREAM_SILENCE_S) -> AsyncIterator[Stream]:
-        """The body of a streaming response, which has a limit on silence instead of an overall timeout."""
-        silence_s = max(silence_s, self._timeout_s)
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
-        await self._resolver.prepare()
-        try:
-            url = self._url(path, query)
-            async with asyncio.timeout(silence_s):
-                response = await self._session_for_http().get(url, timeout=timeout, allow_redirects=False)
-            async with response:
-                stream = Stream(response.content, silence_s)
-                if response.status != 200:
-                    body = self._checked(response.status, await stream.whole(ANSWER_BYTES_MAX))
-                    raise_outcome(self.endpoint, response.status, body)
-                yield stream
-        except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as problem:
-            raise self._problem(problem) from None
-
-    async def _json(
-        self, method: str, path: str, body: dict[str, object] | None = None, query: _Query | None = None
-    ) -> CheckedAnswer:
-        return self._good(*await self._call(method, path, body, query))
-
-    async def _call(
-        self, method: str, path: str, body: dict[str, object] | None = None, query: _Query | None = None
-    ) -> tuple[int, CheckedAnswer]:
-        status, raw = await self._exchange(method, path, body, query)
-        return status, self._checked(status, raw)
-
-    async def _exchange(
-        self, method: str, path: str, body: dict[str, object] | None = None, query: _Query | None = None
-    ) -> tuple[int, bytes]:
-        total_s = self._timeout_s
-        timeout_ms = (body or query or {}).get("timeout_ms")
-        if isinstance(timeout_ms, int):
-            _check(_TIMEOUT_MS, timeout_ms)
-            total_s = max(total_s, timeout_ms / 1000 + ANSWER_MARGIN_S)
-        url = self._url(path, query)
-        payload = None if body is None else _payload(body)
-        await self._resolver.prepare()
-        async with self._turn(total_s) as left_s:
-            timeout = aiohttp.ClientTimeout(total=left_s, sock_connect=min(CONNECT_TIMEOUT_S, left_s))
-            try:
-                async with self._session_for_http().request(
-                    method, url, data=payload, timeout=timeout, allow_redirects=False
-                ) as response:
-                    raw = await response.content.read(ANSWER_BYTES_MAX)
-                    while not response.content.at_eof() and len(raw) < ANSWER_BYTES_MAX:
-                        raw += await response.content.read(ANSWER_BYTES_MAX - len(raw))
-                    return response.status, raw
-            except (aiohttp.ClientError, TimeoutError, OSError) as problem:
-                raise self._problem(problem, changes=method == "POST") from None
-
-    def _checked(self, status: int, raw: bytes) -> CheckedAnswer:
-        try:
-            return _checked_object(raw, self._who)
-        except (ValueError, RecursionError):
-            raise RequestFailed(self.endpoint, status, "the response is not a JSON object") from None
-
-    @asynccontextmanager
-    async def _turn(self, total_s: float) -> AsyncIterator[float]:
-        """Wait until fewer than CALLS_AT_ONCE_MAX calls are in progress. Yields the seconds left for this call.
-
-        Raises Unreachable if no time is left. aiohttp's connector could limit the connections too, but it is not fair:
-        a caller that calls again immediately would starve the others.
-        """
-        loop = asyncio.get_running_loop()
-        until = loop.time() + total_s
-        try:
-            async with asyncio.timeout(total_s):
-                await self._turns.acquire()
-        except TimeoutError:
-            detail = f"{CALLS_AT_ONCE_MAX} other calls were in progress for {total_s:g} s (CALLS_AT_ONCE_MAX)"
-            raise Unreachable(self.endpoint, detail) from None
-        try:
-            yield max(until - loop.time(), 0.001)
-        finally:
-            self._turns.release()
-
-    def _good(self, status: int, body: CheckedAnswer) -> CheckedAnswer:
-        if status != 200:
-            raise_outcome(self.endpoint, status, body)
-        return body
-
-    def _placed(self, body: CheckedAnswer) -> Placed:
-        try:
-            return placed_from(body["session"])
-        except (KeyError, TypeError, ValueError):
-            raise RequestFailed(self.endpoint, 200, "the response contains no session") from None
-
-    def _session_for_http(self) -> aiohttp.ClientSession:
-        if self._http is None:
-            connector: aiohttp.BaseConnector
-            if self._is_plain:
-                connector = aiohttp.TCPConnector(limit=0)
-            elif self._tls is None:
-                connector = unix_connector(self.endpoint[5:])
-            else:
-                connector = NodeConnector(
-                    self.endpoint, self._node_id, self._tls, self._revoked, self._resolver, self._local
-                )
-            self._http = aiohttp.ClientSession(connector=connector, auto_decompress=False)
-        return self._http
-
-    def _url(self, path: str, query: _Query | None = None) -> URL:
-        url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are already quoted
-        given = {key: _parameter(key, value) for key, value in (query or {}).items() if value is not None}
-        return url.update_query(given)
-
-    def _problem(self, problem: Exception, *, changes: bool = False) -> Exception:
-        """Map a connection error to our own, according to whether the request may have reached the node."""
-        match problem:
-            case InvalidArgument():
-                return problem
-            case aiohttp.ClientConnectorCertificateError(
-                certificate_error=ssl.SSLCertVerificationError(verify_code=10)  # X509_V_ERR_CERT_HAS_EXPIRED
-            ):
-                return CertificateEnded(self.endpoint, "its certificate has expired")
-            case aiohttp.ClientConnectorCertificateError() | aiohttp.ClientSSLError():
-                return Unreachable(self.endpoint, f"the TLS handshake failed: {problem}")
-            case aiohttp.ClientConnectorError():
-                from raftstore.store.transport.sockets import in_words  # imported only on failure
-
-                return Unreachable(self.endpoint, in_words(problem.os_error))
-            case aiohttp.ConnectionTimeoutError():
-                return Unreachable(self.endpoint, f"could not connect within {CONNECT_TIMEOUT_S:g} s")
-            case TimeoutError():
-                return NoAnswer(self.endpoint, "no answer in time", may_have_happened=changes)
-            case ValueError():
-                return RequestFailed(self.endpoint, 200, "a line of the response is not a JSON object")
-            case _:
-                detail = f"the connection broke: {str(problem) or type(problem).__name__}"
-                if self._tls is not None:  # With TLS 1.3 the node checks a certificate after the client has connected.
-                    detail += " (if the node rejected your certificate, its log has the reason)"
-                return NoAnswer(self.endpoint, detail, may_have_happened=changes)
-
-
-def _check(field: Field, value: object) -> None:
-    """Raise InvalidArgument as the node would. This validates the value's JSON form, such as an enum's string."""
-    if isinstance(field, Transport) and isinstance(value, dict):  # That is how the HTTP API takes a binding.
-        for part in _BINDING_PARTS:
-            _check(part, value.get(part.name.removeprefix("binding.")))
-    elif not field.allows(value):
-        with suppress(TypeError, ValueError):
-            value = json.loads(json.dumps(value))
-        field.validate(value)
-
-
-def _payload(body: dict[str, object]) -> aiohttp.JsonPayload:
-    """Return the body of a request. Raises InvalidArgument for a value that JSON cannot represent."""
-    try:
-        return aiohttp.JsonPayload(body)
-    except (TypeError, ValueError):
-        for key, value in body.items():
-            try:
-                json.dumps(value)
-            except (TypeError, ValueError):
-                raise _wrong_type(key, value) from None
-        raise
-
-
-def _parameter(key: str, value: object) -> str | int:
-    if isinstance(value, bool) or not isinstance(value, str | int):
-        raise _wrong_type(key, value)
-    if isinstance(value, str) and len(value) > QUERY_CHARS_MAX:
-        raise InvalidArgument(key, f"has {len(value)} characters, and the limit is {QUERY_CHARS_MAX}")
-    return value
-
-
-def _wrong_type(key: str, value: object) -> InvalidArgument:
-    advice = "; give whole milliseconds" if key.endswith("_ms") else ""
-    return InvalidArgument(key, f"cannot have the type {type(value).__name__}{advice}")
-
 
 def _of(session_id: str | None, rest: str = "") -> str:
-    _check(SESSION_ID, session_id)
+    check_field(SESSION_ID, session_id)
     quoted = quote(cast(str, session_id), safe="")
     quoted = quoted.replace(".", "%2E")  # A path must not have "." or ".." between its slashes.
     return f"/v1/sessions/{quoted}{rest}"
-
-
-def _checked_object(raw: bytes, who: str) -> CheckedAnswer:
-    value = json.loads(raw, object_hook=lambda fields: CheckedAnswer(fields, who))
-    if not isinstance(value, CheckedAnswer):
-        raise ValueError("not an object")
-    return value
 
 
 def _object(raw: bytes) -> dict[str, Any]:

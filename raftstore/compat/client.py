@@ -9,10 +9,15 @@ from raftstore.compat.mapping import refusal
 from raftstore.compat.notices import warn
 
 
+class _Transport(Protocol):
+    async def json(self, method: str, path: str) -> dict[str, Any]: ...
+
+
 class _Client(Protocol):
     """What `mapping` needs of a `Client`."""
 
-    async def _json(self, method: str, path: str) -> dict[str, Any]: ...
+    @property
+    def _transport(self) -> _Transport: ...
 
 
 async def mapping(self: _Client) -> dict[str, Any]:
@@ -21,7 +26,7 @@ async def mapping(self: _Client) -> dict[str, Any]:
     :meta private:
     """
     warn("Client.mapping()", "Use the weights of cluster_map(), or those of cluster.conf in the sticky strategy.")
-    return await self._json("GET", "/v1/mapping")
+    return await self._transport.json("GET", "/v1/mapping")
 
 
 async def change_mapping(

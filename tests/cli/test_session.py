@@ -296,7 +296,7 @@ def test_a_timeout_means_an_unknown_outcome_only_for_changes(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a hung node, a change may have happened (5), whereas a read has simply failed (1)."""
-    monkeypatch.setattr("raftstore.client.client.ANSWER_MARGIN_S", 0.05)
+    monkeypatch.setattr("raftstore.client.transport.ANSWER_MARGIN_S", 0.05)
     node = cluster.nodes["vpn-1"]
     node.hold = cluster.call(asyncio.Event)
     assert cluster.run("session", "create", "s", "-n", "vpn-1", "--timeout", "0.05").exit_code == 5

@@ -271,7 +271,7 @@ async def test_calls_over_the_limit_queue_no_longer_than_their_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call that gave up waiting was definitely not sent. Event streams do not count toward the limit."""
-    monkeypatch.setattr("raftstore.client.client.CALLS_AT_ONCE_MAX", 2)
+    monkeypatch.setattr("raftstore.client.transport.CALLS_AT_ONCE_MAX", 2)
     node = FakeNode()
     async with serving(tmp_path, node) as served, Client(f"unix:{served.path}") as client:
         followers = [asyncio.create_task(anext(client.events())) for _ in range(3)]
@@ -279,7 +279,7 @@ async def test_calls_over_the_limit_queue_no_longer_than_their_timeout(
         node.hold = asyncio.Event()
         calls = [asyncio.create_task(client.create(f"s{n}")) for n in range(5)]
         await until(lambda: node.running == 2)
-        client._timeout_s = 0.02
+        client._transport._timeout_s = 0.02
         with pytest.raises(Unreachable, match="2 other calls were in progress"):
             await client.get("s0")
         node.hold.set()
@@ -293,7 +293,7 @@ async def test_no_caller_starves_when_all_call_again_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Six callers share two connections, and each calls again immediately. All are served equally often."""
-    monkeypatch.setattr("raftstore.client.client.CALLS_AT_ONCE_MAX", 2)
+    monkeypatch.setattr("raftstore.client.transport.CALLS_AT_ONCE_MAX", 2)
     served_so_far = dict.fromkeys("abcdef", 0)
 
     async def caller(client: Client, name: str) -> None:

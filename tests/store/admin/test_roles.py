@@ -41,7 +41,7 @@ def forbidden(name: str, tmp_path: Path, *requests: tuple[str, str, Any]) -> lis
             Client(f"https://127.0.0.1:{server.port}", client_context(pki.files(name))) as client,
         ):
             for method, path, body in requests:
-                status, answer = await client._call(method, path, body)
+                status, answer = await client._transport.call(method, path, body)
                 assert (status == 403) == (answer.get("outcome") == "forbidden")
                 if status == 403:
                     problems.append(f"{path} {answer['problem']}")
@@ -105,7 +105,7 @@ async def test_only_callers_that_may_control_a_session_see_its_value(
         Client(f"https://127.0.0.1:{server.port}", client_context(pki.files(name))) as client,
     ):
         assert [one.value for one in (await client.get("s"), *await client.list_sessions())] == [value] * 2
-        assert (await client._json("GET", "/v1/sessions/s"))["session"]["owner_address"] == "one.example:4500"
+        assert (await client._transport.json("GET", "/v1/sessions/s"))["session"]["owner_address"] == "one.example:4500"
         assert "value" not in (await client.explain("s"))["session"]
         if value is not None:
             with pytest.raises(Rejected) as stale:

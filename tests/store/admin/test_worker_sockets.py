@@ -175,7 +175,7 @@ async def test_a_socket_for_workers_refuses_every_route_of_operators(directory):
         Client(f"unix:{path_in(node, directory)}") as client,
     ):
         for method, path in routes:
-            status, answer = await client._call(method, path, {} if method == "POST" else None)
+            status, answer = await client._transport.call(method, path, {} if method == "POST" else None)
             assert status == 403 and "a socket for workers gives the role gateway" in answer["problem"], path
         session = await client.create("alice")
         with pytest.raises(Forbidden):

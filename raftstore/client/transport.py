@@ -1,0 +1,219 @@
+"""Carries the requests of a `Client` to its node over HTTP, within the limits on time, size and concurrency.
+
+It sends each request once. If that fails, the error says whether the request may have reached the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import ssl
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+
+import aiohttp
+from yarl import URL
+
+from raftstore.client.reading import (
+    CertificateEnded,
+    CheckedAnswer,
+    NoAnswer,
+    RequestFailed,
+    Unreachable,
+    raise_outcome,
+)
+from raftstore.client.streams import STREAM_SILENCE_S, Stream
+from raftstore.client.tcp_connector import LOCAL_SHARE, LocalPort, NodeConnector, NodeResolver
+from raftstore.client.unix_connector import unix_connector
+from raftstore.client.writing import check_field, payload_of, query_parameter
+from raftstore.compat.loopback import accepts_plain
+from raftstore.errors import InvalidArgument
+from raftstore.protocol.ops import Number
+
+CONNECT_TIMEOUT_S = 3.0
+CALLS_AT_ONCE_MAX = 256  # each uses its own connection; further calls queue
+ANSWER_BYTES_MAX = 4 << 20  # the rest is not read; the longest page of sessions is about 2 MiB
+ANSWER_MARGIN_S = 1.0  # at its deadline the node returns "unknown" with an op id, so wait a little longer
+
+_TIMEOUT_MS = Number("timeout_ms", 1)  # Only the node knows its limit.
+
+Query = Mapping[str, str | int | None]  # None omits the parameter.
+
+
+class HttpTransport:
+    """The connections to one node. `Client` explains the arguments."""
+
+    def __init__(
+        self,
+        endpoint: str,
+        tls: ssl.SSLContext | None,
+        timeout_s: float,
+        *,
+        node_id: str,
+        revoked: Mapping[str, float],
+        local_endpoint: str | None,
+    ) -> None:
+        self._endpoint = endpoint
+        self._node_id = node_id
+        self.who = f"{node_id} at {endpoint}" if node_id else endpoint  # the node, as messages name it
+        self._tls = tls
+        self._revoked = revoked
+        self._timeout_s = timeout_s
+        self._is_plain = tls is None and accepts_plain(endpoint)
+        if not self._is_plain and not re.match(r"unix:." if tls is None else "https://", endpoint):
+            raise InvalidArgument("endpoint", "must be unix:PATH, or https://HOST:PORT with a TLS context")
+        if local_endpoint is not None and not (tls and node_id and local_endpoint.startswith("https://")):
+            raise InvalidArgument("local_endpoint", "must be https://HOST:PORT, and needs a TLS context and node_id")
+        self._local = None if local_endpoint is None else LocalPort(URL(local_endpoint), timeout_s * LOCAL_SHARE)
+        self._base = "http://raftstore" if endpoint.startswith("unix:") else endpoint.rstrip("/")
+        self._http: aiohttp.ClientSession | None = None
+        self._resolver = NodeResolver(endpoint, timeout_s)
+        self._turns = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+
+    async def close(self) -> None:
+        """Close the connections. The next request opens new ones."""
+        if self._http is not None:
+            await self._http.close()
+            self._http = None
+
+    @asynccontextmanager
+    async def stream(self, path: str, query: Query, silence_s: float = STREAM_SILENCE_S) -> AsyncIterator[Stream]:
+        """The body of a streaming response, which has a limit on silence instead of an overall timeout."""
+        silence_s = max(silence_s, self._timeout_s)
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
+        await self._resolver.prepare()
+        try:
+            url = self._url(path, query)
+            async with asyncio.timeout(silence_s):
+                response = await self._session_for_http().get(url, timeout=timeout, allow_redirects=False)
+            async with response:
+                stream = Stream(response.content, silence_s)
+                if response.status != 200:
+                    body = self._checked(response.status, await stream.whole(ANSWER_BYTES_MAX))
+                    raise_outcome(self._endpoint, response.status, body)
+                yield stream
+        except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as problem:
+            raise self._problem(problem) from None
+
+    async def json(
+        self, method: str, path: str, body: dict[str, object] | None = None, query: Query | None = None
+    ) -> CheckedAnswer:
+        """Send a request, and return the body of its response. Raises the node's error unless it succeeded."""
+        return self.successful(*await self.call(method, path, body, query))
+
+    async def call(
+        self, method: str, path: str, body: dict[str, object] | None = None, query: Query | None = None
+    ) -> tuple[int, CheckedAnswer]:
+        """Send a request, and return the status and the body of its response, whatever the status is."""
+        status, raw = await self._exchange(method, path, body, query)
+        return status, self._checked(status, raw)
+
+    def successful(self, status: int, body: CheckedAnswer) -> CheckedAnswer:
+        """Return the body of a response, or raise the error that it reports."""
+        if status != 200:
+            raise_outcome(self._endpoint, status, body)
+        return body
+
+    async def _exchange(
+        self, method: str, path: str, body: dict[str, object] | None = None, query: Query | None = None
+    ) -> tuple[int, bytes]:
+        total_s = self._timeout_s
+        timeout_ms = (body or query or {}).get("timeout_ms")
+        if isinstance(timeout_ms, int):
+            check_field(_TIMEOUT_MS, timeout_ms)
+            total_s = max(total_s, timeout_ms / 1000 + ANSWER_MARGIN_S)
+        url = self._url(path, query)
+        payload = None if body is None else payload_of(body)
+        await self._resolver.prepare()
+        async with self._turn(total_s) as left_s:
+            timeout = aiohttp.ClientTimeout(total=left_s, sock_connect=min(CONNECT_TIMEOUT_S, left_s))
+            try:
+                async with self._session_for_http().request(
+                    method, url, data=payload, timeout=timeout, allow_redirects=False
+                ) as response:
+                    raw = await response.content.read(ANSWER_BYTES_MAX)
+                    while not response.content.at_eof() and len(raw) < ANSWER_BYTES_MAX:
+                        raw += await response.content.read(ANSWER_BYTES_MAX - len(raw))
+                    return response.status, raw
+            except (aiohttp.ClientError, TimeoutError, OSError) as problem:
+                raise self._problem(problem, changes=method == "POST") from None
+
+    def _checked(self, status: int, raw: bytes) -> CheckedAnswer:
+        try:
+            return _checked_object(raw, self.who)
+        except (ValueError, RecursionError):
+            raise RequestFailed(self._endpoint, status, "the response is not a JSON object") from None
+
+    @asynccontextmanager
+    async def _turn(self, total_s: float) -> AsyncIterator[float]:
+        """Wait until fewer than CALLS_AT_ONCE_MAX calls are in progress. Yields the seconds left for this call.
+
+        Raises Unreachable if no time is left. aiohttp's connector could limit the connections too, but it is not fair:
+        a caller that calls again immediately would starve the others.
+        """
+        loop = asyncio.get_running_loop()
+        until = loop.time() + total_s
+        try:
+            async with asyncio.timeout(total_s):
+                await self._turns.acquire()
+        except TimeoutError:
+            detail = f"{CALLS_AT_ONCE_MAX} other calls were in progress for {total_s:g} s (CALLS_AT_ONCE_MAX)"
+            raise Unreachable(self._endpoint, detail) from None
+        try:
+            yield max(until - loop.time(), 0.001)
+        finally:
+            self._turns.release()
+
+    def _session_for_http(self) -> aiohttp.ClientSession:
+        if self._http is None:
+            connector: aiohttp.BaseConnector
+            if self._is_plain:
+                connector = aiohttp.TCPConnector(limit=0)
+            elif self._tls is None:
+                connector = unix_connector(self._endpoint[5:])
+            else:
+                connector = NodeConnector(
+                    self._endpoint, self._node_id, self._tls, self._revoked, self._resolver, self._local
+                )
+            self._http = aiohttp.ClientSession(connector=connector, auto_decompress=False)
+        return self._http
+
+    def _url(self, path: str, query: Query | None = None) -> URL:
+        url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are already quoted
+        given = {key: query_parameter(key, value) for key, value in (query or {}).items() if value is not None}
+        return url.update_query(given)
+
+    def _problem(self, problem: Exception, *, changes: bool = False) -> Exception:
+        """Map a connection error to our own, according to whether the request may have reached the node."""
+        match problem:
+            case InvalidArgument():
+                return problem
+            case aiohttp.ClientConnectorCertificateError(
+                certificate_error=ssl.SSLCertVerificationError(verify_code=10)  # X509_V_ERR_CERT_HAS_EXPIRED
+            ):
+                return CertificateEnded(self._endpoint, "its certificate has expired")
+            case aiohttp.ClientConnectorCertificateError() | aiohttp.ClientSSLError():
+                return Unreachable(self._endpoint, f"the TLS handshake failed: {problem}")
+            case aiohttp.ClientConnectorError():
+                from raftstore.store.transport.sockets import in_words  # imported only on failure
+
+                return Unreachable(self._endpoint, in_words(problem.os_error))
+            case aiohttp.ConnectionTimeoutError():
+                return Unreachable(self._endpoint, f"could not connect within {CONNECT_TIMEOUT_S:g} s")
+            case TimeoutError():
+                return NoAnswer(self._endpoint, "no answer in time", may_have_happened=changes)
+            case ValueError():
+                return RequestFailed(self._endpoint, 200, "a line of the response is not a JSON object")
+            case _:
+                detail = f"the connection broke: {str(problem) or type(problem).__name__}"
+                if self._tls is not None:  # With TLS 1.3 the node checks a certificate after the client has connected.
+                    detail += " (if the node rejected your certificate, its log has the reason)"
+                return NoAnswer(self._endpoint, detail, may_have_happened=changes)
+
+
+def _checked_object(raw: bytes, who: str) -> CheckedAnswer:
+    value = json.loads(raw, object_hook=lambda fields: CheckedAnswer(fields, who))
+    if not isinstance(value, CheckedAnswer):
+        raise ValueError("not an object")
+    return value
