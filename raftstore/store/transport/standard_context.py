@@ -6,8 +6,9 @@ That suits a program's other connections, but here any holder of such a certific
 
 from __future__ import annotations
 
+import socket
 import ssl
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     _Original = ssl.SSLContext
@@ -27,6 +28,26 @@ class StandardContext(_Original):
     def __class__(self) -> type[ssl.SSLContext]:  # type: ignore[override]
         """Pass `isinstance(context, ssl.SSLContext)`. Otherwise uvloop refuses the context, and aiohttp ignores it."""
         return ssl.SSLContext
+
+    def wrap_socket(
+        self,
+        sock: socket.socket,
+        server_side: bool = False,
+        do_handshake_on_connect: bool = True,
+        suppress_ragged_eofs: bool = True,
+        server_hostname: str | bytes | None = None,
+        session: ssl.SSLSession | None = None,
+    ) -> ssl.SSLSocket:
+        """Use the socket class of gevent or eventlet if one has replaced Python's, which no longer works then."""
+        options: dict[str, Any] = {
+            "server_side": server_side,
+            "do_handshake_on_connect": do_handshake_on_connect,
+            "suppress_ragged_eofs": suppress_ragged_eofs,
+            "server_hostname": server_hostname,
+        }
+        if ssl.SSLSocket is self.sslsocket_class:
+            return super().wrap_socket(sock, session=session, **options)
+        return ssl.SSLSocket(sock, _context=self, **options)
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in _SET_NATIVELY:

@@ -86,6 +86,7 @@ RIGHT = {
     "MagicMock": mock.MagicMock(),
     "AsyncMock": mock.AsyncMock(),
     "Mock with a spec": mock.Mock(spec=Server().release),
+    "Mock with a function's spec": mock.Mock(spec=lambda handle: None),
     "autospec": mock.create_autospec(Server, instance=True).release,
     "bound method": Server().release,
     "callable object": Server(),
@@ -111,6 +112,13 @@ WRONG = {
 def test_a_callback_that_takes_its_arguments_gets_no_warning(callback):
     with warnings.catch_warnings(record=True, action="always") as seen:
         assert checked(callback, "on_release", "handle") is callback
+    assert not seen
+
+
+@pytest.mark.parametrize("callback", RIGHT.values(), ids=RIGHT)
+def test_a_blocking_node_accepts_such_a_callback_too(callback):
+    with warnings.catch_warnings(record=True, action="always") as seen:
+        BlockingNode(CONFIG, "vpn-1").on_assigned(callback)
     assert not seen
 
 

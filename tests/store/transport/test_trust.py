@@ -52,6 +52,16 @@ def test_a_context_that_trusts_another_ca_is_refused(pki, foreign, monkeypatch, 
         build(pki.node("vpn-1"))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["gevent", "eventlet"])
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_blocking_sockets_work_in_a_program_with_green_threads(pki, library, moment):
+    files = pki.node("vpn-1")
+    command = [sys.executable, PROGRAM.with_name("green_program.py"), library, moment, files.ca, files.cert, files.key]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.stdout == "hello\n", result.stderr
+
+
 def test_a_ca_that_the_file_repeats_is_accepted(pki):
     files = pki.node("vpn-1")
     files.ca.write_bytes(pki.ca.cert_pem * 2)

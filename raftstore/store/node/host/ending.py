@@ -210,7 +210,7 @@ class End(PatientCall[bool]):
             except Unavailable as refusal:
                 detail = (
                     f"other calls of end are waiting for on_release at {owner}, and only a few run at once; "
-                    "`raftstore status` names the releases that fail or hang"
+                    "`raftstore status` names any releases that fail or hang"
                 )
                 raise Unavailable(refusal.reason, detail) from None
             try:

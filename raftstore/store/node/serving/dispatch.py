@@ -55,6 +55,13 @@ class StillRunningError(TimeoutError):
     """A callback was not called again, because its previous call has timed out and is still running."""
 
 
+class _OwnTimeoutError(Exception):
+    """Stands for a TimeoutError that a callback has raised itself, and is shown as that one."""
+
+    def __repr__(self) -> str:
+        return repr(self.__cause__)
+
+
 class _TimedRelease:
     """One run of the release callbacks. It is timed from its start, on whichever thread that is."""
 
@@ -248,7 +255,7 @@ class Dispatcher:
             except StillRunningError:
                 raise
             except TimeoutError as problem:  # This would pass for the callback's time limit.
-                raise RuntimeError(f"the callback raised {problem!r}") from problem
+                raise _OwnTimeoutError from problem
 
     def _begin_release(self, work: Work, session_id: str | None, is_repeat: bool) -> ThreadFuture[object]:
         """Raises RuntimeError if the application's loop is closed, because its data path's state is then unknown."""

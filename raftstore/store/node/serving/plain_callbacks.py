@@ -59,9 +59,16 @@ class PlainCallback:
 
 def wrapped_if_plain(callback: Callable[..., object] | None, hide_loop: bool) -> Callable[..., Any] | None:
     """Return what a blocking class registers for this callback. What is not callable is left for `checked`."""
-    if not callable(callback) or inspect.iscoroutinefunction(callback):
+    if not callable(callback) or _is_async(callback):
         return callback
     return PlainCallback(callback, hide_loop)
+
+
+def _is_async(callback: Callable[..., object]) -> bool:
+    try:
+        return inspect.iscoroutinefunction(callback)
+    except TypeError:  # `inspect` takes a mock with a function's spec for a function.
+        return False
 
 
 def _is_refusal_of_loop(problem: Exception) -> bool:

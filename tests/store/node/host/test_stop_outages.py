@@ -74,4 +74,4 @@ async def test_a_timeout_inside_the_callback_is_not_taken_for_its_time_limit(is_
         with pytest.raises(Unavailable, match="the database did not answer"):
             await first.host.end("alice")
         failures.clear()
-    assert "did not finish within" not in caplog.text
+    assert "did not finish within" not in caplog.text and "RuntimeError" not in caplog.text
