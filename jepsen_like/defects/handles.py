@@ -130,6 +130,8 @@ _DEFECTS = [
         "A worker confirms a release without the value that `on_release` has returned.",
         edit(HeldHandles._confirm, "encoded(value)", "None"),
     ),
+    of_the_simulator("stop-skips-the-save", rules.STOP_SAVES),
+    of_the_simulator("worker-stop-skips-the-queue", rules.STOP_SAVES),
     Defect(
         "cut-off-node-serves-on",
         rules.CUT_OFF,

@@ -19,6 +19,7 @@ IF_UNCHANGED = Rule("if-unchanged", "A reconnect with if_unchanged is refused if
 FREE_ID = Rule("free-id", "A login with replace=False never takes an id that is in use.")
 SAVED_VALUE = Rule("saved-value", "A new handle begins with the last acknowledged value.")
 LAST_VALUE = Rule("last-value", "The value that on_release returns reaches the next handle.")
+STOP_SAVES = Rule("stop-saves", "A graceful stop saves each last value while releases finish.")
 CUT_OFF = Rule("cut-off", "The handles of a cut-off node end before the next ones begin.")
 CUT_OFF_REFUSES = Rule("cut-off-refuses", "A cut-off node refuses logins and reconnects.")
 LOST_NODE = Rule("lost-node", "A paused or killed node's handles end before the next ones begin.")
@@ -46,6 +47,7 @@ HANDLE_RULES = [
     FREE_ID,
     SAVED_VALUE,
     LAST_VALUE,
+    STOP_SAVES,
     CUT_OFF,
     CUT_OFF_REFUSES,
     LOST_NODE,

@@ -61,6 +61,10 @@ CHECKS: dict[str, str] = {
         "A warm standby lacks a client, keeps one's keys, sends a handshake initiation through its closed gate, or "
         "passes probes without a lease."
     ),
+    "stops": (
+        "An undisturbed graceful stop or drain skips a release or loses a last value, or the summary of a stop reports "
+        "success although a last value is lost."
+    ),
     "torn_answer": "`owns()` returns something that was never true during the call.",
     "two_gateways": "Two gateways carry one session in their kernels, while their leases are valid.",
     "unfit_fetch": "A gateway contacts or fetches a client, although it is drained or knows of a healthier one.",

@@ -123,8 +123,9 @@ class Simulation:
         logger = logging.getLogger("raftstore")
         level = logger.level
         logger.setLevel(logging.CRITICAL + 1)  # during faults, the nodes' logs would flood the screen
+        summaries = self.load.stops.reading_summaries() if isinstance(self.load, HostLoad) else nullcontext()
         try:
-            with _watchdog(world):
+            with _watchdog(world), summaries:
                 self._run(script)
         except Spinning as problem:
             world.violation("spins", str(problem))

@@ -42,6 +42,7 @@ class Client:
         self._numbers = itertools.count(10, 10)  # so that there are unused counters below the spent ones
         self._values: list[str] = []  # the last acknowledged value, and the later ones that may have been stored
         self._last_value: str | None = None  # what the release of `handle` will return
+        self._last_value_rule = rules.LAST_VALUE  # the rule that the loss of that value breaks
         self._is_release_slow = False
 
     @classmethod
@@ -116,8 +117,17 @@ class Client:
     async def plan_release(self, *, takes_s: float = 0.0, fails: bool = False, has_last_value: bool = False) -> None:
         """Decide what `on_release` will do for `handle`."""
         self._last_value = self.new_value() if has_last_value else None
+        self._last_value_rule = rules.LAST_VALUE
         self._is_release_slow = bool(takes_s)
-        plan = {"takes_s": takes_s, "fails": fails, "last_value": self._last_value}
+        await self._send_plan(takes_s=takes_s, queues=False, fails=fails, last_value=self._last_value)
+
+    async def plan_release_for_a_stop(self, takes_s: float) -> None:
+        """Let `on_release` of `handle` hold its worker's only lock for this long, and then return a last value."""
+        self._last_value = self.new_value()
+        self._last_value_rule = rules.STOP_SAVES
+        await self._send_plan(takes_s=takes_s, queues=True, fails=False, last_value=self._last_value)
+
+    async def _send_plan(self, **plan: Any) -> None:
         await self.handle.ask("plan_release", **plan)
         self.step(f"on_release of {self.handle} is set up{_listed(plan)}")
 
@@ -189,7 +199,7 @@ class Client:
             self.require(rules.SAVED_VALUE, new.value in self._values, f"{began} instead of {allowed}")
         else:
             returned = f"on_release was to return {self._last_value!r}"
-            await self.expect(rules.LAST_VALUE, new.value == self._last_value, f"{began}, but {returned}")
+            await self.expect(self._last_value_rule, new.value == self._last_value, f"{began}, but {returned}")
 
     async def _judge_epoch(self, new: Handle) -> None:
         before, after = self.handle.session, new.session

@@ -15,13 +15,14 @@ from jepsen_like.opening.handles.races import PAIRS_OF_PROOFS, Racer, race
 from jepsen_like.opening.handles.refusals import replay
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.stage import LEASE_S, NODES
-from jepsen_like.opening.handles.worker_faults import leaving_clients, saved_client
+from jepsen_like.opening.handles.worker_faults import leaving_clients, queueing_clients, saved_client
 from jepsen_like.opening.handles.workers import Handle, Refusal, Worker
 from jepsen_like.opening.scenes import together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
 
 CUT_OFF_CALL_MS = 500  # for calls at a node that cannot commit
+SHORT_TURN_S = 0.02  # A node's stop can convict only if it is quick: see QUICK_STOP_S.
 
 
 class _Exodus:
@@ -170,13 +171,15 @@ async def drained_node(script: Script) -> None:
     await _reconnect_at_the_leader(script, clients)
 
 
-@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, is_alone=True)
+@scene(rules.LAST_VALUE, rules.STOP_SAVES, rules.RELEASE_FIRST, is_alone=True)
 async def stopped_node(script: Script) -> None:
-    """A follower stops gracefully, and its clients reconnect at the leader."""
+    """A follower stops gracefully, and its clients reconnect at the leader. One worker's releases queue for a lock."""
     node = await script.follower()
-    clients = await leaving_clients(script, script.stage.worker_at(node))
-    await script.stop_node(node)
-    await _reconnect_at_the_leader(script, clients)
+    async with script.own_worker(node, "on_release") as busy:
+        queueing = await queueing_clients(script, busy, SHORT_TURN_S)
+        others = await leaving_clients(script, script.stage.worker_at(node))
+        await script.stop_node(node)
+        await _reconnect_at_the_leader(script, [*queueing, *others])
 
 
 @scene(rules.PAUSED_WORKER, is_alone=True)

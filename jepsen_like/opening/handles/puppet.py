@@ -14,7 +14,7 @@ import signal
 import socket
 import sys
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -35,6 +35,7 @@ class _Held:
     began_s: float  # after the program has got it
     sight: Sight = field(default_factory=Sight)
     takes_s: float = 0.0
+    queues: bool = False  # whether it takes its time under the lock that the whole program shares
     fails: bool = False
     last_value: str | None = None
     hurry: asyncio.Event = field(default_factory=asyncio.Event)
@@ -57,6 +58,7 @@ class Puppet:
         self._held: list[_Held] = []
         self._by_handle: dict[SessionHandle, _Held] = {}
         self._arrivals: dict[str, Message] = {}  # the first one of each session
+        self._database = asyncio.Lock()  # stands for a connection that the releases share
         self._host = WorkerHost(
             endpoint,
             on_release=self._on_release if "on_release" in callbacks else None,
@@ -115,9 +117,12 @@ class Puppet:
     async def logout(self, number: int) -> None:
         await self._held[number].handle.logout()
 
-    async def plan_release(self, number: int, takes_s: float, fails: bool, last_value: str | None) -> None:
+    async def plan_release(
+        self, number: int, takes_s: float, queues: bool, fails: bool, last_value: str | None
+    ) -> None:
         held = self._held[number]
         held.takes_s = takes_s
+        held.queues = queues
         held.fails = fails
         held.last_value = last_value
 
@@ -165,8 +170,9 @@ class Puppet:
         if held.fails:
             raise RuntimeError("the scene lets this release fail")
         if held.takes_s:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(held.hurry.wait(), held.takes_s)
+            async with self._database if held.queues else nullcontext():
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(held.hurry.wait(), held.takes_s)
         held.sight.released_s = held.sight.released_s or time.monotonic()
         return _encoded(held.last_value)
 

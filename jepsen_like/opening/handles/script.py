@@ -9,13 +9,14 @@ an election, the take has missed. So the cluster's own claims can cause another 
 from __future__ import annotations
 
 import functools
+import itertools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 
 from jepsen_like.cluster.cluster import STOP_WAIT_S
 from jepsen_like.opening.handles.stage import NODES, Stage
-from jepsen_like.opening.handles.workers import Worker
+from jepsen_like.opening.handles.workers import Handle, Worker
 from jepsen_like.opening.scenes import Missed, Scene, Take
 from jepsen_like.rules.rule import Rule
 
@@ -93,6 +94,19 @@ class Script:
         """Stop the host of one of the scene's own workers gracefully. Its process stays."""
         with self._ending_canaries(f"{worker} stops gracefully"):
             await worker.ask("stop")
+
+    async def stop_busy_worker(self, worker: Worker, handles: Sequence[Handle]) -> None:
+        """Like `stop_worker`, but a long stop excuses nothing if the releases of these handles kept finishing."""
+        began_s = time.monotonic()
+        await worker.ask("stop")
+        times_s = [began_s, time.monotonic()]
+        self.take.step(f"{worker} stops gracefully", began_s=began_s)
+        for handle in handles:
+            if (released_s := (await handle.look()).released_s) is not None:
+                times_s.append(released_s)
+        longest_gap_s = max(later - earlier for earlier, later in itertools.pairwise(sorted(times_s)))
+        if longest_gap_s > QUICK_STOP_S:
+            self._excuse = f"no release of {worker} finished for {longest_gap_s:.1f} s"
 
     # --- faults of nodes ----------------------------------------------------------------------------------------------
     async def leader(self) -> str:

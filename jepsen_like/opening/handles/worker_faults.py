@@ -11,6 +11,9 @@ from jepsen_like.opening.handles.workers import Worker
 from jepsen_like.opening.scenes import together
 from jepsen_like.rules import handles as rules
 
+QUEUE_LENGTH = 24
+LONG_TURN_S = 0.25  # The whole queue then takes twice the three seconds that a single release may take.
+
 
 @scene(rules.PAUSED_WORKER, rules.END_WAITS, rules.ISOLATION, rules.STAYS_ENDED)
 async def paused_worker(script: Script) -> None:
@@ -76,6 +79,15 @@ async def stopped_worker(script: Script) -> None:
         await together(*(client.move(Client.reconnect, script.stage.home) for client in clients))
 
 
+@scene(rules.STOP_SAVES)
+async def stopped_busy_worker(script: Script) -> None:
+    """A worker stops gracefully while its releases queue for one lock. Its clients reconnect at another node."""
+    async with script.own_worker("n3", "on_release") as worker:
+        clients = await queueing_clients(script, worker, LONG_TURN_S)
+        await script.stop_busy_worker(worker, [client.handle for client in clients])
+        await together(*(client.move(Client.reconnect, script.stage.home) for client in clients))
+
+
 @scene(rules.FORK)
 async def forked_worker(script: Script) -> None:
     """A worker forks, and its child checks a handle that is live in the parent."""
@@ -101,4 +113,12 @@ async def leaving_clients(script: Script, worker: Worker) -> Sequence[Client]:
     return plain, quick, slow
 
 
-SCENES = [paused_worker, killed_worker, stopped_worker, forked_worker, reload]
+async def queueing_clients(script: Script, worker: Worker, turn_s: float) -> Sequence[Client]:
+    """Return clients whose releases each hold the worker's only lock for `turn_s`, and return a last value."""
+    clients = await together(*(Client.at(script, worker) for _ in range(QUEUE_LENGTH)))
+    await together(*(client.plan_release_for_a_stop(turn_s) for client in clients))
+    await together(*(client.confirm_live() for client in clients))
+    return clients
+
+
+SCENES = [paused_worker, killed_worker, stopped_worker, stopped_busy_worker, forked_worker, reload]

@@ -10,7 +10,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from typing import Any, NamedTuple
 
@@ -80,6 +80,8 @@ class Watched:
     is_live: bool = False
     has_ended: bool = False
     false_ms: int = 0  # how long the server has run while the handle was false but had not ended
+    releases: list[dict[str, Any]] = field(default_factory=list)  # the values of its `handle_release` events
+    has_raised: bool = False  # whether its `on_release` has ever raised an error of its own
 
 
 class Server(ABC):
@@ -104,6 +106,8 @@ class Server(ABC):
         self.last_values: dict[SessionHandle, int] = {}  # when `on_release` returned one, until it is due
         self.failed_releases: set[str] = set()  # the sessions whose release it has vetoed, until one succeeds
         self.arrivals: Counter[str] = Counter()  # how often `on_arrival` has got each session
+        self.hangs_until = 0  # when its last `on_release` that hangs would end
+        self._database = asyncio.Lock()  # stands for a connection that the releases share
         self._world = world
         self._poll_everywhere = poll_everywhere
         self._rng = Random(f"host:{world.plan.seed}:{name}")
@@ -134,6 +138,10 @@ class Server(ABC):
             "release_veto": self.options.release_veto,
         }
 
+    def is_untroubled_since(self, since: int) -> bool:
+        """Whether it has had no fault since then, and no `on_release` that hangs."""
+        return max(self.troubled_until, self.hangs_until) < since
+
     def takes_arrivals_since(self, since: int) -> bool:
         """Whether it has been able to call `on_arrival` at all times since then, as far as its node was."""
         return self.options.has_on_arrival
@@ -144,6 +152,10 @@ class Server(ABC):
 
     def live_handles(self) -> list[SessionHandle]:
         return [one.handle for one in self._asked if one.is_live]
+
+    def watched(self) -> list[Watched]:
+        """Return all handles that it has ever had."""
+        return list(self._all.values())
 
     def live_handle(self, session_id: str) -> SessionHandle | None:
         return next((handle for handle in self.live_handles() if handle.session_id == session_id), None)
@@ -230,14 +242,16 @@ class Server(ABC):
         self.poll()
         self._spend_on_callback()
         entry = self._record("handle_release", watched, outcome=None, until=None, value=None, is_late=False)
-        chance = 1.0 if self._world.is_ending else rng.random()
+        watched.releases.append(entry)
+        chance = 1.0 if self._world.is_ending or self._lock_s else rng.random()
         if self.bad_releases and not self._world.is_ending:
             self.bad_releases -= 1
             chance = 0.0 if self.bad_releases % 2 else RELEASE_FAILS
         slow_s = 0 if self._world.is_ending else slow_release_s(self._world.plan, handle.session_id)
         try:
-            await asyncio.sleep(10 if chance < RELEASE_FAILS else slow_s or rng.choice(RELEASE_S))
+            await self._work(10 if chance < RELEASE_FAILS else slow_s or rng.choice(RELEASE_S))
             if chance < 2 * RELEASE_FAILS:
+                watched.has_raised = True
                 raise OSError("the device is busy")
         except (OSError, asyncio.CancelledError):
             if self.options.release_veto:
@@ -258,6 +272,20 @@ class Server(ABC):
         if not is_late:
             self.last_values[handle] = self._world.scheduler.now
         return last_value.encode()
+
+    @property
+    def _lock_s(self) -> float:
+        assert self._world.plan.host is not None
+        return self._world.plan.host.release_lock_ms / 1_000
+
+    async def _work(self, takes_s: float) -> None:
+        """Spend the time of one release."""
+        if takes_s >= RELEASE_MAX_S:
+            self.hangs_until = max(self.hangs_until, self._world.scheduler.now + int(takes_s * 1_000) * MS)
+        await asyncio.sleep(takes_s)
+        if self._lock_s:
+            async with self._database:
+                await asyncio.sleep(self._lock_s)
 
     def note_due(self, since: int) -> None:
         """Record that the node must have saved the last values from before `since`, if it could receive them.

@@ -36,6 +36,7 @@ from jepsen_like.sim.mutants.raft import RAFT_MUTANTS
 from jepsen_like.sim.mutants.restore import RESTORE_MUTANTS
 from jepsen_like.sim.mutants.service import SERVICE_MUTANTS
 from jepsen_like.sim.mutants.short_lease import SHORT_LEASE_MUTANTS
+from jepsen_like.sim.mutants.stops import STOP_MUTANTS
 from jepsen_like.sim.mutants.storage import STORAGE_MUTANTS
 from jepsen_like.sim.mutants.workers import OVERLOAD_MUTANTS, WORKER_MUTANTS
 from jepsen_like.sim.patching import Defect
@@ -49,6 +50,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
     "Workers": WORKER_MUTANTS,
     "Workers under overload": OVERLOAD_MUTANTS,
+    "Graceful stops and drains": STOP_MUTANTS,
     "Gateways": GATEWAY_MUTANTS,
     "Service and hooks": SERVICE_MUTANTS,
     "The modes `floating` and `balanced`": MODE_MUTANTS,

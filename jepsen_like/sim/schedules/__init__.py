@@ -21,6 +21,7 @@ from jepsen_like.sim.schedules.raft import RAFT_SCHEDULES
 from jepsen_like.sim.schedules.restore import RESTORE_SCHEDULES
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
 from jepsen_like.sim.schedules.short_lease import SHORT_LEASE_SCHEDULES
+from jepsen_like.sim.schedules.stops import STOP_SCHEDULES
 from jepsen_like.sim.schedules.workers import WORKER_SCHEDULES
 
 __all__ = ["SCHEDULES", "Schedule", "ScriptedRun", "quiet_plan", "run_schedule"]
@@ -38,6 +39,7 @@ SCHEDULES: dict[str, Schedule] = {
     **RAFT_SCHEDULES,
     **RESTORE_SCHEDULES,
     **SHORT_LEASE_SCHEDULES,
+    **STOP_SCHEDULES,
     **WORKER_SCHEDULES,
 }
 

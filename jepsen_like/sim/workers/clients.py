@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 
 from jepsen_like.sim.cluster.process import Process
@@ -45,9 +46,11 @@ class WorkerLoad(HostLoad):
         """Start another worker on this process's machine. Without `options`, the plan determines them."""
         workers = self._workers.setdefault(process.node_id, [])
         name = f"{process.node_id}/worker-{len(workers) + 1}"
-        workers.append(WorkerProgram(self.world, process, name, self._poll, self._lapsed, options))
-        self._servers.append(workers[-1])
-        return workers[-1]
+        worker = WorkerProgram(self.world, process, name, self._poll, self._lapsed, options)
+        worker.stop_host = partial(self.stops.stop_worker, worker, worker.stop_host)
+        workers.append(worker)
+        self._servers.append(worker)
+        return worker
 
     def _lapsed(self, worker: WorkerProgram) -> None:
         self.watch.lapsed(worker)

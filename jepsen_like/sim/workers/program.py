@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, cast
 
@@ -134,6 +134,7 @@ class WorkerProgram(Server):
         bridge = Bridge(cast("asyncio.AbstractEventLoop", self._connection_loop), None, lambda: None)
         arguments = Options(**self._host_arguments())
         self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, arguments, lambda: bridge)
+        self.stop_host: Callable[[], Awaitable[None]] = self._worker.stop
         loop.run(self._worker.begin)
         self._count_waits(self._worker._connection.waiting)
 
@@ -179,6 +180,9 @@ class WorkerProgram(Server):
     def takes_arrivals_since(self, since: int) -> bool:
         is_steady = self._until_ns > 0 and max(self.covered_since, self.troubled_until) < since
         return self.options.has_on_arrival and is_steady and not self.is_stopping
+
+    def is_untroubled_since(self, since: int) -> bool:
+        return super().is_untroubled_since(since) and not self.is_overrun
 
     def has_had(self, session_id: str, since: int) -> bool:
         """Whether it has received a handle for this session since the given time."""
@@ -259,7 +263,7 @@ class WorkerProgram(Server):
         """Shut down gracefully, as for a reload."""
 
         async def stop() -> None:
-            await self._worker.stop()
+            await self.stop_host()
             self._world.later(0, self.kill)
 
         if not self.life.is_dead:

@@ -37,7 +37,7 @@ def injected(run):
 
 
 @pytest.mark.real_clock
-@pytest.mark.skipif(shutil.which("gcc") is None, reason="needs gcc")
+@pytest.mark.skipif(shutil.which("gcc") is None, reason="install gcc to run this test")
 @pytest.mark.parametrize(("policy", "hosts"), [("deny", "auto"), ("terminate", "loopback")])
 def test_every_rule_is_tried_before_the_random_faults(tmp_path, policy, hosts):
     faults = ["partition", "kill", "pause", "disk"]

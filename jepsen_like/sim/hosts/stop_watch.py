@@ -1,0 +1,251 @@
+"""Checks graceful stops and drains against their promise in docs/reference/hosts.md.
+
+- If nothing disturbs it, a stop or a drain releases each handle that was live when it began, and saves its last value.
+- Whatever happens, the summary of a stop does not report plain success after a last value was lost.
+
+`World.reached` counts the comparisons, under the three names below. Each exemption quotes the manual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, cast
+
+from jepsen_like.history import Event
+from jepsen_like.sim.cluster.process import Process
+from jepsen_like.sim.cluster.world import World
+from jepsen_like.sim.hosts.health import HostWatch
+from jepsen_like.sim.hosts.program import Server, Watched
+from jepsen_like.sim.machine.virtual_time import MS, Life, SimLoop
+from raftstore.status import DrainProgress
+from raftstore.store.ownership.transitions import standing
+
+RELEASES_COMPARED = "release of a stop or drain compared"
+VALUES_COMPARED = "last value of a stop or drain compared"
+SUMMARIES_COMPARED = "last value compared with a summary"
+
+STOP_LIMIT_MS = 25_000  # the documented default, on the clock of the process that stops
+SUMMARY_LOGGERS = ("raftstore.node", "raftstore.worker")
+SUCCESS = re.compile(r"is stopping, and released \S+ sessions? in ")
+
+
+@dataclass
+class Departure:
+    """One stop or drain. It concerns only the servers that have `on_release`."""
+
+    name: str
+    process: Process
+    servers: list[Server]
+    began: int
+    live: list[Watched]  # the handles that were live when it began
+
+    def returned_values(self) -> Iterator[tuple[Watched, str]]:
+        """Yield each last value that `on_release` has returned in time since it began, with its handle.
+
+        Allowed by `SessionHost.__init__`: "If the callback raises or takes longer than three seconds, the session stays
+        here, and `raftstore status` names it."
+        """
+        for watched in (one for server in self.servers for one in server.watched()):
+            for release in watched.releases[-1:]:
+                if release["value"] is not None and release["until"] >= self.began and not release["is_late"]:
+                    yield watched, release["value"]
+
+
+class StopWatch:
+    """Watches all nodes and workers of a run with hosts. `servers` returns the servers that are alive."""
+
+    def __init__(self, world: World, nodes: HostWatch, servers: Callable[[], Sequence[Server]]) -> None:
+        self._world = world
+        self._nodes = nodes
+        self._servers = servers
+        self._successes: set[Life] = set()  # the processes whose summary has reported plain success
+        nodes.on_started.append(self._started)
+
+    def _started(self, process: Process) -> None:
+        node: Any = process.node
+        runtime = node._runtime
+        runtime._give_up_all = partial(self._stop_node, process, runtime._give_up_all)
+        runtime.drain.run = partial(self._drain, process, runtime.drain.run)
+
+    # --- summaries -------------------------------------------------------------------------------------------
+    @contextmanager
+    def reading_summaries(self) -> Iterator[None]:
+        """Read the log lines of nodes and workers, without printing them."""
+        levels = {logger: logger.level for logger in map(logging.getLogger, SUMMARY_LOGGERS)}
+        for logger in levels:
+            logger.setLevel(logging.INFO)
+            logger.addFilter(self._read)
+        try:
+            yield
+        finally:
+            for logger, level in levels.items():
+                logger.removeFilter(self._read)
+                logger.setLevel(level)
+
+    def _read(self, line: logging.LogRecord) -> bool:
+        if line.levelno == logging.INFO and SUCCESS.search(line.getMessage()):
+            self._successes.add(cast("SimLoop", asyncio.get_running_loop()).life)
+        return False
+
+    # --- the three occasions ---------------------------------------------------------------------------------
+    async def _stop_node(self, process: Process, give_up_all: Callable[[], Awaitable[bool]]) -> bool:
+        stop = self._begin(f"the stop of {process.name}", process, self._servers_at(process))
+        has_released = await give_up_all()
+        if self._is_undisturbed(stop) and not self._has_reached_limit(stop):
+            self._check_releases(stop)
+            self._check_values(stop)
+        if process.life in self._successes:
+            for watched, value in stop.returned_values():
+                # A value that a worker could not deliver belongs in that worker's summary.
+                # Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the
+                # node."
+                if watched.connection is process or self._has_reached_node(value):
+                    self._check_summary(stop, value, is_lost=self._is_lost(stop, watched, value))
+        return has_released
+
+    async def _drain(
+        self, process: Process, run: Callable[..., Awaitable[DrainProgress]], *arguments: Any, **options: Any
+    ) -> DrainProgress:
+        drain = self._begin(f"the drain of {process.name}", process, self._servers_at(process))
+        progress = await run(*arguments, **options)
+        if self._is_undisturbed(drain):
+            drain.live = [watched for watched in drain.live if _is_due_after_drain(watched, progress)]
+            self._check_releases(drain)
+            self._check_values(drain)
+        return progress
+
+    async def stop_worker(self, worker: Server, stop_host: Callable[[], Awaitable[None]]) -> None:
+        """Stop a worker's host, and check the outcome. Its node saves the values, so it gets time for that."""
+        stop = self._begin(f"the stop of {worker.name}", worker.process, [worker])
+        await stop_host()
+        if self._is_undisturbed(stop) and not self._has_reached_limit(stop):
+            self._check_releases(stop)
+            self._world.later(self._nodes.timeout_ns, self._check_values_of_worker, stop)
+        if worker.life in self._successes:
+            for _, value in stop.returned_values():
+                self._check_summary(stop, value, is_lost=not self._has_reached_node(value))
+
+    def _servers_at(self, process: Process) -> list[Server]:
+        return [server for server in self._servers() if server.process is process]
+
+    def _begin(self, name: str, process: Process, servers: Sequence[Server]) -> Departure:
+        releasing = [server for server in servers if server.options.has_on_release]
+        live = [watched for server in releasing for watched in server.watched() if watched.is_live]
+        return Departure(name, process, releasing, self._world.scheduler.now, live)
+
+    # --- when the promise applies ----------------------------------------------------------------------------
+    def _is_undisturbed(self, departure: Departure) -> bool:
+        """Whether the node has had a majority and its lease, and no server has had a fault or a callback that hangs.
+
+        Allowed by docs/reference/hosts.md, "Stops and drains": "While a majority lives and the program's callbacks keep
+        finishing, a graceful stop or a drain goes on saving last values until its overall limit."
+        Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the node."
+        """
+        since = departure.began - self._nodes.deadline_max_ns  # A worker may notice an earlier fault only now.
+        has_majority = self._nodes.has_had_majority_since(departure.process, since)
+        return has_majority and all(server.is_untroubled_since(since) for server in departure.servers)
+
+    def _has_reached_limit(self, stop: Departure) -> bool:
+        """Whether the stop has used up its time, on a clock that may be fast.
+
+        Allowed by docs/reference/hosts.md, "Stops and drains": "The limit of a stop is 25 s unless you pass
+        `release_timeout_ms`."
+        """
+        took_ms = (self._world.scheduler.now - stop.began) / MS
+        return took_ms * (1 + self._world.plan.drift_ppm / 1e6) >= STOP_LIMIT_MS
+
+    # --- comparisons -----------------------------------------------------------------------------------------
+    def _check_releases(self, departure: Departure) -> None:
+        """Check that `on_release` was called for each handle, and was allowed to finish."""
+        for watched in departure.live:
+            self._world.reached[RELEASES_COMPARED] += 1
+            if not watched.has_raised and not any(release["outcome"] == "ok" for release in watched.releases):
+                how = "was cut short" if watched.releases else "was never called"
+                self._report(departure, f"did not release {watched.name}: on_release {how}")
+
+    def _check_values_of_worker(self, stop: Departure) -> None:
+        if self._nodes.is_good_since(stop.process, stop.began):
+            self._check_values(stop)
+
+    def _check_values(self, departure: Departure) -> None:
+        for watched in departure.live:
+            value = watched.releases[-1]["value"] if watched.releases else None
+            if value is not None:
+                self._world.reached[VALUES_COMPARED] += 1
+                if self._is_lost(departure, watched, value):
+                    self._report(departure, f"lost the last value {value} of {watched.handle.session_id}")
+
+    def _check_summary(self, stop: Departure, value: str, *, is_lost: bool) -> None:
+        self._world.reached[SUMMARIES_COMPARED] += 1
+        if is_lost:
+            self._report(stop, f"reported success, although {value} was not saved")
+
+    def _report(self, departure: Departure, problem: str) -> None:
+        self._world.violation("stops", f"{departure.name} {problem}")
+
+    # --- what has become of a value --------------------------------------------------------------------------
+    def _events(self, f: str, key: str | None = None) -> list[Event]:
+        return [event for event in self._world.history if event["f"] == f and event["key"] == key]
+
+    def _has_reached_node(self, value: str) -> bool:
+        return any(answer["value"]["value"] == value for answer in self._events("host_answer"))
+
+    def _is_lost(self, departure: Departure, watched: Watched, value: str) -> bool:
+        """Whether the value is not in the cluster, although nothing else has changed its session.
+
+        Allowed by `SessionHost.__init__`: "The session's life, owner, binding or value changes first, for example by a
+        takeover after a lost lease."
+        """
+        session_id = watched.handle.session_id
+        [opened] = (one for one in self._events("handle_opened", session_id) if one["value"]["handle"] == watched.name)
+        transitions = (one["value"] for one in self._events("transition", session_id))
+        of_cluster = (one for one in transitions if one["cluster"] == opened["value"]["cluster"])
+        later = [one for one in of_cluster if one["state_version"] > opened["value"]["state_version"]]
+        if any(one.get("value") == value for one in later) or self._has_rotted(departure.process, session_id):
+            return False
+        saved = {save["value"]["value"] for save in self._events("host_save", session_id)}
+        for transition in later:
+            if (transition["event"], transition["reason"]) == ("Frozen", "DRAIN"):
+                return True
+            if transition["event"] not in ("Renewed", "Detached") and not _is_save(transition, saved):
+                return False
+        return not _has_expired(departure.process, session_id)
+
+    def _has_rotted(self, process: Process, session_id: str) -> bool:
+        """Whether the node's copy of the session was corrupted.
+
+        Allowed by docs/reference/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects
+        it."
+        """
+        faults = (event["value"] for event in self._events("fault"))
+        place = f"{session_id} at {process.node_id}"
+        return any(fault["kind"] == "rot" and fault["detail"] == place for fault in faults)
+
+
+def _is_due_after_drain(watched: Watched, progress: DrainProgress) -> bool:
+    """Whether the handle's release must be over. One that has ended for another reason may still be releasing.
+
+    A drain that is undone, or runs out of targets, leaves handles live and counts them.
+
+    Allowed by `Node.drain`: "Returns how many moved and failed."
+    """
+    if watched.is_live:
+        return not progress["failed"]
+    return bool(watched.releases) and watched.releases[-1]["outcome"] is not None
+
+
+def _is_save(transition: dict[str, Any], saved: set[str]) -> bool:
+    return transition["event"] == "ValueChanged" and transition.get("value") in saved
+
+
+def _has_expired(process: Process, session_id: str) -> bool:
+    """Whether the session's life is over at this node, whether or not the sweep has ended it."""
+    machine = process.core.replica.machine
+    record = machine.sessions.get(session_id)
+    return record is None or standing(machine, record, process.core.cluster_clock.now_ms()) is not None

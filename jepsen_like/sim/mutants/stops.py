@@ -1,0 +1,54 @@
+"""Defects in graceful stops and drains, which must save last values and count those that they lose."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from jepsen_like.sim.patching import Defect, Mutant, attribute, edit
+from raftstore.client.worker.held import HeldHandles
+from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.runtime import Runtime
+from raftstore.store.node.serving.last_releases import LastReleases
+
+
+def _skips_the_save(applies: Callable[[Any], bool]) -> Mutant:
+    """Return a mutant that takes a last value for saved whenever `applies` is true of its node."""
+
+    def wrap(original: Any) -> Any:
+        async def save_last_value(self: Any, entry: Any, timeout_ms: int) -> None:
+            if not applies(self._runtime):
+                await original(self, entry, timeout_ms)
+
+        return save_last_value
+
+    return attribute(HandleWrites, "save_last_value", wrap)
+
+
+STOP_MUTANTS: dict[str, Defect] = {
+    "stop-skips-the-save": Defect(
+        "A stopping node takes each last value for saved, and does not write it.",
+        "stops",
+        _skips_the_save(lambda node: node.core.is_stopping),
+    ),
+    "drain-skips-the-save": Defect(
+        "A drained node moves its sessions without their last values.",
+        "stops",
+        _skips_the_save(lambda node: node.machine.nodes[node.node_id].draining),
+    ),
+    "stop-skips-the-releases": Defect(
+        "A stopping node gives up before it has called `on_release`.",
+        "stops",
+        edit(Runtime._give_up_all, "await releases.run()", "False\nreleases.has_given_up = True"),
+    ),
+    "worker-stop-skips-the-queue": Defect(
+        "A stopping worker disconnects while its releases are still running.",
+        "stops",
+        attribute(HeldHandles, "releasing", lambda _: property(lambda self: 0)),
+    ),
+    "summary-hides-a-loss": Defect(
+        "The summary of a node's stop does not count the last values that were lost.",
+        "stops",
+        edit(LastReleases.log_summary, "elif losses:", "elif False:"),
+    ),
+}

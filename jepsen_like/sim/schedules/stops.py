@@ -1,0 +1,90 @@
+"""Schedules in which a server with many clients stops or is drained, while its releases queue for one lock."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from jepsen_like.sim.hosts.clients import HostLoad
+from jepsen_like.sim.hosts.program import Server
+from jepsen_like.sim.machine.virtual_time import MS
+from jepsen_like.sim.plans.plan import HostSettings, Plan
+from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
+from jepsen_like.sim.workers.program import WorkerProgram
+
+CLIENTS = 12
+SHORT_TURN_MS = 50
+LONG_TURN_MS = 400  # The whole queue then takes longer than the three seconds that a single release may take.
+SETTLE_MS = 3_000  # A stop counts as undisturbed only if its node has been healthy for a while.
+STOP_MAX_MS = 40_000
+
+
+def queueing(turn_ms: int, workers: int = 0) -> Plan:
+    """Return a plan in which each release holds its server's lock for this long."""
+    host = HostSettings(workers=workers, release_lock_ms=turn_ms)
+    return replace(quiet_plan(lease_ttl_ms=3_000), host=host, keys=CLIENTS, packets_per_s=0.1, has_values=True)
+
+
+def _busy_server(run: ScriptedRun) -> Server:
+    """Return a follower's server, at which all clients have logged in."""
+    assert isinstance(run.load, HostLoad)
+    run.until_ready()
+    run.wait(SETTLE_MS)
+    server = run.load.servers_at(run.others(run.leader)[0])[0]
+    for client in run.load.clients:
+        run.load.arrive(server, client, "login", Usual())
+    run.until("all clients are served", lambda: len(server.live_handles()) == CLIENTS)
+    return server
+
+
+def _stop_node(run: ScriptedRun, server: Server) -> None:
+    process = server.process
+    run.world.stop_gracefully(process.machine, drain=False)
+    run.until("the node has stopped", lambda: process.life.is_dead, STOP_MAX_MS)
+
+
+def stopped_node(run: ScriptedRun) -> None:
+    """A follower of a healthy cluster stops gracefully."""
+    _stop_node(run, _busy_server(run))
+
+
+def stopped_node_during_an_election(run: ScriptedRun) -> None:
+    """The leader crashes just as a follower has begun its releases. The plan needs five nodes."""
+    server = _busy_server(run)
+    run.world.later(10 * MS, run.world.kill, run.leader.machine)
+    _stop_node(run, server)
+
+
+def stopped_node_without_a_majority(run: ScriptedRun) -> None:
+    """A follower is cut off, and then stops gracefully."""
+    server = _busy_server(run)
+    heal = run.cut(server.process)
+    _stop_node(run, server)
+    heal()
+
+
+def drained_node(run: ScriptedRun) -> None:
+    """An operator drains a follower of a healthy cluster."""
+    process = _busy_server(run).process
+    outcomes: list[bool] = []
+    run.world.steer(process, process.node.drain, outcomes.append)
+    run.until("the drain has ended", lambda: bool(outcomes), STOP_MAX_MS)
+    run.world.steer(process, process.node.undrain)
+
+
+def stopped_worker(run: ScriptedRun) -> None:
+    """A worker of a healthy node stops gracefully."""
+    worker = _busy_server(run)
+    assert isinstance(worker, WorkerProgram)
+    assert isinstance(run.load, HostLoad)
+    worker.stop()
+    run.until("the worker has stopped", lambda: worker.life.is_dead, STOP_MAX_MS)
+    run.wait(run.load.nodes.timeout_ns / MS + 1)
+
+
+STOP_SCHEDULES: dict[str, Schedule] = {
+    "stop-skips-the-save": Schedule(queueing(SHORT_TURN_MS), stopped_node),
+    "drain-skips-the-save": Schedule(queueing(SHORT_TURN_MS), drained_node),
+    "stop-skips-the-releases": Schedule(queueing(SHORT_TURN_MS), stopped_node),
+    "worker-stop-skips-the-queue": Schedule(queueing(SHORT_TURN_MS, workers=2), stopped_worker),
+    "summary-hides-a-loss": Schedule(queueing(SHORT_TURN_MS), stopped_node_without_a_majority),
+}

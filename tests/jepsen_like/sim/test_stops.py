@@ -1,0 +1,49 @@
+"""Tests that graceful stops and drains keep their promise in the simulator, and that its check has had occasions."""
+
+from dataclasses import replace
+
+import pytest
+
+from jepsen_like.sim.hosts.stop_watch import RELEASES_COMPARED, SUMMARIES_COMPARED, VALUES_COMPARED
+from jepsen_like.sim.run import run_plan
+from jepsen_like.sim.schedules import stops
+from jepsen_like.sim.schedules.script import Schedule
+from jepsen_like.sim.schedules.stops import CLIENTS, LONG_TURN_MS, SHORT_TURN_MS, queueing
+
+
+def counts_of_a_valid_run(plan, direct):
+    result = run_plan(plan, script=Schedule(plan, direct).script)
+    assert result.valid is True, result.line()
+    return result.stats["reached"]
+
+
+@pytest.mark.parametrize("turn_ms", [SHORT_TURN_MS, LONG_TURN_MS])
+@pytest.mark.parametrize(
+    ("direct", "workers"),
+    [
+        (stops.stopped_node, 0),
+        (stops.stopped_node, 2),
+        (stops.drained_node, 0),
+        (stops.drained_node, 2),
+        (stops.stopped_worker, 2),
+    ],
+)
+def test_releases_that_share_a_lock_lose_no_last_value(direct, workers, turn_ms):
+    counts = counts_of_a_valid_run(queueing(turn_ms, workers), direct)
+    assert counts[RELEASES_COMPARED] == CLIENTS
+    assert counts[VALUES_COMPARED] > 0
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_stop_during_an_election_loses_no_last_value(workers):
+    plan = replace(queueing(SHORT_TURN_MS, workers), size=5)
+    assert counts_of_a_valid_run(plan, stops.stopped_node_during_an_election)[VALUES_COMPARED] > 0
+
+
+@pytest.mark.parametrize("direct", [stops.stopped_node, stops.stopped_worker])
+def test_a_summary_of_success_is_compared_with_the_values(direct):
+    assert counts_of_a_valid_run(queueing(SHORT_TURN_MS, workers=2), direct)[SUMMARIES_COMPARED] > 0
+
+
+def test_a_stop_without_a_majority_may_lose_values():
+    assert VALUES_COMPARED not in counts_of_a_valid_run(queueing(SHORT_TURN_MS), stops.stopped_node_without_a_majority)
