@@ -1,6 +1,8 @@
 """wsgi_service.py as a Django application, whose last values come from its database."""
 
 import os
+import threading
+import time
 
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
@@ -10,12 +12,16 @@ from django.urls import path
 
 from raftstore import Binding
 
+RELEASE_S = float(os.environ["RELEASE_S"])
+
 host = None  # The recipe sets it.
+one_at_a_time = threading.Lock()
 
 
 def last_value(_handle):
     close_old_connections()
-    with connection.cursor() as cursor:
+    with one_at_a_time, connection.cursor() as cursor:
+        time.sleep(RELEASE_S)
         cursor.execute("SELECT 'last'")
         return cursor.fetchone()[0].encode()
 

@@ -1,13 +1,20 @@
 """The `service.py` of the gunicorn recipe in docs/embed/workers.md. It has the routes of examples/web_worker.py."""
 
 import os
+import threading
+import time
 
 from raftstore import Binding
 
+RELEASE_S = float(os.environ["RELEASE_S"])
+
 host = None  # The recipe sets it.
+one_at_a_time = threading.Lock()
 
 
 def last_value(_handle):
+    with one_at_a_time:
+        time.sleep(RELEASE_S)
     return b"last"
 
 
