@@ -119,6 +119,8 @@ class HeldHandles:
         self._is_stopping = False
         self.has_answered = asyncio.Event()  # set whenever a release has ended
         self.confirmed = 0  # how many handles this worker has released
+        self.values_sent = 0  # how many last values it has given to the node
+        self.values_lost = 0  # how many it could not, for lack of a connection
         # By session, the context of a call in flight. It tells `CallbackThreads` which callback waits for a release.
         self.contexts: dict[str | None, Context] = {}
 
@@ -275,6 +277,9 @@ class HeldHandles:
         if value is not None and not held.link.is_connected:
             message = "the last value of session %s was not saved, because the connection to the node is lost"
             log.warning(message, held.handle.session_id)
+            self.values_lost += 1
+        elif value is not None:
+            self.values_sent += 1
         held.is_confirmed = True
         self.confirmed += 1
         held.link.send({"op": "released", "handle": held.number, "value": encoded(value)})

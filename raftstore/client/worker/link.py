@@ -68,7 +68,6 @@ class NodeLink(Lines):
         self._observer = observer
         self._until_ns = 0
         self.is_node_ready = False  # whether the node took new clients when it last granted a deadline
-        self.has_given_up = False  # whether this worker has closed the connection because the node was silent
         self._asked_ns: int | None = None  # when the unanswered request for a deadline was sent
         self._why_unrenewed: str | None = None  # why the last attempt did not extend the deadline, if it did not
         self._last_id = 0
@@ -209,5 +208,4 @@ class NodeLink(Lines):
             self._watch = self._loop.call_later((self._until_ns - self._now_ns()) / 1e9, self._watch_deadline)
 
     def _give_up(self) -> None:
-        self.has_given_up = True
         self.hang_up(f"the node has not answered for {WORKER_SILENCE_MAX_S:g} s")

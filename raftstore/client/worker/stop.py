@@ -12,13 +12,13 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from copy import copy
 
 from raftstore.client.worker.application import Application
 from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import WORKER_SILENCE_MAX_S, NodeLink
 from raftstore.store.node.host import backlog
 from raftstore.store.node.serving import dispatch
-from raftstore.store.node.serving.pacing import release_batch_size
 from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.wording import counted
 
@@ -40,8 +40,11 @@ class Stop:
         self._served = deque(held.begin_stop())
         self._begun_ns = self._heard_ns = self._now_ns()
         self._confirmed_before = held.confirmed
-        self._unstarted_before = dispatcher.unstarted_releases
-        self._is_flushed = False
+        self._losses_before = copy(dispatcher.losses)
+        self._sent_before = held.values_sent
+        self._lost_before = held.values_lost
+        self._is_flushed = False  # whether the node has read all confirmations
+        self._unsaved_at_node = 0  # how many of their values it could not save at that moment
 
     def patience_s(self) -> float:
         """Return how much longer the stop may wait without progress. Any thread may call this."""
@@ -61,6 +64,7 @@ class Stop:
         why = "on_release has failed or has not answered"
         if limit.expired():
             why = f"the releases may take only {timeout_ms / 1_000:g} s; raise release_timeout_ms of its stop"
+        if not self._is_flushed:
             await self._give_up(link)
         self._log_summary(why, link)
 
@@ -75,10 +79,10 @@ class Stop:
         await self._flush(link)
 
     def _has_room(self) -> bool:
-        """Return whether one more release would start soon. A blocking host's pacer keeps two batches going."""
+        """Return whether one more release would start soon."""
         if not self._application.releases_one_by_one:
             return self._held.releasing < backlog.BACKLOG_WORKERS_MAX
-        return self._held.releasing < 2 * release_batch_size(self._dispatcher)
+        return self._held.releasing < self._dispatcher.release_times.lead
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition that depends on the releases, unless no release can end any more."""
@@ -98,22 +102,28 @@ class Stop:
 
     async def _flush(self, link: NodeLink | None) -> None:
         """Return when the node has read all confirmations, or the connection has ended."""
-        if link is not None and link.is_connected:
-            await link.ask({"op": "leave"})
-        self._is_flushed = True
+        if link is not None and link.is_connected and (answer := await link.ask({"op": "leave"})) is not None:
+            self._is_flushed = True
+            self._unsaved_at_node = answer.get("unsaved", 0)
 
     def _log_summary(self, why_skipped: str, link: NodeLink | None) -> None:
-        unstarted = self._dispatcher.unstarted_releases - self._unstarted_before
-        released = max(0, self._held.confirmed - self._confirmed_before - unstarted)
+        losses = self._dispatcher.losses - self._losses_before
+        losses.lost += self._held.values_lost - self._lost_before
+        released = max(0, self._held.confirmed - self._confirmed_before - losses.unstarted)
         sessions = counted(released, "session")
+        sent = self._held.values_sent - self._sent_before
         # Closing the connection discards the confirmations that the node has not read.
-        has_unread = link is not None and (link.has_given_up or (link.is_connected and not self._is_flushed))
-        if skipped := self._held.unreleased + unstarted:
-            message = "this worker is stopping, and skipped %s after it had released %s, because %s"
-            log.warning(message, counted(skipped, "release"), sessions, why_skipped)
-        elif released and has_unread and self._application.has_on_release:
-            message = "this worker is stopping, and released %s, but may have lost last values, because %s"
-            log.warning(message, sessions, "its node has not answered")
+        if link is not None and not self._is_flushed and sent:
+            losses.unconfirmed += sent
+            cause = ", because its node has not answered"
+        else:
+            losses.unconfirmed += self._unsaved_at_node
+            cause = ", because its node cannot reach a leader" if self._unsaved_at_node else ""
+        if skipped := self._held.unreleased + losses.unstarted:
+            message = "this worker is stopping, and skipped %s after it had released %s, because %s%s%s"
+            log.warning(message, counted(skipped, "release"), sessions, why_skipped, losses.as_sentence(), cause)
+        elif losses.as_sentence():
+            log.warning("this worker is stopping, and released %s%s%s", sessions, losses.as_sentence(), cause)
         elif released:
             took_s = (self._now_ns() - self._begun_ns) / 1e9
             log.info("this worker is stopping, and released %s in %.1f s", sessions, took_s)

@@ -82,6 +82,7 @@ class WorkerClient:
     ) -> None:
         options.validate()
         self.dispatcher = dispatch.Dispatcher(clock)
+        self.dispatcher.are_all_leaving = lambda: not self.is_ready
         self._endpoint = endpoint
         self._connect = connect
         self._clock = clock

@@ -211,8 +211,8 @@ class Node(Caller):
         `release_timeout_ms`, by default 25 s, which does not include the drain. If they take longer, or a callback
         hangs, the node logs how many it has skipped, and other nodes must wait for its lease to expire.
 
-        A last value waits for an election for up to `timing.op_timeout_ms`. Without a majority it is lost. The summary
-        in the log counts the values that are lost, and those that may be.
+        A last value waits out an election, but is lost without a majority. The summary in the log counts the values
+        that are lost, and those that may be. See "Rules of hosts" in the manual.
         """
         runtime = self._runtime
         runtime.set_release_timeout(release_timeout_ms)

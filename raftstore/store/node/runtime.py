@@ -243,7 +243,7 @@ class Runtime(ServingNode):
         else:  # A node that has failed still owes its program the last `on_release`.
             releases = LastReleases(self, self._release_timeout_ms)
             await self.bindings.stop(STOP_STEP_MS, releases.until_ns)
-            releases.log_summary(self.bindings.unreleased.skipped, self.bindings.unreleased.unsaved)
+            releases.log_summary(self.bindings.unreleased.skipped)
         self.is_open = False
         self._has_ended.set()
         self._housekeeping.cancel()
@@ -287,7 +287,7 @@ class Runtime(ServingNode):
             self.bindings.unreleased.skip_the_rest()
         self.fenced(self.core.owned.give_up_all(), "NODE_STOPPING")
         has_released &= await self.bindings.stop(STOP_STEP_MS, releases.until_ns)
-        releases.log_summary(self.bindings.unreleased.skipped, self.bindings.unreleased.unsaved)
+        releases.log_summary(self.bindings.unreleased.skipped)
         return has_released
 
     async def _on_fenced_has_finished(self) -> bool:

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from raftstore.store.core.proposals import Answer, Request, error_of
 from raftstore.store.node.intake.session_turns import SessionTurns
 from raftstore.store.node.serving.attached_gateway import AttachedGateway
+from raftstore.store.node.serving.dispatch import Dispatcher
 from raftstore.store.ownership import StateMachine
 from raftstore.types import OpId
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
@@ -21,7 +22,9 @@ class SteppedNode:
         self.rig = ReplicaRig()
         self.rig.configure(level=level)
         self.requests = REQUESTS
-        self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica)
+        raft = SimpleNamespace(sees_majority=lambda: False)  # So nothing waits for an election.
+        self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica, raft=raft)
+        self.dispatcher = Dispatcher()
         self.gateway = AttachedGateway()
         self.turns = SessionTurns()
         self.server = SimpleNamespace(resumes_every_arrival=lambda: True, room_to_release=nullcontext)

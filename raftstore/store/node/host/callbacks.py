@@ -123,7 +123,10 @@ class HostCallbacks:
         except Exception:
             if self._options.release_veto:
                 raise
-            self._dispatcher.unstarted_releases += served._release_call is None
+            if served._release_call is None:
+                self._dispatcher.losses.unstarted += 1
+            else:
+                self._dispatcher.losses.count(is_certain=False)
             log.exception("on_release failed or timed out for session %s, which counts as released.", handle.session_id)
             return None
 

@@ -18,6 +18,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import chain, repeat
 from typing import Any
 
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
@@ -31,7 +32,6 @@ from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving import dispatch
-from raftstore.store.node.serving.last_releases import UnsavedValues
 from raftstore.store.node.serving.pacing import ReleasePacer
 from raftstore.store.node.serving.server import LastValueNotSavedError
 from raftstore.store.node.serving.serving_node import ServingNode
@@ -42,6 +42,7 @@ from raftstore.types import Reason
 log = logging.getLogger("raftstore.callbacks")
 
 REPEATS_AT_ONCE_MAX = 64  # How many failed releases a node repeats concurrently, so that new ones still have room.
+LOSSES_NAMED_MAX = 10  # How many lost values a stop logs as warnings. Its summary counts the others too.
 CALL_WAITS_FOR_RELEASES = 2  # A call waits for `on_release` for at most this many times that callback's limit.
 
 Release = Callable[[Any], Awaitable[object]]  # releases a handle, and returns its last value
@@ -69,7 +70,6 @@ class Unreleased:
         self._progress_ns = 0  # when a handle was last released, or a last value saved
         self._is_skipping = False  # whether the node's stop has given up, so that no further callback starts
         self.skipped: set[str] = set()  # the sessions whose handles the node's stop has left unreleased
-        self.unsaved = UnsavedValues()  # the last values that it has left behind
 
     def must_release(self, session_id: str) -> bool:
         """Return whether the program has a handle of this session that it has not released yet."""
@@ -210,11 +210,12 @@ class Unreleased:
         if self._review is not None:
             self._review.cancel()
         cause = f"{self._runtime.node_id} is stopping and the cluster has not confirmed the write"
+        levels = chain(repeat(logging.WARNING, LOSSES_NAMED_MAX), repeat(logging.DEBUG))
         async for entry in in_slices(list(self._entries.values())):
             if entry.state is State.UNSAVED:
                 outcome = "may be lost," if entry.may_be_saved else "was not saved, and is lost"
-                log.warning("the last value of session %s %s because %s", entry.session_id, outcome, cause)
-                self.unsaved.count(may_be_saved=entry.may_be_saved)
+                log.log(next(levels), "the last value of session %s %s because %s", entry.session_id, outcome, cause)
+                self._count_loss(entry)
                 self._advance(entry, Event.DROPPED)
             elif entry.state in UNCONFIRMED:
                 self.skipped.add(entry.session_id)
@@ -256,6 +257,7 @@ class Unreleased:
                 raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
             log.warning("session %s gets a new handle, although %s", session_id, problem)
             if (entry := self._entries.get(session_id)) and entry.state is State.UNSAVED:
+                self._count_loss(entry)
                 self._advance(entry, Event.DROPPED)
         except Exception as problem:
             entry = self._entries.get(session_id)
@@ -361,6 +363,13 @@ class Unreleased:
             self._log_drop(entry, why)
             self._advance(entry, Event.DROPPED)
 
+    def _count_loss(self, entry: HandleEntry) -> None:
+        self._runtime.dispatcher.losses.count(is_certain=not entry.may_be_saved)
+
+    def unsaved_of(self, holder: Holder) -> int:
+        """Return how many last values of this holder's handles the cluster has not confirmed yet."""
+        return sum(entry.state is State.UNSAVED and entry.holder is holder for entry in self._entries.values())
+
     def _log_drop(self, entry: HandleEntry, why: str) -> None:
         """Log that a last value was dropped. The end of a life is routine, and needs no value."""
         machine = self._runtime.machine
@@ -372,6 +381,8 @@ class Unreleased:
             or standing(machine, record, machine.clock_ms)
         ):
             level, why = logging.INFO, "its life has ended"
+        else:
+            self._count_loss(entry)
         outcome = "may not have been saved" if entry.may_be_saved else "was not saved"
         log.log(level, "the last value of session %s %s, because %s", entry.session_id, outcome, why)
 

@@ -16,6 +16,7 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from contextlib import suppress
+from copy import copy
 from functools import partial
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
@@ -23,6 +24,7 @@ from raftstore.protocol import ops
 from raftstore.routing import Placement
 from raftstore.status import DrainProgress
 from raftstore.store.core.proposals import Request, Requests
+from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.session_lists import (
     for_each,
     living,
@@ -33,6 +35,7 @@ from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.moves.bulk_moves import BulkMoves, Candidate
 from raftstore.store.node.moves.migration import migrate, resume_unclaimed, unclaimed_session
 from raftstore.store.node.moves.successors import owner_of, successors
+from raftstore.store.node.serving.losses import Losses
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
@@ -54,6 +57,7 @@ THAW_POLL_S = 0.05  # how often a drain checks whether a frozen session can be m
 THAW_GRACE_S = 5.0
 CHANGED_MEANWHILE = (Reason.VERSION_MISMATCH, Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
 ENDED = (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
+IN_AN_ELECTION = (Reason.NO_QUORUM, Reason.LEASE_LOST)
 END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left
 UNDONE = "the drain was undone"
 NO_SUCCESSOR = "no other node can take sessions now"
@@ -110,6 +114,7 @@ class Drain(DrainBase):
         self._has_ended = asyncio.Event()  # whether the last drain has ended
         self._has_ended.set()
         self._is_forced = False
+        self._waits_for_elections = True  # until one has taken too long
         self._lacks_successor: str | None = None  # why the last drain was aborted, if no fit gateway was left
 
     def progress(self) -> DrainProgress | None:
@@ -132,6 +137,7 @@ class Drain(DrainBase):
         if not successors(node, without=node.node_id).weights:
             raise Rejected(Reason.NODE_NOT_LIVE, detail=NO_SUCCESSOR)
         self._is_forced = force
+        self._waits_for_elections = True
         self._lacks_successor = None
         if why := self._why_no_fit_successor():
             raise _refusal(why)
@@ -145,8 +151,9 @@ class Drain(DrainBase):
                 was_drained = self._is_drained()
                 await node.execute(self._requests.make(ops.drain))
             self._lacks_successor = self._why_no_fit_successor()  # Of two concurrent drains, the later now sees both.
+            losses_before = copy(node.dispatcher.losses)
             await self._move_all(progress)
-            log.info("%s has moved %s to other nodes", node.node_id, counted(progress["moved"], "session"))
+            self._log_summary(progress, node.dispatcher.losses - losses_before)
             is_done = progress["moved"] and not progress["failed"]
             if self._lacks_successor and not is_done and not was_drained:
                 await self._roll_back(progress, self._lacks_successor)
@@ -154,6 +161,13 @@ class Drain(DrainBase):
             progress["running"] = False
             self._has_ended.set()
         return progress
+
+    def _log_summary(self, progress: DrainProgress, losses: Losses) -> None:
+        skipped = f", and skipped {counted(losses.unstarted, 'release')}" if losses.unstarted else ""
+        problems = skipped + losses.as_sentence()
+        level = logging.WARNING if problems else logging.INFO
+        moved = counted(progress["moved"], "session")
+        log.log(level, "%s has moved %s to other nodes%s", self._node.node_id, moved, problems)
 
     async def undo(self, requests: Requests) -> None:
         """Accept sessions again, and wait for the moves that have already started.
@@ -392,7 +406,23 @@ class Drain(DrainBase):
                     break
                 if refusal.reason not in CHANGED_MEANWHILE or not tries_left:
                     raise
+            except Unavailable as refusal:
+                if not (tries_left and refusal.reason in IN_AN_ELECTION and await self._outlasts_election()):
+                    raise
         return False
+
+    async def _outlasts_election(self) -> bool:
+        """Wait for a leader and the lease while a majority lives. Returns whether sessions can move again."""
+        core = self._node.core
+
+        def is_decided() -> bool:
+            return (core.raft.has_quorum and core.lease.is_held) or not core.raft.sees_majority()
+
+        if self._waits_for_elections and core.raft.sees_majority():
+            within_ms = self._node.config.timing.op_timeout_ms
+            if not await waiting.becomes_true(core, is_decided, within_ms):
+                self._waits_for_elections = False
+        return self._waits_for_elections and core.raft.sees_majority()
 
     async def _release_and_join(self, record: SessionRecord, target: str) -> bool:
         """Release the session, and move it with all others that are ready by then. Returns whether it has left."""

@@ -21,6 +21,8 @@ from typing import Any
 
 from raftstore.store.node.serving.callback_threads import CallbackThreads, Work
 from raftstore.store.node.serving.callbacks import Calls
+from raftstore.store.node.serving.losses import Losses
+from raftstore.store.node.serving.release_times import ReleaseTimes
 from raftstore.system.clock import Clock, SystemClock
 from raftstore.system.moving_timeout import moving_timeout
 from raftstore.types import OpId, Session, Table
@@ -37,6 +39,7 @@ News = Iterable[tuple[object, ...]]  # the arguments of each call
 
 # How long `on_release` may take from its start. It also times out if no callback starts for this long before it.
 RELEASE_MAX_S = 3.0
+RELEASE_QUEUED_MAX_S = 300.0  # How long it may take in a stop or a drain, while slow ones keep finishing.
 # How long all releases of a graceful stop may take by default. It fits into gunicorn's 30 s, and twice into the 90 s of
 # the shipped unit and manifests, where workers stop before their node.
 STOP_RELEASES_MAX_MS = 25_000
@@ -63,7 +66,12 @@ class _OwnTimeoutError(Exception):
 
 
 class _TimedRelease:
-    """One run of the release callbacks. It is timed from its start, on whichever thread that is."""
+    """One run of the release callbacks. It is timed from its start, on whichever thread that is.
+
+    When all sessions leave together, their callbacks queue for whatever they share, such as a database connection. The
+    sign of that is a callback that needs more than half of its time. Whenever one of those finishes, the others are
+    timed from then on. Quick callbacks give no time to one that hangs among them.
+    """
 
     def __init__(self, dispatcher: Dispatcher, work: Work, is_patient: bool) -> None:
         self._dispatcher = dispatcher
@@ -72,19 +80,31 @@ class _TimedRelease:
         self._is_patient = is_patient
         self._queued_ns = self._now_ns()
         self._started_ns: int | None = None
+        self._was_in_crowd = False
         self._is_in_time = False  # If so, its outcome is on its way, perhaps behind callbacks that block the loop.
 
     async def run(self) -> object:
         dispatcher = self._dispatcher
         started_ns = dispatcher.last_start_ns = self._started_ns = self._now_ns()
+        self._is_in_crowd()
         try:
             return await self._work()
         finally:
             ended_ns = self._now_ns()
-            took_s = dispatcher.last_release_s = (ended_ns - started_ns) / _NS_PER_S
-            if took_s < RELEASE_MAX_S - _TIMER_SLACK_S:
+            took_s = (ended_ns - started_ns) / _NS_PER_S
+            dispatcher.release_times.note(ended_ns, took_s)
+            if self.left_s() > _TIMER_SLACK_S:
                 self._is_in_time = True
                 dispatcher.last_release_ns = ended_ns
+                if took_s > RELEASE_MAX_S / 2 and self._is_in_crowd():
+                    dispatcher.last_slow_release_ns = ended_ns
+                if took_s > RELEASE_MAX_S:
+                    dispatcher.last_queued_release_ns = ended_ns
+
+    def _is_in_crowd(self) -> bool:
+        """Return whether all sessions are leaving, or were at an earlier call."""
+        self._was_in_crowd = self._was_in_crowd or (self._is_patient and self._dispatcher.are_all_leaving())
+        return self._was_in_crowd
 
     def left_s(self) -> float:
         """Return how much longer its outcome is worth waiting for."""
@@ -92,8 +112,15 @@ class _TimedRelease:
             return self._dispatcher.left_to_start_s(self._queued_ns)
         since_ns = self._queued_ns if self._started_ns is None else self._started_ns
         if self._is_in_time:
-            return self._dispatcher.left_to_start_s(since_ns)
-        return RELEASE_MAX_S - (self._now_ns() - since_ns) / _NS_PER_S
+            return max(self._dispatcher.left_to_start_s(since_ns), self._left_to_run_s(since_ns))
+        return self._left_to_run_s(since_ns)
+
+    def _left_to_run_s(self, started_ns: int) -> float:
+        limit_s = RELEASE_MAX_S
+        if self._is_in_crowd():
+            queued_s = max(0, self._dispatcher.last_slow_release_ns - started_ns) / _NS_PER_S
+            limit_s += min(queued_s, RELEASE_QUEUED_MAX_S)
+        return limit_s - (self._now_ns() - started_ns) / _NS_PER_S
 
 
 class Dispatcher:
@@ -101,11 +128,15 @@ class Dispatcher:
 
     def __init__(self, clock: Clock | None = None) -> None:
         self.clock = clock or SystemClock()
-        # The threads that run callbacks write these three.
+        # Whether the program gets no new sessions, and is losing those that it has. Any thread may call it.
+        self.are_all_leaving: Callable[[], bool] = lambda: False
+        self.losses = Losses()
+        # The threads that run callbacks write these five.
+        self.release_times = ReleaseTimes()
         self.last_start_ns = 0  # when any callback last started
         self.last_release_ns = 0  # when a release last ended within its time
-        self.last_release_s: float | None = None  # how long the last release took
-        self.unstarted_releases = 0  # how many have counted as done without a veto, although they never started
+        self.last_slow_release_ns = 0  # when one in a crowd last did so after more than half of RELEASE_MAX_S
+        self.last_queued_release_ns = 0  # when one last did so after more than all of it
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
         self.on_node_gone: list[NodeCallback] = []
@@ -228,9 +259,9 @@ class Dispatcher:
     ) -> object:
         """Run release callbacks to completion, after all pending callbacks. Returns the result of the last one.
 
-        Raises what a callback raises, LoopNotRunningError, or TimeoutError if they run for longer than RELEASE_MAX_S.
-        They must also start within that time or, if `is_patient`, within that time of the callback before them. A
-        repeat of a failed release lets all other blocking callbacks go first.
+        Raises what a callback raises, LoopNotRunningError, or TimeoutError if they run for longer than their time.
+        They must also start within RELEASE_MAX_S or, if `is_patient`, within that time of the callback before them.
+        A repeat of a failed release lets all other blocking callbacks go first.
         """
         release = _TimedRelease(self, partial(_call_in_order, callbacks, argument), is_patient)
         done = self._begin_release(release.run, _session_of(argument), is_repeat)

@@ -15,7 +15,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Collection
-from dataclasses import dataclass
+from copy import copy
 
 from raftstore.errors import Unavailable
 from raftstore.store.node.intake import session_lists
@@ -28,26 +28,9 @@ from raftstore.system.wording import counted
 log = logging.getLogger("raftstore.node")
 
 HUNG_SHARE = 0.9  # A failure after this share of a callback's time is a timeout, which a worker measures on its own.
+SAVE_AGAIN_S = 0.25  # how long a stop waits before it repeats the write of a last value
 
 _NS_PER_S = 1_000_000_000
-
-
-@dataclass
-class UnsavedValues:
-    """Counts the last values that `on_release` has returned during a stop, and that the cluster has not confirmed."""
-
-    lost: int = 0
-    unconfirmed: int = 0  # These were proposed, and may still commit.
-
-    def count(self, *, may_be_saved: bool) -> None:
-        if may_be_saved:
-            self.unconfirmed += 1
-        else:
-            self.lost += 1
-
-    def __str__(self) -> str:
-        parts = (("lost", self.lost), ("may have lost", self.unconfirmed))
-        return " and ".join(f"{verb} {counted(count, 'last value')}" for verb, count in parts if count)
 
 
 class LastReleases:
@@ -58,7 +41,7 @@ class LastReleases:
         self._timeout_s = timeout_ms / 1_000
         self._begun_ns = node.clock.now_ns()
         self.until_ns = self._begun_ns + timeout_ms * 1_000_000
-        self._unstarted_before = node.dispatcher.unstarted_releases
+        self._losses_before = copy(node.dispatcher.losses)
         self._unfinished: set[str] = set()
         self._finished: set[str] = set()
         self.has_given_up = False  # whether the limit, or a callback that hangs, has left releases undone
@@ -121,7 +104,7 @@ class LastReleases:
                 return False
             begun_ns = node.clock.now_ns()
             try:
-                await node.releases.release_for_good(session_id)
+                await self._release_and_save(session_id)
             except Unavailable:
                 took_s = (node.clock.now_ns() - begun_ns) / _NS_PER_S
                 has_hung = took_s >= HUNG_SHARE * dispatch.RELEASE_MAX_S
@@ -132,17 +115,29 @@ class LastReleases:
         self._finished.add(session_id)
         return True
 
-    def log_summary(self, unreleased_handles: Collection[str], unsaved: UnsavedValues) -> None:
+    async def _release_and_save(self, session_id: str) -> None:
+        """Keep trying to save the last value while a majority lives, because an election may outlast one write."""
+        node = self._node
+        while True:
+            try:
+                return await node.releases.release_for_good(session_id)
+            except Unavailable:
+                if not (node.server.has_unsaved_value(session_id) and node.saves_while_stopping()):
+                    raise
+            await asyncio.sleep(SAVE_AGAIN_S)
+
+    def log_summary(self, unreleased_handles: Collection[str]) -> None:
         """Log what the stop has achieved. Handles are counted apart, because some are released only afterwards."""
         node = self._node
         unreleased = set(unreleased_handles)
         if node.dispatcher.on_release:
             unreleased |= self._unfinished
-        unstarted = node.dispatcher.unstarted_releases - self._unstarted_before
+        lost = node.dispatcher.losses - self._losses_before
+        unstarted = lost.unstarted
         skipped = len(unreleased) + unstarted
         released = max(0, len((self._finished | self._unfinished) - unreleased) - unstarted)
         took_s = (node.clock.now_ns() - self._begun_ns) / _NS_PER_S
-        losses = f". It {unsaved}, because the cluster has not confirmed the writes" if str(unsaved) else ""
+        losses = lost.as_sentence()
         if skipped:
             log.warning(
                 "%s is stopping, and skipped %s after it had released %s, because %s%s",

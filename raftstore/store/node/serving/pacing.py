@@ -20,7 +20,9 @@ from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.tasks import shielded
 
 CALLBACKS_AT_ONCE_MAX = 64  # How many arrivals, or releases, a host starts before it lets the application catch up.
-RELEASE_BATCH_S = 0.1  # A blocking host starts only as many releases at once as take about this long.
+RUNNING_MIN = 16  # How many async releases may start together.
+RUNNING_STEP_S = 0.001  # How long it takes until one more of them may run than before.
+QUEUE_POLL_S = 0.01
 
 
 class Pacer:
@@ -50,6 +52,7 @@ class ReleasePacer:
         self._dispatcher = dispatcher
         self._line = BatchLock()
         self._started = 0
+        self._ramp = _Ramp(dispatcher)
         self._marks: deque[tuple[asyncio.Future[None], int]] = deque()  # each with the time at which it was set
 
     async def wait(self) -> bool:
@@ -58,12 +61,19 @@ class ReleasePacer:
         While that lasts, this returns at once, because each release must get to its own timeout.
         """
         async with self._line:
-            if self._started >= release_batch_size(self._dispatcher):
+            if self._started >= self._batch_size():
                 if not await self._catches_up():
                     return False
                 self._started = 0
+            if self._dispatcher.threads is None:
+                await self._ramp.wait()
             self._started += 1
             return True
+
+    def _batch_size(self) -> int:
+        if self._dispatcher.threads is None:  # These callbacks must not block, so a long one holds up no other.
+            return CALLBACKS_AT_ONCE_MAX
+        return self._dispatcher.release_times.lead // 2
 
     async def _catches_up(self) -> bool:
         dispatcher = self._dispatcher
@@ -83,14 +93,45 @@ class ReleasePacer:
         return mark.done()
 
 
-def release_batch_size(dispatcher: dispatch.Dispatcher) -> int:
-    """Return how many releases may start together."""
-    if dispatcher.threads is None:  # These callbacks must not block, so a long one holds up no other.
-        return CALLBACKS_AT_ONCE_MAX
-    took_s = dispatcher.last_release_s
-    if took_s is None or took_s >= RELEASE_BATCH_S:
-        return 1
-    return int(RELEASE_BATCH_S / max(took_s, RELEASE_BATCH_S / CALLBACKS_AT_ONCE_MAX))
+class _Ramp:
+    """Decides how many async releases run together.
+
+    Their number grows gradually. If a thousand began at once and each made two queries over one connection, none would
+    finish before all had made their first, and that cannot be told from a hang. Once they have queued for longer than
+    RELEASE_MAX_S, more would only leave their clients unserved for longer, so the number follows their rate.
+    """
+
+    def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._begun_ns = self._used_ns = 0
+        self._started = 0  # counted like `ReleaseTimes.finished`
+        self._room = RUNNING_MIN
+
+    async def wait(self) -> None:
+        """Return when one more release may start. Unless others keep finishing, that takes at most RELEASE_MAX_S."""
+        while self._is_full():
+            if self._are_queueing():
+                await asyncio.sleep(QUEUE_POLL_S)
+            else:
+                before_ns = self._now_ns()
+                await asyncio.sleep(RUNNING_STEP_S)
+                self._room += max(1, round((self._now_ns() - before_ns) / 1e9 / RUNNING_STEP_S))
+        self._started += 1
+        self._used_ns = self._now_ns()
+
+    def _now_ns(self) -> int:
+        return self._dispatcher.clock.now_ns()
+
+    def _is_full(self) -> bool:
+        times = self._dispatcher.release_times
+        if self._now_ns() - max(self._used_ns, self._dispatcher.last_release_ns) > dispatch.RELEASE_MAX_S * 1e9:
+            self._begun_ns, self._started, self._room = self._now_ns(), times.finished, RUNNING_MIN
+        self._started = max(self._started, times.finished)  # Releases for callers do not come through here.
+        room = max(RUNNING_MIN, times.finished_recently // 2) if self._are_queueing() else self._room
+        return self._started - times.finished >= room
+
+    def _are_queueing(self) -> bool:
+        return self._dispatcher.last_queued_release_ns > self._begun_ns
 
 
 def _set_mark(after: Callable[[Callable[[], object]], bool]) -> asyncio.Future[None]:

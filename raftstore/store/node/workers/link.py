@@ -205,7 +205,8 @@ class WorkerLink(Lines):
 
     def _leave(self, _request: Message) -> Message:
         self._worker.leave()
-        return {}
+        unsaved = self._worker.values_in_doubt()
+        return {"unsaved": unsaved} if unsaved else {}
 
     def _released(self, message: Message) -> None:
         """Handle a worker's answer to a release.

@@ -313,6 +313,14 @@ class RemoteWorker(HandleHolder):
             self._handles_at_leave = len(self._handles)
         self.bindings.arrivals.remove_taker(self)
 
+    def values_in_doubt(self) -> int:
+        """Return how many of the worker's last values are waiting here, unless the node can save them right away."""
+        core = self._runtime.core
+        if core.stopped is None and core.raft.has_quorum:
+            return 0
+        queued = sum(handle.last_value_sent is not None for handle in self._handles.values())
+        return queued + self.bindings.unreleased.unsaved_of(self)
+
     def disconnect(self) -> None:
         """Handle a disconnect. That releases nothing, because the worker's deadline may not have passed yet."""
         self._is_connected = False

@@ -7,7 +7,7 @@ import pytest
 
 from raftstore import Unavailable
 from raftstore.testing.waiting import until
-from tests.store.node.host.rig import both_hosts, servers
+from tests.store.node.host.rig import CALM, both_hosts, servers
 
 NAMES = [f"user-{number}" for number in range(10)]
 
@@ -75,3 +75,44 @@ async def test_a_timeout_inside_the_callback_is_not_taken_for_its_time_limit(is_
             await first.host.end("alice")
         failures.clear()
     assert "did not finish within" not in caplog.text and "RuntimeError" not in caplog.text
+
+
+def postpone_election(runtime):
+    runtime.core.raft._election_deadline_ns = runtime.clock.now_ns() + 6_000_000_000
+
+
+@both_hosts
+@pytest.mark.parametrize("leaves_by", ["stop", "drain"])
+async def test_last_values_outlast_a_long_election(is_worker, leaves_by):
+    """No node wins for longer than a write may take, or for a drain, until it would have tried all sessions."""
+    many = [f"user-{number}" for number in range(100)]
+    connection = asyncio.Lock()
+
+    async def on_release(handle):
+        async with connection:
+            await asyncio.sleep(0.05)
+        return b"last"
+
+    timing = CALM | {"lease_ttl_ms": 30_000, "op_timeout_ms": 2_000 if leaves_by == "stop" else 10_000}
+    async with servers(5, settings={"timing": timing}, on_release=on_release, is_worker=is_worker) as everyone:
+        leaving, other, *_, leader = everyone
+        handles = [await leaving.login(name, value=b"first") for name in many]
+        left = asyncio.create_task(getattr(leaving.node, leaves_by)())
+        await until(lambda: not all(handles), poll_s=0.001)
+        leader.node.isolate(set(leader.node.config.node_ids))
+        await asyncio.sleep(0.01)
+        for server in everyone:
+            server.node._call(postpone_election)
+        await left
+        assert [(await other.host.get(name)).value for name in many] == [b"last"] * len(many)
+
+
+async def test_a_worker_counts_the_values_that_its_node_cannot_save(caplog):
+    async with servers(on_release=lambda handle: b"last", is_worker=True) as (server, *others):
+        for name in NAMES:
+            await server.login(name)
+        server.node.isolate({other.id for other in others})
+        await until(lambda: not server.node._runtime.core.raft.has_quorum)
+        await server.host.stop()
+        server.node.isolate(set())
+    assert "may have lost 10 last values, because its node cannot reach a leader" in caplog.text
