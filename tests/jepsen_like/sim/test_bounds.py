@@ -42,12 +42,13 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "CALL_WAITS_FOR_RELEASES",
         "leader.EXTRA_SWEEPS_MAX",
         "raft.pacing.*",
+        *("serving.pacing.RUNNING_MIN", "release_times.*"),
     ),
     "The simulator does not run this code.": (
         *("admin.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),
         "health_port.*",
     ),
-    "It is the threshold of a warning, which refuses nothing.": ("inodes.*",),
+    "It is the threshold of a warning, which refuses nothing.": ("inodes.*", "LOSSES_NAMED_MAX"),
     "It limits a tool that reads files, and not the node.": (
         *("audit.verify.*", "audit.search.*", "audit.heads.*", "audit.read.*", "audit.files.BLOCK_BYTES"),
         *("audit.lines.LINE_BYTES_MAX", "audit.lines.BRACKETS_MAX", "storage.inspect.*"),

@@ -1,6 +1,6 @@
 """Tests of the simulator's servers on `SessionHost`."""
 
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -56,7 +56,7 @@ def test_some_hosts_and_workers_draw_claims_unless_the_extras_are_named():
 
 @pytest.mark.parametrize(("lasts_s", "is_due"), [(2.99, True), (3.0, False)])
 async def test_a_last_value_becomes_due_unless_its_release_has_timed_out(lasts_s, is_due):
-    server = Mock(last_values={}, bad_releases=0)
+    server = Mock(last_values={}, bad_releases=0, _work=AsyncMock())
     server._world.scheduler.now = server.loop.time.return_value = server._rng.choice.return_value = 0
     server._rng.random.return_value = 0.5
     server._record.return_value = {}
