@@ -164,7 +164,8 @@ class Drain(DrainBase):
 
     def _log_summary(self, progress: DrainProgress, losses: Losses) -> None:
         skipped = f", and skipped {counted(losses.unstarted, 'release')}" if losses.unstarted else ""
-        problems = skipped + losses.as_sentence()
+        failed = f", and failed to move {progress['failed']}" if progress["failed"] else ""
+        problems = failed + skipped + losses.as_sentence()
         level = logging.WARNING if problems else logging.INFO
         moved = counted(progress["moved"], "session")
         log.log(level, "%s has moved %s to other nodes%s", self._node.node_id, moved, problems)

@@ -98,8 +98,6 @@ class _TimedRelease:
                 dispatcher.last_release_ns = ended_ns
                 if took_s > RELEASE_MAX_S / 2 and self._is_in_crowd():
                     dispatcher.last_slow_release_ns = ended_ns
-                if took_s > RELEASE_MAX_S:
-                    dispatcher.last_queued_release_ns = ended_ns
 
     def _is_in_crowd(self) -> bool:
         """Return whether all sessions are leaving, or were at an earlier call."""
@@ -131,12 +129,11 @@ class Dispatcher:
         # Whether the program gets no new sessions, and is losing those that it has. Any thread may call it.
         self.are_all_leaving: Callable[[], bool] = lambda: False
         self.losses = Losses()
-        # The threads that run callbacks write these five.
+        # The threads that run callbacks write these four.
         self.release_times = ReleaseTimes()
         self.last_start_ns = 0  # when any callback last started
         self.last_release_ns = 0  # when a release last ended within its time
         self.last_slow_release_ns = 0  # when one in a crowd last did so after more than half of RELEASE_MAX_S
-        self.last_queued_release_ns = 0  # when one last did so after more than all of it
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
         self.on_node_gone: list[NodeCallback] = []

@@ -22,7 +22,6 @@ from raftstore.system.tasks import shielded
 CALLBACKS_AT_ONCE_MAX = 64  # How many arrivals, or releases, a host starts before it lets the application catch up.
 RUNNING_MIN = 16  # How many async releases may start together.
 RUNNING_STEP_S = 0.001  # How long it takes until one more of them may run than before.
-QUEUE_POLL_S = 0.01
 
 
 class Pacer:
@@ -94,44 +93,31 @@ class ReleasePacer:
 
 
 class _Ramp:
-    """Decides how many async releases run together.
+    """Lets the number of async releases that run together grow gradually.
 
-    Their number grows gradually. If a thousand began at once and each made two queries over one connection, none would
-    finish before all had made their first, and that cannot be told from a hang. Once they have queued for longer than
-    RELEASE_MAX_S, more would only leave their clients unserved for longer, so the number follows their rate.
+    If a thousand began at once and each made two queries over one connection, none would finish before all had made
+    their first, and that cannot be told from a hang.
     """
 
     def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._begun_ns = self._used_ns = 0
+        self._used_ns = 0
         self._started = 0  # counted like `ReleaseTimes.finished`
         self._room = RUNNING_MIN
 
     async def wait(self) -> None:
-        """Return when one more release may start. Unless others keep finishing, that takes at most RELEASE_MAX_S."""
-        while self._is_full():
-            if self._are_queueing():
-                await asyncio.sleep(QUEUE_POLL_S)
-            else:
-                before_ns = self._now_ns()
-                await asyncio.sleep(RUNNING_STEP_S)
-                self._room += max(1, round((self._now_ns() - before_ns) / 1e9 / RUNNING_STEP_S))
-        self._started += 1
-        self._used_ns = self._now_ns()
-
-    def _now_ns(self) -> int:
-        return self._dispatcher.clock.now_ns()
-
-    def _is_full(self) -> bool:
-        times = self._dispatcher.release_times
-        if self._now_ns() - max(self._used_ns, self._dispatcher.last_release_ns) > dispatch.RELEASE_MAX_S * 1e9:
-            self._begun_ns, self._started, self._room = self._now_ns(), times.finished, RUNNING_MIN
-        self._started = max(self._started, times.finished)  # Releases for callers do not come through here.
-        room = max(RUNNING_MIN, times.finished_recently // 2) if self._are_queueing() else self._room
-        return self._started - times.finished >= room
-
-    def _are_queueing(self) -> bool:
-        return self._dispatcher.last_queued_release_ns > self._begun_ns
+        """Return when one more release may start. That takes one step at most."""
+        dispatcher = self._dispatcher
+        begun_ns = dispatcher.clock.now_ns()
+        finished = dispatcher.release_times.finished
+        if begun_ns - max(self._used_ns, dispatcher.last_release_ns) > dispatch.RELEASE_MAX_S * 1e9:
+            self._started = finished
+            self._room = RUNNING_MIN
+        self._used_ns = begun_ns
+        self._started = max(self._started, finished) + 1  # Not all releases come through here.
+        if self._started - finished > self._room:
+            await asyncio.sleep(RUNNING_STEP_S)
+            self._room += max(1, round((dispatcher.clock.now_ns() - begun_ns) / 1e9 / RUNNING_STEP_S))
 
 
 def _set_mark(after: Callable[[Callable[[], object]], bool]) -> asyncio.Future[None]:

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from itertools import islice
-from statistics import median_low
 
-LEAD_S = 0.2  # A blocking host has as many releases pending as take this long, beyond the longest recent one.
+LEAD_S = 0.2  # A blocking host has as many releases pending as take about this long.
 LEAD_MIN = 2  # With fewer, its thread would idle between them.
-LEAD_GROWTH = 128  # By how many they may exceed the releases that have recently finished.
+LEAD_QUICK = 128  # How many it has pending at most, unless its callbacks wait now and then.
 RECENT_S = 3.0
 RECENT_MAX = 2_048
-SAMPLES = 15  # how many of the latest releases tell how long a typical one takes
+LONG_WAIT_S = 1.0  # After a wait this long, as many are pending as have finished in RECENT_S.
 
 _NS_PER_S = 1_000_000_000
-_SHORTEST_S = 1e-6
 
 
 class ReleaseTimes:
@@ -24,28 +21,26 @@ class ReleaseTimes:
     def __init__(self) -> None:
         self.finished = 0
         #: How many releases should be pending at a thread that runs them one by one. Their clients are not served, so
-        #: it is small for a callback that is always slow. It is large if only a few calls are, because those may wait
-        #: for code that polls `is_live`, and one wait then serves all handles that have ended.
+        #: that is usually a fraction of a second's work. But if one call takes much longer than the others, it may have
+        #: waited for code that polls `is_live`. One such wait serves all handles that have ended, so the number then
+        #: follows the rate so far. It grows only if that raises the rate, and is never more than RECENT_S of work.
         self.lead = LEAD_MIN
         self._lock = threading.Lock()
-        self._recent: deque[tuple[int, float]] = deque(maxlen=RECENT_MAX)  # when each ended, and how long it took
-        self._longest = (0, 0.0)
-
-    @property
-    def finished_recently(self) -> int:
-        """How many releases finished in the RECENT_S up to the last one."""
-        return len(self._recent)
+        self._recent_ns: deque[int] = deque(maxlen=RECENT_MAX)
+        self._longest_s = 0.0
+        self._longest_ended_ns = 0
 
     def note(self, ended_ns: int, took_s: float) -> None:
         """Record a release that has returned, raised or timed out."""
         oldest_ns = ended_ns - RECENT_S * _NS_PER_S
         with self._lock:
             self.finished += 1
-            self._recent.append((ended_ns, took_s))
-            while self._recent[0][0] < oldest_ns:
-                self._recent.popleft()
-            if took_s >= self._longest[1] or self._longest[0] < oldest_ns:
-                self._longest = (ended_ns, took_s)
-            typical_s = median_low(one_s for _, one_s in islice(reversed(self._recent), SAMPLES))
-            wanted = int((LEAD_S + self._longest[1]) / max(typical_s, _SHORTEST_S))
-            self.lead = max(LEAD_MIN, min(wanted, LEAD_GROWTH + len(self._recent)))
+            self._recent_ns.append(ended_ns)
+            while self._recent_ns[0] < oldest_ns:
+                self._recent_ns.popleft()
+            if took_s >= self._longest_s or self._longest_ended_ns < oldest_ns:
+                self._longest_s = took_s
+                self._longest_ended_ns = ended_ns
+            by_duration = LEAD_S / max(took_s, LEAD_S / LEAD_QUICK)
+            by_rate = len(self._recent_ns) * min(1.0, (self._longest_s - took_s) / LONG_WAIT_S)
+            self.lead = round(max(LEAD_MIN, by_duration, by_rate))

@@ -10,7 +10,7 @@ import pytest
 
 from raftstore import BlockingSessionHost, BlockingWorkerHost, blocking_local_cluster
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
-from raftstore.store.node.serving.release_times import LEAD_GROWTH, LEAD_MIN, ReleaseTimes
+from raftstore.store.node.serving.release_times import LEAD_MIN, LEAD_QUICK, ReleaseTimes
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import CALM, address, both_hosts, serve_api, servers, socket_of
 
@@ -50,13 +50,22 @@ async def test_a_stop_saves_all_values_over_one_connection(is_worker, queries, q
         assert saved(server) == 600
 
 
-async def test_a_long_drain_serves_its_clients_until_their_turn_is_near():
-    async with servers(on_release=over_one_connection(1, 0.02)) as (server, *_):
-        handles = await logins(server, 1_800)
-        drain = asyncio.create_task(server.node.drain())
-        await until(lambda: saved(server) >= 1_200, within_s=60)
-        assert sum(map(bool, handles)) >= 450
-        assert (await drain)["moved"] == 1_800
+async def test_one_slow_callback_does_not_hold_back_the_others():
+    async def on_release(handle):
+        await asyncio.sleep(3.3 if handle.session_id == "user-0000" else 1.6 + int(handle.session_id[-1]) / 12)
+        return b"last"
+
+    async with servers(1, on_release=on_release, is_worker=True) as (server,):
+        await logins(server, 1_500)
+        await server.host.stop(release_timeout_ms=14_000)
+        await until(lambda: saved(server) == 1_500, within_s=1)
+
+
+async def test_the_summary_of_a_drain_counts_the_vetoes(caplog):
+    async with servers(on_release=lambda handle: 1 / (handle.session_id != "user-0000")) as (server, *_):
+        await logins(server, 3)
+        await server.node.drain()
+        assert f"{server.id} has moved 2 sessions to other nodes, and failed to move 1" in caplog.text
 
 
 @both_hosts
@@ -129,12 +138,13 @@ def lead_after(*durations_s):
     [
         ([], LEAD_MIN),
         ([0.3] * 20, LEAD_MIN),
-        ([0.025] * 200, 9),
-        ([1, 0], LEAD_GROWTH + 2),
-        ([1] + [0] * 500, LEAD_GROWTH + 501),
-        ([1] + [0.025] * 200, 9),
+        ([0.025] * 200, 8),
+        ([1, 0], LEAD_QUICK),
+        ([1] + [0] * 500, 501),
+        ([1] + [0.025] * 200, 8),
+        (([0.4] + [0.01] * 7) * 20, 22),
     ],
-    ids=["unknown", "always slow", "steady", "one wait", "one wait for many", "a wait long ago"],
+    ids=["unknown", "always slow", "steady", "one wait", "one wait for many", "a wait long ago", "mixed"],
 )
-def test_the_lead_follows_the_typical_callback(durations_s, lead):
+def test_the_lead_follows_the_recent_callbacks(durations_s, lead):
     assert lead_after(*durations_s) == lead
