@@ -89,6 +89,6 @@ class _ReconnectRecorder:
             self._fields["read"] = record.state_version
         return record
 
-    def _ask(self, ask: Callable[..., Any], request: HandOverRequest, *more: Any) -> Any:
-        self._fields["asked"].append(request.deadline_ms)
-        return ask(request, *more)
+    def _ask(self, ask: Callable[..., Any], request: HandOverRequest, owner: str, *more: Any) -> Any:
+        self._fields["asked"].append([owner, request.deadline_ms])
+        return ask(request, owner, *more)

@@ -17,6 +17,7 @@ from functools import partial
 
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
+from jepsen_like.sim.hosts.arrival_watch import is_behind_full_backlog
 from jepsen_like.sim.hosts.health import HostWatch
 from jepsen_like.sim.workers.program import WorkerProgram
 from raftstore.store.node.host.entries import HandleEntry
@@ -99,6 +100,8 @@ class WorkerWatch:
         # Allowed by `SessionHost.__init__`: "Omit it if only the client can open a connection; such sessions then wait
         # for `reconnect`."
         if handle.reason not in (None, WORKER_LOST):
+            return
+        if is_behind_full_backlog(process, session_id):
             return
         # The binding may stay as it is. A worker with a fault may not have read the arrival yet.
         # Allowed by docs/embed/workers.md, "When a worker or its node fails": "Its sessions go to the workers that have

@@ -19,7 +19,7 @@ def event(ms, f, node, **value):
 def reconnect(binding, node, outcome, *, read=1, counter=None, token=None, reason=None):
     proof = {"counter": counter, "token": token}
     result = {"outcome": outcome, "reason": reason, "until": 5_000 * MS}
-    return event(5, "host_reconnect", node, binding=binding, read=read, asked=[DEADLINE], **proof, **result)
+    return event(5, "host_reconnect", node, binding=binding, read=read, asked=[["n1", DEADLINE]], **proof, **result)
 
 
 def conflict(node="n2", *, read=1, counter=2):
@@ -74,6 +74,12 @@ AFTER_A_WINNER = {
 def test_what_may_follow_a_reconnect_that_has_won(case):
     events, expected = AFTER_A_WINNER[case]
     assert errors_of(*WON, *events) == expected
+
+
+def test_a_request_to_another_owner_evicts_nobody():
+    """A login's request can have the same deadline."""
+    loser = WITH_A_TOKEN | {"value": WITH_A_TOKEN["value"] | {"asked": [["n3", DEADLINE]]}}
+    assert errors_of(*WON, loser, hand_over(25)) == set()
 
 
 def test_a_rival_that_got_no_handle_has_not_won():

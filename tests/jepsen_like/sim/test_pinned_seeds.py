@@ -23,6 +23,7 @@ OPTIONS = {
     "workers-and-stalls": Options(extras=("short-stalls", "workers")),
     "workers-and-clones": Options(extras=("workers", "clone")),
     "workers-and-claims": Options(extras=("workers", "claims")),
+    "awkward-workers": Options(extras=("workers",)),
     "claims": Options(extras=("claims",)),
     "ends": Options(extras=("ends",)),
     "workers-and-ends": Options(extras=("workers", "ends")),
@@ -40,7 +41,7 @@ LEFT_OUT = {
     "workers": "with_varied_hosts",
     "varied-workers": "with_heavy_writes",
 }
-WITH_AWKWARD_CLIENTS = ("ends", "workers-and-ends")  # The seeds of all other kinds have failed without them.
+WITH_AWKWARD_CLIENTS = ("ends", "workers-and-ends", "awkward-workers")  # All other kinds have failed without them.
 # The kind of run, its seed, and the fault that it guards against.
 PRODUCT_FAULTS = (
     ("mix", 151890350, "A lease with the default terms let a new cluster have two owners."),
@@ -83,6 +84,7 @@ FALSE_ALARMS = {
     "varied-workers": (710000154, 710000163, 710000205, 710000325, 710000326),
     "write-heavy-host": (733000368, 843231059),
     "write-heavy-workers": (732000212, 841231010, 842231015, 844231016, 759627271),
+    "awkward-workers": (812189, 812191),
     "workers-and-stalls": (791231289,),
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
