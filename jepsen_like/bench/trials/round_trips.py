@@ -64,11 +64,11 @@ class Scenario(NamedTuple):
 
 SCENARIOS = (
     *(Scenario(call, node, node) for call in CALLS_AT_ONE_NODE for node in (FOLLOWER, LEADER)),
-    Scenario("get and reconnect", FOLLOWER, OTHER_FOLLOWER, whole_aim=7.5, unserved_aim=5.0),
-    Scenario("get and reconnect", FOLLOWER, OTHER_FOLLOWER, LAST_VALUE, whole_aim=9.5, unserved_aim=7.0),
+    Scenario("get and reconnect", FOLLOWER, OTHER_FOLLOWER, whole_aim=7.0, unserved_aim=4.5),
+    Scenario("get and reconnect", FOLLOWER, OTHER_FOLLOWER, LAST_VALUE, whole_aim=9.0, unserved_aim=6.5),
     Scenario("get and reconnect", FOLLOWER, LEADER),
     Scenario("get and reconnect", LEADER, FOLLOWER),
-    Scenario("login that replaces", FOLLOWER, OTHER_FOLLOWER, whole_aim=6.5, unserved_aim=5.0),
+    Scenario("login that replaces", FOLLOWER, OTHER_FOLLOWER, whole_aim=6.0, unserved_aim=4.5),
 )
 
 
