@@ -6,7 +6,8 @@ import time
 
 import pytest
 
-from raftstore import Reason, Rejected
+from raftstore import OutcomeUnknown, Reason, Rejected
+from raftstore.store.node.host import slots
 from raftstore.store.node.moves.fetch import ARRIVAL_CHECK_MS
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import both_hosts, servers
@@ -68,3 +69,37 @@ async def test_ordinary_calls_log_nothing_at_the_level_info(is_worker, caplog):
             await owner.login()
             await (await other.login()).logout()
             assert not caplog.records
+
+
+async def test_an_owner_that_has_not_answered_gets_no_further_requests(monkeypatch):
+    """It may still be working on them, and too many would miss their deadlines after their release."""
+    monkeypatch.setattr(slots, "HAND_OVER_SLOTS_MAX", 1)
+    async with servers() as (owner, other, _):
+        await owner.login("alice")
+        second = await owner.login("bob")
+        withhold(owner, "hand_over_response")
+        await other.reconnect("alice", counter=1)
+        roam = asyncio.create_task(other.reconnect("bob", counter=1))
+        await asyncio.sleep(ARRIVAL_CHECK_MS / 2_000)
+        assert second
+        assert await roam
+
+
+async def test_roams_that_share_an_entry_log_nothing_at_the_level_info(caplog):
+    names = [f"user-{number}" for number in range(20)]
+    async with servers() as (owner, other, _):
+        await asyncio.gather(*map(owner.login, names))
+        with caplog.at_level(logging.INFO, "raftstore"):
+            caplog.clear()
+            await asyncio.gather(*(other.reconnect(name, counter=1) for name in names))
+            await owner.node.read_table()
+            assert not caplog.records
+
+
+async def test_a_hand_over_that_fails_after_its_release_is_logged(caplog):
+    async with servers(on_release=lambda handle: asyncio.sleep(1)) as (owner, other, _):
+        await owner.login()
+        with caplog.at_level(logging.INFO, "raftstore"):
+            with pytest.raises(OutcomeUnknown):
+                await other.reconnect(counter=1, timeout_ms=300)
+            await until(lambda: f"released session alice for {other.id}, but" in caplog.text, within_s=5)
