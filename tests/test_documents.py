@@ -124,12 +124,13 @@ def test_the_code_names_only_files_that_exist() -> None:
     assert set(re.findall(r"\b(?!_)\w+\.py\b", code())) - files == set()
 
 
-def test_the_page_of_the_models_lists_every_rule() -> None:
+def test_each_model_lists_its_rules() -> None:
     """This says nothing about the models. `docs/internals/model/check` checks those, and `.ci/deep` starts it."""
-    page = (ROOT / "docs/internals/model/README.md").read_text()
-    listed = []
-    for model, rules in re.findall(r"\| rule of `(\w+)\.tla`(.*?)(?:\n\n|\Z)", page, re.DOTALL):
-        listed += [f"{model.lower()}-without-{rule}" for rule in re.findall(r"\n\| `([a-z-]+)` \|", rules)]
+    listed = [
+        f"{model.stem.lower()}-without-{rule}"
+        for model in (ROOT / "docs/internals/model").glob("*.tla")
+        for rule in re.findall(r'^   "([a-z-]+)" ', model.read_text().partition("EXTENDS")[0], re.MULTILINE)
+    ]
     runs = runpy.run_path(str(ROOT / "docs/internals/model/check"))["RUNS"]
     assert sorted(listed) == sorted(name for name, constants in runs.items() if "LeftOut" in constants)
 

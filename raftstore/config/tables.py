@@ -35,6 +35,7 @@ class TimingTable:
 
     election_timeout_min_ms: int = _num(300, 20, 60_000, shared=True)
     election_timeout_max_ms: int = _num(600, 30, 120_000, shared=True)
+    # At 100 ms, one lost packet, which TCP retransmits after 200 ms, would make a follower suspect its leader.
     heartbeat_interval_ms: int = _num(75, 5, 20_000, shared=True)
     lease_ttl_ms: int = _num(3_000, 60, 600_000, shared=True)
     max_clock_drift_ppm: int = _num(10_000, 1, 200_000, shared=True)

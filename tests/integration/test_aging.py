@@ -5,6 +5,9 @@ So each tick has as much work as at full size, and each limit is reached at the 
 
 On the first day, ended sessions stay just below the half of `sessions_max` at which the cluster forgets them early.
 The other two days are alike. Each begins with a jump in the rate of new ids. `-s` prints the figures of each hour.
+
+`pytest --part aging -n 0 -s` runs it in about three minutes. It fails if a login is refused, if the log bytes for each
+call grow, or if any container keeps growing or outgrows the stored sessions.
 """
 
 import asyncio

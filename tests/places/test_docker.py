@@ -2,6 +2,9 @@
 
 The tests cover a download through a kill, the cron jobs, the fallback, `uninstall`, and the firewall advice for Docker
 and ufw.
+
+`.ci/deep docker` runs them. It unpacks Debian 13's Docker and builds a base image into ~/.cache/raftstore. If no
+container can run, that step fails and says why.
 """
 
 import os

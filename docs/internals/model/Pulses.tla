@@ -15,6 +15,43 @@
 
    Keeps("x") marks the place where the code keeps rule "x". With LeftOut = "x" the model breaks that rule, and then TLC
    must find two owners. *)
+
+(* The rules, each with the code that implements it. The run pulses-without-x leaves out the rule "x".
+   The code is in raftstore/store/core/short_lease.py, unless a rule names another file.
+
+   "promises"       The leaseholder acts only while a majority has promised.
+                      Pulses.until_ns
+   "seats"          Only the promise of a seat counts, and that holds for the leaseholder's own too.
+                      _majority_value
+   "send"           The leaseholder counts from before it sent the lease heartbeat.
+                      Pulses.send
+   "shorten"        The leaseholder subtracts the clock drift.
+                      holder_ns
+   "lengthen"       A voter adds the clock drift.
+                      voter_ns
+   "wait"           A voter withdraws only when its promise has expired.
+                      Voter.check
+   "refuse"         A voter never promises for a lease from which it has withdrawn, or for an older one.
+                      Voter.answer
+   "own"            No node withdraws from its own lease.
+                      Voter._holders
+   "withdrawals"    The leader ends a lease only when a majority has withdrawn from it.
+                      EarlyEnds._is_withdrawn
+   "start-waits"    A voter starts as if it had just promised.
+                      Voter._promise_ends_ns
+   "start-refuses"  A voter starts as if it had withdrawn from all leases in its log.
+                      Voter._refuses
+   "durable"        A voter withdraws only from a lease that is on its disk.
+                      Voter._has_stored
+   "compare"        The machine does not end a lease that was renewed meanwhile.
+                      end_lease in raftstore/store/ownership/nodes.py
+   "firm"           After a change of the seats or of the short lease, no lease ends early until those from before have
+                    expired.
+                      keep_leases_firm in raftstore/store/ownership/nodes.py
+   "drop"           A leaseholder that applies an early end forgets its logged leases.
+                      Replica.apply in raftstore/store/core/replica.py
+   "snapshot"       A leaseholder also forgets them if it installs a snapshot while its lease could end early.
+                      Replica._doubt_lease *)
 EXTENDS Integers, Sequences, FiniteSets, TLC
 
 CONSTANTS Servers,

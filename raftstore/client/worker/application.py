@@ -12,6 +12,9 @@ The connection has a loop of its own, so that a busy application keeps its deadl
 
 A `BlockingWorkerHost` has no such loop, because any thread may use its handles. This part then runs on the connection's
 loop, and the callbacks on their own threads.
+
+Each release has its own task and timer, although these cost time, because it must outlive a canceled call and needs a
+timeout.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ after it, so that even a hole is accounted for.
 
 Before compacting the log, the caller must wait until its events are durable here (`wait_durable`). Otherwise a crash
 leaves a gap. `event_kinds.py` explains the problems that the trail reports. Their names start with AUDIT_.
+
+Recent events stay packed until the writer renders them. It starts early once GROUP_EVENTS are queued.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ single step does the work for all of them (`_run_step`):
 5. Send every message whose promise is already on disk. The others are sent once it is (`on_durable`).
 6. Answer the callers that have timed out, and set the timer for the next step.
 
+The disk and the other nodes get their work before this node applies entries, so all replicas apply concurrently.
+
 On any unexpected failure, the node stops permanently and owns nothing from then on. After a bug, none of this process's
 decisions can be trusted.
 

@@ -19,6 +19,8 @@ A caller therefore learns one of three things, and `error_of` creates the corres
   seen it.
 - The outcome is unknown, because the caller timed out before either was established. The node remembers such an
   operation until it is decided, and `outcome` returns what became of it.
+
+For speed, one `Request` travels all the way from the caller to the log, and the clock is read once for each entry.
 """
 
 from __future__ import annotations

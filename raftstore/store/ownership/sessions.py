@@ -6,6 +6,7 @@ unpacked, so that busy sessions are not packed on every change.
 
 While a frozen state is being read, the packed records must not change. Newly packed records are therefore kept
 separately, and merged into the others once there are no readers left. That way, freezing copies no packed records.
+A record that changes meanwhile is packed immediately, so that the garbage collector does not pause the event loop.
 
 A removed session leaves an empty marker among the newly packed records, until its packed record can be deleted.
 

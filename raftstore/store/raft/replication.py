@@ -18,7 +18,10 @@ directory, the leader forgets all of it.
 resends only what a follower has received and ignored (`Progress.is_lost`). A follower that is catching up gets its data
 no faster than the link delivers it (pacing.py).
 
-**Shortcuts** keep a lone operation from waking nodes that do not contribute to its result. Each has a cost:
+**Shortcuts** keep a lone operation from waking nodes that do not contribute to its result, because sessions roam one at
+a time, and a wake-up costs far more than the message that causes it. No rule about commits, leases or fencing depends
+on which node learns first. A node that learns late may consider a session its own for longer, but no other node gets
+the session before that node's lease has expired. Each shortcut has a cost:
 
 - A lone small entry goes first to only as many followers as a majority needs (`_asked_first`). The other copies arrive
   up to one heartbeat later. If a chosen follower is silent, the operation waits up to 4 ms.

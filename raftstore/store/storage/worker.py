@@ -1,5 +1,7 @@
 """Writes to the disk on other threads, so that the node's event loop never waits for it.
 
+The change of threads costs time. But if the loop called fsync itself, a hung disk would delay every refusal.
+
 The event loop submits jobs and gets a number for each. The thread `raftstore-log` takes all queued jobs, performs them
 in order and syncs the log once. Then it reports the number of the last one. While it syncs, the next jobs accumulate,
 so a busy node needs few syncs.

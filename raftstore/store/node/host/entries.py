@@ -2,6 +2,9 @@
 
 There is one entry for each handle, and not for each session, because a vetoed or lost handle coexists with its
 successor. The handle does not refer to its entry, so neither has to wait for the garbage collector.
+
+A host's successful calls leave no reference cycles either, because a collection pauses the event loop. A full one
+cannot be divided, and visits seven objects for each handle of a worker, so avoid adding another.
 """
 
 from __future__ import annotations

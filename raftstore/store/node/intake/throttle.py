@@ -3,6 +3,20 @@
 All tasks that are ready run in one iteration, and heartbeats wait behind them. A limit on concurrency would shorten
 that iteration too, but between distant sites it would also limit the work per round trip. A throttle limits only how
 many begin together, and so leaves as many in flight.
+
+Work for many sessions therefore has two limits: how many are in flight, and how many begin in one iteration. Do not
+shorten an iteration by lowering the first. These bound the second:
+
+| work | bound |
+|---|---|
+| drains, takeovers and stops (`for_each`), and arrivals and releases (`Backlog`) | a `Throttle` |
+| renewals | no throttle, because they have a deadline |
+| a timer for each session | `SessionTimers`. Do not give each session a timer of the loop. |
+| a pass over all handles | `run_in_slices` or `in_slices` |
+| the calls of hosts, and the hand-overs from each owner | separate `Slots`, because an owner serves all nodes |
+| garbage collection in `raftstore run` | the schedule in raftstore/service/collector.py |
+
+Two things cannot be divided: a log entry, which may end or move hundreds of sessions, and a full garbage collection.
 """
 
 from __future__ import annotations
