@@ -1,8 +1,8 @@
 """Names, flags, routes, keys and metrics from release 07bbe2d that later releases have replaced.
 
 Each is built on its successor, and warns once about what replaces it (`notices.py`). The rest of raftstore has one
-small hook for each. The old names do not appear in any help page. `docs/run/upgrading.md` lists them with the advice
-from their warnings, so pass both to `notices.py` as string literals.
+small hook for each. The old names do not appear in any help page. `docs/reference/older-releases.md` lists them with
+the advice from their warnings, so pass both to `notices.py` as string literals.
 
 This file imports nothing, because each module belongs to the layer that it serves. No module here imports the module
 that contains its hook, not even indirectly or for annotations. A `Protocol` says what it needs of that module's class.

@@ -13,7 +13,7 @@ def as_numbers(version):
 
 def table_of_releases():
     """Return the version and the commit in each row. The version in development has no commit."""
-    page = (ROOT / "docs/run/upgrading.md").read_text()
+    page = (ROOT / "docs/reference/older-releases.md").read_text()
     return re.findall(r"^\| (\d+\.\d+\.\d+) \| (?:`(\w+)` )?\| \d+ \|$", page, re.MULTILINE)
 
 

@@ -266,7 +266,7 @@ def test_a_running_node_is_not_converted(cluster, config, tree_of):
 
 
 def test_the_previous_release_runs_again_on_the_files_that_were_kept(left, cluster, config, tree_of, tmp_path):
-    """These are the steps of the rollback of a conversion in docs/run/upgrading.md."""
+    """These are the steps of the rollback of a conversion in docs/reference/older-releases.md."""
     upgrade(config)
     check_serves(left)
     for node in config.nodes:
