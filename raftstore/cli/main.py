@@ -47,8 +47,10 @@ class LazyCommand(click.Command):
 TASKS = {
     "Everyday use": (
         LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and any problems."),
-        LazyCommand("wireguard", "raftstore.cli.wireguard.commands", "Add, list, change and remove WireGuard clients."),
+        LazyCommand("session", "raftstore.cli.session", "Inspect, create, move and terminate sessions."),
+        LazyCommand("audit", "raftstore.cli.audit", "Read or verify the audit trail."),
         LazyCommand("page", "raftstore.cli.page", "Watch the cluster in your browser."),
+        LazyCommand("wireguard", "raftstore.cli.wireguard.commands", "Add, list, change and remove WireGuard clients."),
     ),
     "Set up a cluster": (
         LazyCommand("demo", "raftstore.cli.demo.command", "Watch three local nodes survive faults."),
@@ -69,14 +71,13 @@ TASKS = {
         LazyCommand("unpack", "raftstore.cli.install", "Unpack a bundle for a program that embeds its node."),
         LazyCommand("uninstall", "raftstore.cli.install", "Remove the node from this machine, but keep its data."),
     ),
-    "Back up, recover and investigate": (
+    "Back up and recover": (
         LazyCommand("snapshot", "raftstore.cli.snapshot", "Back up the cluster's state to a file, or restore it."),
         LazyCommand("failover", "raftstore.cli.node", "Take over all sessions of a failed node."),
         LazyCommand("recover", "raftstore.cli.snapshot", "Rebuild the cluster from one surviving node."),
-        LazyCommand("audit", "raftstore.cli.audit", "Read or verify the audit trail."),
     ),
     "For developers, and rarely needed": (
-        LazyCommand("session", "raftstore.cli.session", "Inspect, create, move and terminate sessions."),
+        LazyCommand("partition", "raftstore.cli.partition", "Cut a node off from its peers, or heal the cut."),
         LazyCommand("route", "raftstore.cli.route", "Show which node to ask about a session."),
         LazyCommand("outcome", "raftstore.cli.node", "Look up an operation whose outcome was unknown."),
         LazyCommand("leader", "raftstore.cli.node", "Transfer leadership to another node."),
@@ -141,10 +142,11 @@ Exit status:
     __version__, prog_name="raftstore", message="%(prog)s, version %(version)s" + " (compiled)" * IS_COMPILED
 )
 def main() -> None:
-    """Run and operate a cluster of VPN gateways in which each session has exactly one owner.
+    """Run and operate a small Raft cluster that tells VPN nodes which of them owns a session.
 
     \b
       raftstore demo                                   # see it work
       raftstore status                                 # is everything healthy?
-      raftstore wireguard add alice --file alice.conf  # add a VPN client
+      raftstore session list                           # who owns which session?
+      raftstore wireguard add alice --file alice.conf  # add a WireGuard client
     """

@@ -51,7 +51,7 @@ class Cause(StrEnum):
     CLIENTS_UNANSWERED = auto()
     """No gateway sends anything to any client, although clients send requests or seem to be cut off."""
     SESSIONS_WAIT = auto()
-    """A node that is gone or was removed still owns sessions."""
+    """A node that is gone, is cut off from the majority or was removed still owns sessions."""
     GATEWAYS_DIFFER = auto()
     """The gateways differ in a setting on which they must agree."""
     NODE_AWAY = auto()

@@ -32,6 +32,8 @@ from raftstore.manage.views import (
     Views,
     answers,
     best_of,
+    current_answers,
+    is_current,
     is_sticky,
     member_ids,
     why_not_serving,
@@ -68,8 +70,9 @@ def remarks(views: Views) -> list[str]:
             notes += _remarks_on_node(name, view)
     notes += _about_faults(views, members, worst.sentence, has_majority=has_majority)
     if has_majority:
-        notes.append(_first(statuses.values(), _about_capacity))  # All nodes replicate the same sessions.
-        notes.append(_first(statuses.values(), _about_awaited_gateways))
+        current = current_answers(views).values()
+        notes.append(_first(current, _about_capacity))  # They all replicate the same sessions.
+        notes.append(_first(current, _about_awaited_gateways))
     else:  # All nodes would say the same, so use the first.
         notes.append(_first(statuses.values(), lambda status: _about_missing_majority(status, statuses)))
     lesser = (*duplicate_nodes(views), *at_removed_nodes(views), *due_certificates(views))
@@ -167,11 +170,12 @@ def _without_futile_move(warning: str, statuses: Mapping[str, Status]) -> str:
 
 def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     """What a node reports about itself that deserves attention even if it serves."""
-    if unserved := about_unserved(name, status):
+    if is_current(status) and (unserved := about_unserved(name, status)):
         yield f"{unserved}."
     for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
         yield f"{name} keeps session {kept['session_id']}, because its program did not release it: {kept['problem']}"
-    yield from _about_refused_sessions(name, status)
+    if is_current(status):
+        yield from _about_refused_sessions(name, status)
     drain = status.get("drain")
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
         empty_in = format_duration(drain["empty_in_ms"])

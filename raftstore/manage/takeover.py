@@ -19,6 +19,8 @@ from raftstore.manage.views import (
     View,
     Views,
     answers,
+    best_of,
+    lease_of,
     rows,
 )
 from raftstore.status import ProbeResult, Status
@@ -56,7 +58,7 @@ def takeovers(views: Views) -> dict[str, Takeover]:
     """Assess each gateway. Witnesses are not gateways, nor are nodes whose programs use sessions directly."""
     if not any("clients" in view for view in views.values() if not isinstance(view, Unanswered)):
         return {}
-    gateways = [row for row in rows(views) if _is_gateway(row, views[row.node])]
+    gateways = [row for row in rows(views) if _is_gateway(row, views)]
     holder = _holder(views, gateways)
     is_alone = sum(row.state != GONE for row in gateways) == 1
     found = {row.node: _judge(row, views[row.node], holder, is_alone=is_alone) for row in gateways}
@@ -88,13 +90,14 @@ def _has_majority_without(status: Status, holder: str) -> bool:
     return not voters or len(voters & reached) > len(voters) // 2
 
 
-def _is_gateway(row: Row, view: View) -> bool:
+def _is_gateway(row: Row, views: Views) -> bool:
     """Return whether a node is a gateway.
 
     A silent node counts as a gateway if it has ever had a lease, which a witness never has.
     """
+    view = views[row.node]
     if isinstance(view, Unanswered):
-        return row.sessions is not None and row.state != NO_MEMBER
+        return lease_of(best_of(views), row.node) is not None and row.state != NO_MEMBER
     return "clients" in view
 
 

@@ -27,6 +27,7 @@ from raftstore.manage.views import (
     GONE,
     NO_ANSWER,
     NO_MEMBER,
+    NO_QUORUM,
     NOT_STARTED,
     SERVES,
     Row,
@@ -37,6 +38,7 @@ from raftstore.manage.views import (
     Views,
     answers,
     best_of,
+    current_answers,
     in_words,
     is_sticky,
     lease_of,
@@ -101,6 +103,7 @@ def verdict(views: Views, config: ClusterConfig | None = None) -> Verdict:
 def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Problem]:
     """Yield all problems, in the order in which to fix them. Consequences of a lost majority are omitted."""
     answered = answers(views)
+    current = current_answers(views)
     if two_clusters := about_two_clusters(views):
         yield Problem(Cause.TWO_CLUSTERS, two_clusters)
     if two_holders := about_two_holders(views):
@@ -120,7 +123,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     for name, status in answered.items():
         if why := status.get("worker_group_problem"):
             yield Problem(Cause.WORKER_GROUP_REFUSED, f"{name} cannot admit the group of its workers: {why}")
-    yield from (Problem(Cause.CLIENTS_REFUSED, sentence) for sentence in about_refused_clients(answered))
+    yield from (Problem(Cause.CLIENTS_REFUSED, sentence) for sentence in about_refused_clients(current))
     yield from (Problem(Cause.DOCTOR_OBJECTS, sentence) for sentence in about_machines(answered))
     yield from (Problem(Cause.GATEWAY_WARNS, sentence) for sentence in about_full_standbys(views))
     for name, status in answered.items():
@@ -128,7 +131,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
             yield Problem(
                 Cause.GATEWAY_WARNS, f"The nodes serve, but packets may not pass. See the warnings for {name}"
             )
-    for name, status in answered.items():
+    for name, status in current.items():
         has_gateway = "clients" in status  # It rebinds its clients automatically, or has disconnected them on purpose.
         if not has_gateway and (unserved := about_unserved(name, status)):
             yield Problem(Cause.SESSIONS_UNSERVED, unserved)
@@ -391,9 +394,18 @@ def at_removed_nodes(views: Views) -> list[Problem]:
 
 
 def _node_problems(views: Views, config: ClusterConfig | None) -> Iterator[Problem]:
-    """A problem for each member that does not serve. Those that are gone come first, then those with most sessions."""
+    """The problems of each member that does not serve. Lost members come first, then those with most sessions."""
+    best = best_of(views)
+    assert best is not None
     affected = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
-    for row in sorted(affected, key=lambda row: (row.state == GONE, row.sessions or 0), reverse=True):
+    stranded = {row.node: lease for row in affected if (lease := _stranded_lease(row, best))}
+
+    def urgency(row: Row) -> tuple[bool, int]:
+        return row.state == GONE or row.node in stranded, row.sessions or 0
+
+    for row in sorted(affected, key=urgency, reverse=True):
+        if row.node in stranded:
+            yield _needs_failover(stranded[row.node], "is cut off from the majority", best)
         if not row.sessions and _may_be_shut_out(row, answers(views)):
             sentence = f"{row.node} is away, and a certificate with its name is revoked. If it has no newer one, run"
             yield Problem(Cause.NODE_AWAY, sentence, shell_command("raftstore cert renew", row.node))
@@ -405,6 +417,18 @@ def _node_problems(views: Views, config: ClusterConfig | None) -> Iterator[Probl
             yield _needs_start(row, as_service=config is not None and runs_as_services(config))
         else:
             yield _about_node(row, views)
+
+
+def _stranded_lease(row: Row, best: Status) -> LeaseStatus | None:
+    """Return the expired lease of a node that answers from the minority of a partition, and still owns sessions.
+
+    `best` has a majority. A node that is connected to it is about to renew its lease, so a failover would be refused.
+    """
+    lease = lease_of(best, row.node)
+    if row.state != NO_QUORUM or lease is None or lease["live"] or not lease["sessions"]:
+        return None
+    is_cut_off = any(peer["node"] == row.node and not peer["connected"] for peer in best.get("peers", []))
+    return lease if is_cut_off else None
 
 
 def missing_standby(views: Views) -> Iterator[Problem]:
@@ -494,6 +518,8 @@ def _needs_failover(lease: LeaseStatus, fate: str, best: Status) -> Problem:
     if drained := drained_survivors(best):
         sentence += f". No node can take over, because {are_drained(drained)}"
         return Problem(Cause.SESSIONS_WAIT, sentence, _undrain(drained[0]))
+    if not any(other["live"] for other in best["nodes"] if other["node"] != node_id):  # Witnesses may be the majority.
+        return Problem(Cause.SESSIONS_WAIT, f"{sentence}. No node can take over, because no other node has a lease")
     if "is_ungated" not in lease:
         sentence += f". {stop_vpn_first(node_id)} Then run"
     elif lease["is_ungated"]:

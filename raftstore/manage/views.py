@@ -67,7 +67,7 @@ class Row(NamedTuple):
     """One of "serves", "draining", "not ready", "no quorum", "stopped", "no answer", "gone", "not started" and
     "no member"."""
     sessions: int | None
-    """How many sessions it owns, even if it is gone."""
+    """How many sessions it owns, even if it is gone. Only a node with a majority can report that."""
     lease_ms: int | None
     """The time until its lease expires."""
     lag: int | None
@@ -79,6 +79,19 @@ class Row(NamedTuple):
 def answers(views: Views) -> dict[str, Status]:
     """The status of each node that answered."""
     return {name: view for name, view in views.items() if not isinstance(view, Unanswered)}
+
+
+def is_current(status: Status) -> bool:
+    """Whether the node's replica can be trusted. Without a majority, its sessions may have moved long ago.
+
+    A sticky node's sessions cannot move.
+    """
+    return status["quorum"] or is_sticky(status)
+
+
+def current_answers(views: Views) -> dict[str, Status]:
+    """The status of each node whose replica can be trusted. Count sessions only from these."""
+    return {name: status for name, status in answers(views).items() if is_current(status)}
 
 
 def best_of(views: Views) -> Status | None:
@@ -153,6 +166,7 @@ def rows(views: Views) -> list[Row]:
     best = best_of(views)
     peers = {} if best is None else {peer["node"]: peer for peer in best.get("peers", [])}
     members = member_ids(views)
+    current = current_answers(views)
     found = []
     for name, view in views.items():
         lease = lease_of(best, name)
@@ -166,7 +180,8 @@ def rows(views: Views) -> list[Row]:
             role = view["role"]
             state = _own_state(view, lease)
             lease_ms = view["lease_remaining_ms"]
-        sessions = lease["sessions"] if lease else None
+        counted = lease_of(best_of(current), name) or lease_of(current.get(name), name)
+        sessions = counted["sessions"] if counted else None
         if role == "leader":
             found.append(Row(name, role, state, sessions, lease_ms, 0, None))
         elif peer is None:

@@ -33,3 +33,10 @@ def test_the_first_page_shows_how_to_add_a_client_before_the_details():
 @pytest.mark.parametrize("words", [(), ("wireguard",)])
 def test_no_summary_is_truncated(words):
     assert not re.findall(r"^  [a-z][\w-]*  .*\.\.\.$", cli(*words, "--help").stdout, re.MULTILINE)
+
+
+def test_sessions_come_before_wireguard():
+    everyday = sections_of()["Everyday use"]
+    assert everyday[:2] == ["status", "session"] and "wireguard" in everyday
+    text = cli("--help").stdout
+    assert text.index("raftstore session") < text.index("raftstore wireguard")
