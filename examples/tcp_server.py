@@ -2,7 +2,8 @@
 
 Usage: python tcp_server.py CLUSTER_CONF NODE_ID
 
-A client first sends "login", or "ID SECRET COUNTER" to reconnect. A real server needs TLS to protect that secret.
+A client first sends "login", or "ID SECRET COUNTER" to reconnect. A real server needs
+TLS to protect that secret.
 """
 
 import asyncio
@@ -11,12 +12,21 @@ import json
 import secrets
 import signal
 import sys
+from asyncio import StreamReader, StreamWriter
 from functools import partial
 from weakref import WeakKeyDictionary
 
-from raftstore import Binding, ClusterConfig, Node, RaftstoreError, SessionHandle, SessionHost
+from raftstore import (
+    Binding,
+    ClusterConfig,
+    Node,
+    RaftstoreError,
+    SessionHandle,
+    SessionHost,
+)
 
-IDLE_S = 300  # `keep_alive` renews a session until its handle is closed, so disconnect silent clients.
+# `keep_alive` renews a session until its handle is closed, so disconnect silent clients.
+IDLE_S = 300
 states: WeakKeyDictionary[SessionHandle, dict[str, int]] = WeakKeyDictionary()
 
 
@@ -25,29 +35,38 @@ def last_value(handle: SessionHandle) -> bytes | None:
 
 
 def digest(secret: str) -> str:
-    return hashlib.sha256(secret.encode()).hexdigest()  # Values reach backups, so store only a hash.
+    """Values reach backups, so they store only this hash of the secret."""
+    return hashlib.sha256(secret.encode()).hexdigest()
 
 
-async def bind(host: SessionHost, request: list[str], writer: asyncio.StreamWriter) -> SessionHandle:
+async def bind(host: SessionHost, line: bytes, writer: StreamWriter) -> SessionHandle:
     binding = Binding("lines", "tcp", "{}:{}".format(*writer.get_extra_info("peername")))
-    if request == ["login"]:
+    words = line.decode().split()
+    if words == ["login"]:
         secret = secrets.token_hex(16)
-        handle = await host.login(binding=binding, value=json.dumps({"digest": digest(secret), "lines": 0}).encode())
+        value = json.dumps({"digest": digest(secret), "lines": 0}).encode()
+        handle = await host.login(binding=binding, value=value)
         writer.write(f"{handle.session_id} {secret}\n".encode())
         return handle
-    session_id, secret, counter = request
+    session_id, secret, counter = words
     session = await host.get(session_id)  # Verify the client with `session.value`.
-    if not secrets.compare_digest(json.loads(session.value or b"")["digest"], digest(secret)):
+    stored = json.loads(session.value or b"")["digest"]
+    if not secrets.compare_digest(stored, digest(secret)):
         raise ValueError("wrong secret")
     return await host.reconnect(session, binding=binding, counter=int(counter))
 
 
-async def serve(host: SessionHost, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def read_line(reader: StreamReader) -> bytes:
+    return await asyncio.wait_for(reader.readline(), IDLE_S)
+
+
+async def serve(host: SessionHost, reader: StreamReader, writer: StreamWriter) -> None:
     try:
-        request = await asyncio.wait_for(reader.readline(), IDLE_S)
-        async with await bind(host, request.decode().split(), writer) as handle:
-            state = states[handle] = json.loads(handle.value or b"")  # Continue from `handle.value`: it may be newer.
-            while (line := await asyncio.wait_for(reader.readline(), IDLE_S)) and handle.is_live:
+        request = await read_line(reader)
+        async with await bind(host, request, writer) as handle:
+            # Continue from `handle.value`, which may be newer than `session.value`.
+            state = states[handle] = json.loads(handle.value or b"")
+            while (line := await read_line(reader)) and handle.is_live:
                 state["lines"] += 1
                 writer.write(b"%d %s" % (state["lines"], line))
                 await asyncio.wait_for(writer.drain(), IDLE_S)
@@ -66,7 +85,8 @@ async def main(config_file: str, node_id: str) -> None:
     server = await asyncio.start_server(partial(serve, host), address.host, address.port)
 
     await node.start(wait_ms=None)
-    failure = asyncio.create_task(node.wait_failed())  # Run until the node fails, or a signal cancels this wait.
+    # Run until the node fails, or a signal cancels this wait.
+    failure = asyncio.create_task(node.wait_failed())
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, failure.cancel)
     await asyncio.wait([failure])

@@ -1,4 +1,4 @@
-"""A session with `keep_alive` that ends at a fixed time, wherever its client has roamed."""
+"""A session with `keep_alive` that ends at a fixed time, wherever its client roams."""
 
 import asyncio
 import time
@@ -6,7 +6,12 @@ import time
 from raftstore import Binding, SessionHandle, SessionHost
 
 
-async def log_in_for(host: SessionHost, user: str, binding: Binding, seconds: float) -> SessionHandle:
+async def log_in_for(
+    host: SessionHost,
+    user: str,
+    binding: Binding,
+    seconds: float,
+) -> SessionHandle:
     return await host.login(user, binding=binding, value=b"%f" % (time.time() + seconds))
 
 

@@ -1,11 +1,17 @@
-"""A protocol whose first request, like all others, has only a counter to prove that it is fresh."""
+"""A protocol in which even the first request proves its freshness only by a counter."""
 
 from raftstore import Binding, Reason, Rejected, SessionHandle, SessionHost
 
 
-async def accept(host: SessionHost, user: str, binding: Binding, counter: int) -> SessionHandle:
+async def accept(
+    host: SessionHost,
+    user: str,
+    binding: Binding,
+    counter: int,
+) -> SessionHandle:
+    value = b"%d" % counter
     try:
-        return await host.login(user, binding=binding, value=b"%d" % counter, replace=False)
+        return await host.login(user, binding=binding, value=value, replace=False)
     except Rejected as refusal:
         if refusal.reason is not Reason.SESSION_EXISTS:
             raise

@@ -11,18 +11,33 @@ def ids_of(user: str) -> list[str]:
     return [f"{user}/{number}" for number in range(DEVICES_MAX)]
 
 
-async def log_in_device(host: SessionHost, user: str, binding: Binding, value: bytes = b"") -> SessionHandle | None:
+async def log_in_device(
+    host: SessionHost,
+    user: str,
+    binding: Binding,
+    value: bytes = b"",
+) -> SessionHandle | None:
     """Return None if the user has too many devices."""
     for session_id in ids_of(user):
         try:
-            return await host.login(session_id, binding=binding, value=value, replace=False)
+            return await host.login(
+                session_id,
+                binding=binding,
+                value=value,
+                replace=False,
+            )
         except Rejected as refusal:
             if refusal.reason is not Reason.SESSION_EXISTS:
                 raise
     return None
 
 
-async def reclaim_slot(host: SessionHost, user: str, binding: Binding, device_id: bytes) -> SessionHandle | None:
+async def reclaim_slot(
+    host: SessionHost,
+    user: str,
+    binding: Binding,
+    device_id: bytes,
+) -> SessionHandle | None:
     """Log a device in, and let it replace its own earlier session."""
     for session_id in ids_of(user):
         try:
@@ -35,5 +50,9 @@ async def reclaim_slot(host: SessionHost, user: str, binding: Binding, device_id
 
 
 async def end_all_sessions(host: SessionHost | Node, user: str) -> None:
-    """Disable the account first, or the user can log in again. If this raises, call it again."""
-    await asyncio.gather(*(host.end(session_id, reason="DISABLED") for session_id in ids_of(user)))
+    """Disable the account first, or the user can log in again.
+
+    If this raises, call it again.
+    """
+    calls = [host.end(session_id, reason="DISABLED") for session_id in ids_of(user)]
+    await asyncio.gather(*calls)

@@ -3,7 +3,17 @@
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 
-from raftstore import Node, OutcomeUnknown, Rejected, Seal, SealError, Session, SessionHandle, SessionState, Unavailable
+from raftstore import (
+    Node,
+    OutcomeUnknown,
+    Rejected,
+    Seal,
+    SealError,
+    Session,
+    SessionHandle,
+    SessionState,
+    Unavailable,
+)
 from raftstore.client import Client
 
 PURPOSE = "my vpn 1"
@@ -16,37 +26,62 @@ def first_deployment(old_key: bytes, new_key: bytes) -> Seal:
 
 
 def second_deployment(old_key: bytes, new_key: bytes) -> Seal:
-    """Deploy this only when every process runs the first one. When all run this one, reseal."""
+    """Deploy this only when every process runs the first one.
+
+    When all run this one, reseal.
+    """
     return Seal(new_key, PURPOSE, also_opens=[old_key])
 
 
-async def reseal_live(handles: Iterable[SessionHandle], seal: Seal, state_of: Callable[[SessionHandle], bytes]) -> None:
-    """Save each handle's current state. `handle.value` would undo a save that is still in flight."""
+async def reseal_live(
+    handles: Iterable[SessionHandle],
+    seal: Seal,
+    state_of: Callable[[SessionHandle], bytes],
+) -> None:
+    """Save each handle's current state.
+
+    `handle.value` would undo a save that is still in flight.
+    """
     for handle in list(handles):
         with suppress(*LEFT_FOR_NEXT_PASS):
             await handle.save(seal.seal(state_of(handle), handle.session_id))
 
 
-async def reseal_detached(node: Node | Client, node_id: str, seal: Seal, new_key: bytes) -> None:
-    """Reseal this node's sessions that have no handle. The version protects any newer value."""
+async def reseal_detached(
+    node: Node | Client,
+    node_id: str,
+    seal: Seal,
+    new_key: bytes,
+) -> None:
+    """Reseal this node's sessions that have no handle.
+
+    The version protects any newer value.
+    """
     async for session in _with_old_key(node, new_key):
         if session.owner == node_id and session.state is SessionState.RECOVERING:
-            value = seal.seal(seal.open(session.value, session.session_id), session.session_id)
+            state = seal.open(session.value, session.session_id)
+            value = seal.seal(state, session.session_id)
             with suppress(*LEFT_FOR_NEXT_PASS):
-                await node.set_value(session.session_id, expected_version=session.state_version, value=value)
+                await node.set_value(
+                    session.session_id,
+                    expected_version=session.state_version,
+                    value=value,
+                )
 
 
 async def still_need_old_key(node: Node | Client, new_key: bytes) -> list[str]:
     """Reseal on all nodes until this is empty. Then you can drop the old key.
 
-    Do not ask with the `read` role. It sees no values, so it would always get an empty list.
+    Do not ask with the `read` role. It sees no values, so it would always get an
+    empty list.
     """
     return [session.session_id async for session in _with_old_key(node, new_key)]
 
 
 async def _with_old_key(node: Node | Client, new_key: bytes) -> AsyncIterator[Session]:
     only_new = Seal(new_key, PURPOSE)
-    await node.read_table()  # After this linearizable read, the node's replica lacks no earlier change.
+    # After this linearizable read, the node's replica lacks no earlier change.
+    await node.read_table()
     after = None
     while page := await node.list_sessions(limit=PAGE_SIZE, after=after):
         for session in page:

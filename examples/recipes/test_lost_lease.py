@@ -4,15 +4,18 @@ import pytest
 
 from raftstore import Binding, SessionHost, local_cluster
 
+BINDING = Binding("tunnel-1", "udp", "198.51.100.7:51820")
+
 
 @pytest.mark.asyncio
 async def test_a_lost_session_is_cleaned_up() -> None:
     async with local_cluster(1) as nodes:
         node, closed = nodes["vpn-1"], []
         host = SessionHost(node, on_release=lambda handle: closed.append(handle.reason))
-        handle = await host.login("alice", binding=Binding("tunnel-1", "udp", "198.51.100.7:51820"))
+        handle = await host.login("alice", binding=BINDING)
 
-        await node.detach("alice", expected_version=handle.session.state_version, reason="LEASE_LAPSED")
+        version = handle.session.state_version
+        await node.detach("alice", expected_version=version, reason="LEASE_LAPSED")
 
         assert not handle.is_live
         assert closed == ["LEASE_LAPSED"]

@@ -71,8 +71,12 @@ def ping_over(tunnel: Tunnel | None) -> str:
 
 
 def arrives(sender: socket.socket, receiver: socket.socket) -> bool:
-    """Send a line at one end, and return whether it comes out at the other. Only that end decides how long to wait."""
-    line = f"{secrets.token_hex(16)}\n".encode()  # An earlier line that arrives late must not count.
+    """Send a line at one end, and return whether it comes out at the other.
+
+    Only that end decides how long to wait.
+    """
+    # The line is random, because an earlier one that arrives late must not count.
+    line = f"{secrets.token_hex(16)}\n".encode()
     try:
         sender.sendall(line)
         return receives(receiver, line, PING_WAIT_S)
