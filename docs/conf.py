@@ -15,7 +15,7 @@ author = "raftstore developers"
 copyright = "raftstore developers"
 release = raftstore.__version__
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "generated"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "generated", "signatures"]
 html_theme = "furo"
 html_title = "raftstore"
 html_show_sourcelink = False
@@ -26,12 +26,16 @@ myst_heading_anchors = 4  # so that a page can link to a section of another one
 default_role = "literal"  # docstrings put names between single backticks
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
+python_maximum_signature_line_length = 90  # A longer signature gets one line for each argument.
 
 # Python's own types have no page here. Every type of raftstore that a signature names must have one.
-nitpick_ignore_regex = [("py:.*", r"(asyncio|collections|pathlib|ssl|typing)\..*")]
+nitpick_ignore_regex = [("py:.*", r"(asyncio|collections|os|pathlib|ssl|typing)\..*")]
 nitpick_ignore = [
     ("py:class", "ClientState"),  # A Literal type, whose values its field documents.
     ("py:class", "raftstore.gate.gate.Passage"),  # Only private arguments have this type.
+    ("py:class", "raftstore.system.clock.Clock"),  # Only tests and the simulator pass this and the next.
+    ("py:class", "raftstore.store.node.environment.Environment"),
+    ("py:class", "raftstore.config.reading.NodeConfig"),  # `ClusterConfig.node` describes its public field.
 ]
 
 

@@ -113,7 +113,11 @@ class ClusterConfig(Tables):
         return self.base_dir / self.tls.dir
 
     def node(self, node_id: str) -> NodeConfig:
-        """Return what the file says about one node. Raises ConfigError, which lists the known ids, if there is none."""
+        """Return the settings from that node's `[[node]]` table. Raises ConfigError if there is no such node.
+
+        Their `public_address` is where your server should accept clients. It has a `host` and a `port`, and is None if
+        the table does not set it.
+        """
         for node in self.nodes:
             if node.id == node_id:
                 return node
