@@ -166,7 +166,7 @@ def _make_hook(node: Node, program: str, journal: JournalWriter, *, has_gate: bo
 
 
 async def _start(node: Node, order: Mapping[str, Any], journal: JournalWriter) -> Gateway | Hook:
-    """Start a hook as `raftstore run` does, and a gateway as docs/embed/gateway.md shows."""
+    """Start a hook as `raftstore run` does, and a gateway once its node holds its lease."""
     serving: Gateway | Hook
     if order["hook"]:
         serving = _make_hook(node, order["hook"], journal, has_gate=order["hook_has_gate"])

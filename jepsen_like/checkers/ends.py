@@ -100,8 +100,8 @@ def _terminations(story: SessionHistory, call: Event) -> Iterator[Finding]:
         yield LATER_LIFE, LOOKED
         if life != found:
             yield LATER_LIFE, f"{_words(call)} found the life of version {found}, but terminated that of version {life}"
-        # Allowed by docs/embed/operate.md, "End an account's sessions": "It ends the session from another node, and
-        # waits a lease."
+        # Allowed by docs/reference/hosts.md, "Ending a session at any node": "It ends the session from another node,
+        # and waits a lease."
         if call["value"]["force"] and end["value"]["detail"] == "OPERATOR":
             continue
         last = max((one for one in story.handles if story.life_of(one) == life), key=lambda one: one.made, default=None)

@@ -69,7 +69,7 @@ class Members:
         return Done([node], {"form": form})
 
     async def _move(self, cluster: FaultyCluster, node: str) -> None:
-        """Do what docs/run/maintain.md says under "Add, remove or move a node"."""
+        """Give the node a new address, in cluster.conf and in the cluster map, as an operator would."""
         await cluster.hosts.move(node)
         address = cluster.hosts.peer(node)
 

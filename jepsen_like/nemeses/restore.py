@@ -1,4 +1,4 @@
-"""Destroys a majority of the disks, and restores the cluster under load, as docs/run/maintain.md describes.
+"""Destroys a majority of the disks, and restores the cluster under load, as an operator would.
 
 With the form `snapshot`, a backup is saved, the disks are lost a moment later, and a new cluster starts from the
 backup. With `recover`, it starts from the disk of one survivor.

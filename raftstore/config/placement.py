@@ -30,8 +30,8 @@ away from it, and never between two others.
 The advised node has the least L(h) / weight. If two are equal, the one with the larger h wins, and then the one with
 the smaller id. With equal weights this is simply the node with the largest h. A node of weight 0 is never advised.
 
-All of this uses integers, because floating-point results may differ between languages. `docs/embed/routing.md` has the
-formula for people who implement it in another language, with test vectors.
+All of this uses integers, because floating-point results may differ between languages. `docs/reference/formats.md` has
+the formula for people who implement it in another language, with test vectors.
 """
 
 from __future__ import annotations

@@ -52,7 +52,11 @@ class Gateway(ABC):
 
     @abstractmethod
     async def release(self, session_id: str) -> None:
-        """Stop forwarding this client's packets, and return once none can pass. Must tolerate unknown clients."""
+        """Stop forwarding this client's packets, and return once none can pass. Must tolerate unknown clients.
+
+        It must finish within about two thirds of `timing.lease_ttl_ms`, even when many clients are removed at once.
+        Otherwise the gate closes for all clients until the removed ones are gone.
+        """
 
     @abstractmethod
     async def endpoints(self) -> Mapping[str, str | None]:

@@ -1,4 +1,4 @@
-"""Runs the recipes of the page "Operate your server"."""
+"""Runs the recipes of docs/embed/recipes.md that operate a server."""
 
 import asyncio
 

@@ -2,10 +2,11 @@
 
 A quotation has one of two forms, in a comment or a docstring. Links and bold type are left out of the sentence.
 
-    Allowed by docs/PAGE.md, "HEADING": "SENTENCE"
+    Allowed by docs/reference/PAGE.md, "HEADING": "SENTENCE"
     Allowed by `NAME`: "SENTENCE"
 
-NAME is a public class or method, or a constant on the page of limits.
+NAME is a public class or method, or a constant on the page of limits. A guide cannot be quoted, because it teaches only
+the usual case, and must stay free to drop a sentence. The same holds for a scene that relies on a sentence.
 """
 
 from __future__ import annotations
@@ -21,7 +22,15 @@ import raftstore
 
 ROOT = Path(__file__).parents[2]
 LISTS = runpy.run_path(str(ROOT / "docs/extensions/lists.py"))
-QUOTATION = re.compile(r'(?:(?P<page>docs/\S+\.md), "(?P<heading>[^"]+)"|`(?P<name>[\w.]+)`): "(?P<sentence>[^"]+\.)"')
+QUOTATION = re.compile(
+    r'(?:(?P<page>docs/reference/[\w-]+\.md), "(?P<heading>[^"]+)"|`(?P<name>[\w.]+)`): "(?P<sentence>[^"]+\.)"'
+)
+
+# These files name a guide without relying on any of its sentences.
+POINTERS = {
+    ("check/__init__.py", "docs/embed/check.md"),  # It tells the reader where the usage is.
+    ("sim/callers/recipe.py", "docs/embed/low-level.md"),  # It is the page's code, which test_recipe.py compares.
+}
 
 
 def plain(text: str) -> str:
@@ -66,12 +75,30 @@ def test_each_exemption_quotes_a_sentence_of_the_manual() -> None:
     assert [(name, quotation[:200]) for name, quotation in found if not is_in_the_manual(quotation)] == []
 
 
+def test_no_checker_or_scene_relies_on_a_guide() -> None:
+    """Move the rule to the reference or a docstring, and quote it there."""
+    package = ROOT / "jepsen_like"
+    named = {
+        (str(path.relative_to(package)), page)
+        for path in package.rglob("*.py")
+        for page in re.findall(r"docs/(?!reference/|internals/)[\w/-]+\.md", path.read_text())
+    }
+    assert named == POINTERS
+
+
+def test_a_true_quotation_of_a_guide_is_refused() -> None:
+    page, heading = "docs/embed/strategies.md", "Partition policies"
+    sentence = "Each session keeps the policy with which it was created."
+    assert sentence in plain(section(page, heading))
+    assert not is_in_the_manual(f'{page}, "{heading}": "{sentence}"')
+
+
 @pytest.mark.parametrize(
     "quotation",
     [
-        'docs/embed/embed.md, "Why a handle ends": "A handle may end at any time."',
-        'docs/embed/embed.md, "Start a node": "The node is shutting down."',
-        'docs/embed/embed.md, "Why a handle ends": "shutting down."',
+        'docs/reference/hosts.md, "Why a handle ends": "A handle may end at any time."',
+        'docs/reference/hosts.md, "Your program": "The node is shutting down."',
+        'docs/reference/hosts.md, "Why a handle ends": "shutting down."',
         '`SessionHost`: "The node is shutting down."',
         "the manual",
     ],

@@ -15,7 +15,7 @@ from raftstore.config import WEIGHT_MAX
 from raftstore.routing import FORMULA, LOG_TABLE, Placement, cost, mint
 
 VECTORS: dict[str, Any] = json.loads((Path(__file__).parent / "vectors.json").read_text())
-DOCS = Path(__file__).parents[2] / "docs/embed/routing.md"
+DOCS = Path(__file__).parents[2] / "docs/reference/formats.md"
 KEYS = [f"session-{i}" for i in range(100_000)]
 
 

@@ -4,8 +4,11 @@
 Meanwhile an isolated previous owner may still act for its sessions. Later, the nodes that kept their disks connect to
 the new cluster. An operator gives them empty disks, and the old disks may return once more.
 
-Operators follow the rules in docs/run/maintain.md, so a majority of the old data directories never runs again. A
-lagging node may still use an old cluster map, so this applies to every map that was ever in a log.
+A majority of the old data directories never runs again. A lagging node may still use an old cluster map, so this
+applies to every map that was ever in a log.
+
+Allowed by docs/reference/never-two.md, "Assumptions": "Operators meet the conditions that no program can check: before
+a takeover from a gateway without a gate, and before a restore."
 """
 
 from __future__ import annotations

@@ -121,7 +121,11 @@ def with_gateways(plan: Plan, mode: str | None = None) -> Plan:
 
 
 def with_gateway_timing(plan: Plan) -> Plan:
-    """Return the plan with the gateways' logged lease. Programs stay within the time that docs/run/hook.md allows."""
+    """Return the plan with the gateways' logged lease. Its programs release their clients in time.
+
+    Allowed by `Gateway.release`: "It must finish within about two thirds of `timing.lease_ttl_ms`, even when many
+    clients are removed at once."
+    """
     change_ms = min(plan.change_ms, GATEWAY_LEASE_MS * 2 // 3)
     return replace(plan, timing={**plan.timing, **GATEWAY_TIMING}, change_ms=change_ms)
 

@@ -73,10 +73,10 @@ class OverloadLoad(WorkerLoad):
     def _lapsed(self, worker: WorkerProgram) -> None:
         """Allow a lapse only to the workers that the wave has struck.
 
-        Allowed by docs/embed/workers.md, "When a worker or its node fails": "A worker stops, dies or hangs."
-        Allowed by docs/embed/workers.md, "When a worker or its node fails": "After too long a pause its handles end."
-        Allowed by docs/embed/workers.md, "When a worker or its node fails": "The node stops or dies. | All handles end,
-        and calls raise `Unavailable` until it is back."
+        Allowed by docs/reference/hosts.md, "When a worker or its node fails": "A worker stops, dies or hangs."
+        Allowed by docs/reference/hosts.md, "When a worker or its node fails": "After too long a pause its handles end."
+        Allowed by docs/reference/hosts.md, "When a worker or its node fails": "The node stops or dies. | All handles
+        end, and calls raise `Unavailable` until it is back."
         """
         if worker in self._struck:
             return

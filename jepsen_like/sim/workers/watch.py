@@ -62,7 +62,7 @@ class WorkerWatch:
     def lapsed(self, worker: WorkerProgram) -> None:
         """Check that the worker had a reason to lose its deadline.
 
-        Allowed by docs/embed/workers.md, "When a worker or its node fails": "A worker stops, dies or hangs."
+        Allowed by docs/reference/hosts.md, "When a worker or its node fails": "A worker stops, dies or hangs."
         Allowed by docs/reference/special-cases.md, "Slow workers": "The worker is paused, or reads slowly. A late
         answer only shortens its deadline, by rule 1."
         Allowed by docs/reference/worker-protocol.md, "The rules": "When the connection ends, drop all handles and the
@@ -104,8 +104,8 @@ class WorkerWatch:
         if is_behind_full_backlog(process, session_id):
             return
         # The binding may stay as it is. A worker with a fault may not have read the arrival yet.
-        # Allowed by docs/embed/workers.md, "When a worker or its node fails": "Its sessions go to the workers that have
-        # `on_arrival`."
+        # Allowed by docs/reference/hosts.md, "When a worker or its node fails": "Its sessions go to the workers that
+        # have `on_arrival`."
         others = [other for other in self._workers_of(process) if other is not worker]
         may_have_got_it = (_may_have_got(other, session_id, since) for other in others)
         if handle.reason is None or not any(may_have_got_it):
