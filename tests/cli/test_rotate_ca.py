@@ -199,6 +199,7 @@ def test_no_node_is_called_lost_where_none_can_be_reached(machines: Machines, st
     machines.cluster.stop()
     code, said = machines.type()
     assert (code, "no node answers here" in said, "--status" in said, "--lost" in said) == (1, True, True, False)
+    assert "may be old" not in said
 
 
 def saved_status(machines: Machines, *options: str) -> Path:
@@ -218,11 +219,13 @@ def test_a_status_from_before_the_previous_step_is_refused(machines: Machines) -
     assert machines.type("--status", str(status)) == (0, "Step 1 of 3")
     code, said = machines.type("--status", str(status))
     assert code == 1 and "vpn-1 does not use the new CA yet" in said
+    assert "--status says, and it may be old. Take a fresh one with `raftstore status --output json`" in said
 
 
 def test_a_status_must_cover_all_nodes(machines: Machines, step: str) -> None:
     code, said = machines.type("--status", str(saved_status(machines, "--node", "vpn-1")))
     assert code == 1 and "vpn-2 is connected to other nodes, but does not answer" in said
+    assert "may be old" in said
 
 
 def test_a_status_may_show_a_lost_node(machines: Machines, step: str) -> None:

@@ -36,6 +36,10 @@ from raftstore.store.transport.pem import certificates_in, pem_of
 from raftstore.store.transport.tls import short
 
 _AGAIN = "and run this command again."
+_MAY_BE_OLD = (
+    "This is what the file given with --status says, and it may be old. Take a fresh one with "
+    "`raftstore status --output json` on a machine that reaches the nodes."
+)
 
 
 def rotate(cluster: Cluster, lost: Collection[str] = (), views: Views | None = None) -> str:
@@ -138,10 +142,15 @@ class _Rotation:
         if self._signer.not_valid_after_utc < datetime.now(UTC):
             return  # No node can answer until it has the new certificates.
         views = self._views or asyncio.run(self._cluster.ask_all())
-        _check_attendance(views, self._lost)
-        for node_id, status in answers(views).items():
-            if short(ca) not in (status.get(key) or ()):
-                raise ProcedureError(f"{node_id} does not use the new CA yet. {remedy}, {_AGAIN}")
+        try:
+            _check_attendance(views, self._lost)
+            for node_id, status in answers(views).items():
+                if short(ca) not in (status.get(key) or ()):
+                    raise ProcedureError(f"{node_id} does not use the new CA yet. {remedy}, {_AGAIN}")
+        except ProcedureError as refusal:
+            if not self._views:
+                raise
+            raise type(refusal)(f"{refusal} {_MAY_BE_OLD}") from None
 
 
 def _check_attendance(views: Views, lost: Collection[str]) -> None:
