@@ -1,4 +1,4 @@
-"""The build hook that adds compiled modules to the wheel if HATCH_BUILD_HOOK_ENABLE_MYPYC=1 is set.
+"""The build hook that adds examples to the wheel, and compiled modules if HATCH_BUILD_HOOK_ENABLE_MYPYC=1 is set.
 
 It compiles in a temporary copy. In the source tree, Python would import the compiled modules in place of their sources,
 also after these have changed.
@@ -25,13 +25,15 @@ def is_wanted() -> bool:
     return os.environ.get(SWITCH) in ("1", "true")
 
 
-class CompileHook(BuildHookInterface):
-    """Compiles the modules that pyproject.toml lists. If that fails, so does the build."""
+class WheelHook(BuildHookInterface):
+    """Adds the examples and compiles the modules that pyproject.toml lists. If compiling fails, so does the build."""
 
     def dependencies(self) -> list[str]:
         return list(self.config["compiler-dependencies"]) if is_wanted() else []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if version != "editable":  # An editable installation reads the checkout, and copies would go stale.
+            build_data["force_include"].update(self._examples())
         if not is_wanted():
             return
         if version == "editable":
@@ -46,6 +48,11 @@ class CompileHook(BuildHookInterface):
             build_data["force_include"][str(module)] = str(module.relative_to(copy))
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
+
+    def _examples(self) -> dict[str, str]:
+        """Return the path of each example, with its place in the wheel."""
+        files = [file for pattern in self.config["examples"] for file in sorted(Path(self.root).glob(pattern))]
+        return {str(file): f"{PACKAGE}/deploy/{file.relative_to(self.root).as_posix()}" for file in files}
 
     def _compile(self, copy: Path) -> None:
         modules = [path.lstrip("/") for path in self.config["include"]]

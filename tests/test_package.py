@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import stat
 import subprocess
@@ -24,16 +25,21 @@ LINKS = {
     **{f"deploy/{name}": name for name in (deploy.UNIT, "alerts.yml", "conntrackd.conf", "conntrackd-override.conf")},
     **{f"examples/{name}": name for name in deploy.FILES if name.startswith("openvpn/")},
 }
+EXAMPLES = ROOT / "examples"
+PROGRAMS = {
+    str(path.relative_to(EXAMPLES)): path for path in (EXAMPLES / "tcp_server.py", *EXAMPLES.glob("recipes/*.py"))
+}
 
 
 def test_example_lists_and_prints_every_file():
     folder = Path("raftstore/deploy")
     files = [path.relative_to(folder) for path in package_files() if path.is_relative_to(folder)]
     names = [str(path) for path in files if path.suffix != ".py"]
+    sources = {name: ROOT / folder / name for name in names} | PROGRAMS
     listed = CliRunner().invoke(main, ["example"]).stdout
-    assert sorted(line.split()[0] for line in listed.splitlines()) == sorted(names)
-    for name in names:
-        assert CliRunner().invoke(main, ["example", name]).stdout_bytes == (ROOT / folder / name).read_bytes()
+    assert sorted(line.split()[0] for line in listed.splitlines()) == sorted(sources)
+    for name, source in sources.items():
+        assert CliRunner().invoke(main, ["example", name]).stdout_bytes == source.read_bytes()
 
 
 @pytest.mark.parametrize("name", ["alerts", "__init__.py", "../codec.py"])
@@ -68,4 +74,12 @@ def test_the_wheel_from_the_source_archive_has_every_file(tmp_path):
     with zipfile.ZipFile(build("wheel", unpacked, tmp_path)) as wheel:
         assert set(map(str, package_files())) - set(wheel.namelist()) == set()
         mode = wheel.getinfo("raftstore/deploy/announce-route").external_attr >> 16
+        wheel.extractall(tmp_path / "installed")
     assert mode & stat.S_IXUSR, "The laboratory runs this program where it is installed."
+    code = (
+        "import json; from raftstore import deploy; print(json.dumps({n: str(deploy.path(n)) for n in deploy.FILES}))"
+    )
+    paths = json.loads(subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path / "installed"))
+    for name, source in PROGRAMS.items():
+        assert Path(paths[name]).is_relative_to(tmp_path / "installed")
+        assert Path(paths[name]).read_bytes() == source.read_bytes()

@@ -1,4 +1,4 @@
-"""The files that operators copy to their machines, such as the systemd unit. `raftstore example` prints them."""
+"""The files that people copy, such as the systemd unit and the recipes. `raftstore example` prints them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,24 @@ from pathlib import Path
 
 UNIT = "raftstore@.service"
 
-# The name of each file in this folder, and what it is for.
+# The Python examples, and what each is for. A checkout has them in examples/, and the build hook puts them into the
+# wheel, in a folder of that name beside this file.
+PROGRAMS = {
+    "tcp_server.py": "A small, complete server that embeds a node.",
+    "recipes/absolute_expiry.py": "Ends a session at a fixed time.",
+    "recipes/accounting.py": "Records each start and stop of a session exactly once.",
+    "recipes/counter_login.py": "A login that has only a counter to prove that it is fresh.",
+    "recipes/devices.py": "Limits the number of a user's devices.",
+    "recipes/large_state.py": "Keeps a session's state in a database.",
+    "recipes/rebalance.py": "Moves sessions back to the nodes that their ids prefer.",
+    "recipes/resume.py": "Resumes a client's session, or else logs the client in.",
+    "recipes/rotate_key.py": "Replaces the sealing key, and logs nobody out.",
+    "recipes/shards.py": "Spreads sessions over several clusters.",
+    "recipes/test_lost_lease.py": "Tests what your server does when it loses a session.",
+    "recipes/test_my_server.py": "Tests your server through a partition and a node's death.",
+}
+
+# The name of each file, and what it is for. All but the programs are in this folder.
 FILES = {
     UNIT: "The systemd unit for a node.",
     "cluster.conf.example": "Every key of cluster.conf, with its default and its meaning.",
@@ -25,6 +42,7 @@ FILES = {
     "openvpn/hook": "A program for --hook, which blocks OpenVPN clients.",
     "openvpn/client-connect": "For OpenVPN's option of that name.",
     "openvpn/client-disconnect": "For OpenVPN's option of that name.",
+    **PROGRAMS,
 }
 
 
@@ -32,7 +50,11 @@ def path(name: str) -> Path:
     """Return where one of `FILES` is installed. Any other name raises `KeyError`."""
     if name not in FILES:
         raise KeyError(name)
-    return Path(__file__).parent / name
+    folder = Path(__file__).parent
+    if name not in PROGRAMS:
+        return folder / name
+    in_wheel = folder / "examples"
+    return (in_wheel if in_wheel.is_dir() else folder.parents[1] / "examples") / name
 
 
 def text(name: str) -> str:
