@@ -13,7 +13,7 @@ from click.core import ParameterSource
 from raftstore.cli.output import print_progress
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
-from raftstore.config import WireguardTable
+from raftstore.config import ClusterConfig, WireguardTable
 from raftstore.config.pasted_addresses import read_host, read_network
 from raftstore.config.tables import AUTO, BALANCED, FLOATING, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
@@ -21,7 +21,14 @@ from raftstore.config.typed_values import read_list
 from raftstore.config.wireguard import doubt_about_networks, read_typed_keys
 from raftstore.manage.bundles.writing import how_to_install
 from raftstore.manage.cluster import OPERATOR
-from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
+from raftstore.manage.new_cluster import (
+    CONFIG_NAME,
+    NewCluster,
+    create_certificates,
+    create_cluster,
+    is_on_loopback,
+    node_tables,
+)
 from raftstore.manage.starting import runs_as_services
 from raftstore.manage.wireguard.single_lan import describe_lan_table, table_for_lan
 from raftstore.store.transport.pem import certificates_in
@@ -48,6 +55,11 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
 
 @click.command()
 @click.argument("directory", metavar="DIR", type=TypedPath(path_type=Path))
+@click.option(
+    "--certificates",
+    is_flag=True,
+    help="Keep the cluster.conf in DIR, and write the other files for it. This takes no other option.",
+)
 @click.option(
     "--nodes",
     type=click.IntRange(1, 99),
@@ -121,6 +133,7 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
 @click.option("--device", metavar="DEVICE", help="The WireGuard device that each gateway creates. [default: wg0]")
 def init(
     directory: Path,
+    certificates: bool,
     nodes: int,
     strategy: str,
     cluster: str,
@@ -146,6 +159,9 @@ def init(
     If you give a host for each node, each one serves its API on a TCP port, so commands work from any machine that has
     the operator's certificate. Otherwise each one uses a Unix socket.
 
+    With --certificates, you have written cluster.conf yourself. DIR is its directory, or the file itself. The command
+    refuses if it finds a certificate or a stored log. If the cluster already exists, copy its certificates instead.
+
     With --lan, the nodes are WireGuard gateways in one LAN. Choose an unused address and range in it. The router
     then needs no route, and TCP connections survive a failover.
 
@@ -157,12 +173,16 @@ def init(
       raftstore init mycluster --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3
       raftstore init mycluster --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
       raftstore init mycluster --strategy sticky --nodes 4
+      raftstore init --certificates mycluster
       raftstore init gw --lan 10.0.0.0/24 --address 10.0.0.10 \\
           --clients 10.0.0.128/26 --endpoint vpn.example.org \\
           --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
       raftstore init gw --wireguard --from wg0.conf --address 10.0.0.5 \\
           --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
     """
+    if certificates:
+        _init_certificates(directory)
+        return
     witnesses = int(witness is not None)
     if len(hosts) > 1 and click.get_current_context().get_parameter_source("nodes") is ParameterSource.DEFAULT:
         nodes = len(hosts) + witnesses
@@ -195,14 +215,35 @@ def init(
         progress=print_progress,
         worker_group=worker_group or "",
     )
-    about_strategy = f", strategy {strategy}" if made.config.wireguard is None else ""  # Gateways have only one.
-    click.echo(f"{directory / CONFIG_NAME}: {counted(nodes, 'node')}, cluster {cluster}{about_strategy}")
-    expiry = certificates_in(made.config.ca_path)[0].not_valid_after_utc
-    click.echo(f"  The certificates expire on {expiry:%Y-%m-%d}. `raftstore status` warns 30 days before.")
+    _print_summary(directory / CONFIG_NAME, made.config)
     if lan is not None:
         for line in describe_lan_table(table, given):
             click.echo(f"  {line}")
-    _print_next_steps(directory, made, old_file)
+    _print_next_steps(directory / CONFIG_NAME, made, old_file)
+
+
+def _init_certificates(place: Path) -> None:
+    """Carry out `init --certificates` for a cluster.conf or its directory."""
+    context = click.get_current_context()
+    for option in context.command.params:
+        is_typed = context.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE
+        if is_typed and option.name not in ("directory", "certificates"):
+            raise click.UsageError(f"--certificates takes all settings from {CONFIG_NAME}. Omit {option.opts[0]}.")
+    path = place / CONFIG_NAME if place.is_dir() else place
+    if not path.exists():
+        raise click.UsageError(
+            f"{path}: no such file. --certificates needs an existing {CONFIG_NAME}. Omit the option to get a new one."
+        )
+    made = create_certificates(path, progress=print_progress)
+    _print_summary(path, made.config)
+    _print_next_steps(path, made, None)
+
+
+def _print_summary(path: Path, config: ClusterConfig) -> None:
+    about_strategy = f", strategy {config.strategy}" if config.wireguard is None else ""  # Gateways have only one.
+    click.echo(f"{path}: {counted(len(config.nodes), 'node')}, cluster {config.cluster}{about_strategy}")
+    expiry = certificates_in(config.ca_path)[0].not_valid_after_utc
+    click.echo(f"  The certificates expire on {expiry:%Y-%m-%d}. `raftstore status` warns 30 days before.")
 
 
 def _print_rounded_ranges(option: str, values: tuple[str, ...]) -> None:
@@ -258,9 +299,8 @@ def _print_replacement_steps(gateways: WireguardTable, old_file: str, config_opt
         click.echo(f"Remove {gateways.address} from its machine, because the gateways answer for that address.")
 
 
-def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -> None:
+def _print_next_steps(path: Path, made: NewCluster, old_file: str | None) -> None:
     config, is_marked = made
-    path = directory / CONFIG_NAME
     option = f" --config {quoted(path)}"
     has_bundles = runs_as_services(config)
     if config.wireguard is not None:
@@ -279,10 +319,11 @@ def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -
     else:
         option = ""
         server_key = "" if config.wireguard is None else f" Each gateway also needs {Path(config.wireguard.key).name}."
+        ca = config.ca_path
         click.echo(
-            f"\nNext, copy {CONFIG_NAME}, {CA_NAME}.pem and the node's own two files to each machine. Where you want "
+            f"\nNext, copy {CONFIG_NAME}, {ca.name} and the node's own two files to each machine. Where you want "
             f"to run commands, add {OPERATOR}.pem and {OPERATOR}.key, which grant full access.{server_key} "
-            f"Keep {CA_NAME}.key here or in a safer place. Then run on each machine, in the directory of {CONFIG_NAME}:"
+            f"Keep {ca.stem}.key here or in a safer place. Then run on each machine, in the directory of {CONFIG_NAME}:"
         )
     for node_id in config.node_ids:
         click.echo(f"  {how_to_install(config, node_id) if has_bundles else f'raftstore run{option} --node {node_id}'}")
@@ -294,7 +335,7 @@ def _print_next_steps(directory: Path, made: NewCluster, old_file: str | None) -
         click.echo(f"When they are all running, run this {where}, only once:\n  raftstore bootstrap{option}")
     elif is_marked:
         click.echo(
-            f"If they run in {directory} on this machine, the cluster bootstraps itself. Otherwise run this, "
+            f"If they run in {path.parent} on this machine, the cluster bootstraps itself. Otherwise run this, "
             "only once:\n  raftstore bootstrap"
         )
     elif not config.is_sticky:

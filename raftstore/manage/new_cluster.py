@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
@@ -14,7 +15,7 @@ from raftstore.config.clashes import clashes_in
 from raftstore.config.tables import AUTO
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS, Timing
 from raftstore.errors import ConfigError
-from raftstore.manage.bundles.writing import ENDING, write_bundle
+from raftstore.manage.bundles.writing import ENDING, bundle_path, write_bundle
 from raftstore.manage.certificates.issuing import certify
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.errors import ProcedureError
@@ -23,12 +24,14 @@ from raftstore.manage.progress import Progress, silent
 from raftstore.manage.starting import has_own_machine
 from raftstore.manage.wireguard.old_server import Host, check_is_enough, table_for
 from raftstore.members import WITNESS
+from raftstore.store.storage import identity
 from raftstore.store.storage.marks import StartMark, is_unused, write_start_mark
 from raftstore.store.storage.owned_disk import OwnedDisk
-from raftstore.store.transport.certs import create_ca
+from raftstore.store.transport.certs import create_ca, revoked_path
 from raftstore.system.atomic_files import WantedFile, write_together
 from raftstore.system.foreign_links import real_path, remove_file
-from raftstore.wireguard.clients.keys import new_key, public_key
+from raftstore.system.shell import shell_command
+from raftstore.wireguard.clients.keys import new_key, public_key, read_key
 from raftstore.wireguard.server_files.model import Server
 
 CONFIG_NAME = "cluster.conf"
@@ -53,10 +56,11 @@ _GATEWAY_KEYS = {  # in their order in the file, each with its comment
     "masquerade": "NAT for traffic from the tunnel",
 }
 _ALWAYS_WRITTEN = ("outer", "inner", "networks")  # even at their defaults, because operators must review them
+_SIGNS_OF_A_LOG = {identity.FILE_NAME, "hard_state", "wal", "snapshots"}  # in a data directory
 
 
 class NewCluster(NamedTuple):
-    """What `create_cluster` has written."""
+    """What `create_cluster` or `create_certificates` has written."""
 
     config: ClusterConfig
     is_marked: bool  # whether the data directories have start marks, so the cluster bootstraps itself
@@ -93,15 +97,46 @@ def create_cluster(
         timing = timing or GATEWAY_DEFAULT
     if timing is not None:
         config = _config_of(plan | {"timing": timing.keys}, directory)
-    config.check_founding()
-    for clash in clashes_in(config.wireguard, config.nodes):
-        if not clash.may_be_meant:
-            raise ConfigError(str(clash))
-        progress(f"Warning: {clash}")
-    for existing in _cluster_files_in(directory):
-        raise ProcedureError(f"{existing} already exists. Choose another directory, or move the file away.")
+    _check_settings(config, progress)
+    _check_is_vacant(directory)
     _write(directory, config, timing, private_key)
-    return NewCluster(config, _is_on_one_machine(config) and not config.is_sticky and _leave_marks(config, progress))
+    return NewCluster(config, _may_bootstrap_itself(config) and _leave_marks(config, progress))
+
+
+def create_certificates(config_path: Path, *, progress: Progress = silent) -> NewCluster:
+    """Write everything that `create_cluster` would for an existing cluster.conf, at the paths that this file names.
+
+    It writes all files or none, and changes no existing one. Gateways keep their key if they have one.
+
+    Raises ProcedureError if it finds a certificate or a stored log. The cluster may then exist already, and its nodes
+    would refuse the certificates of a second CA.
+    """
+    config = ClusterConfig.load(config_path)
+    _check_settings(config, progress)
+    certificates = _certificate_files(config)
+    bundles = {node_id: bundle_path(config, node_id) for node_id in config.node_ids if has_own_machine(config, node_id)}
+    _check_has_no_certificate(config, certificates)
+    _check_has_no_log(config)
+    server_key = _missing_server_key(config)
+    files = [*certificates, *bundles.values(), *([] if server_key is None else [server_key])]
+    for path in files:
+        OwnedDisk().makedirs(str(path.parent))
+    ca = create_ca(config.cluster)
+    ca.write(config.ca_path, config.ca_path.with_suffix(".key"), for_node=True)  # Only one concurrent command goes on.
+    try:
+        for name in (*config.node_ids, OPERATOR):
+            certify(ca, config, name)
+        if server_key is not None:
+            write_together([WantedFile(server_key, f"{new_key()}\n".encode(), 0o600)], overwrite=False)
+        for node_id in bundles:
+            write_bundle(config_path, node_id)
+    except BaseException:  # also Ctrl-C
+        for path in files:
+            remove_file(path)
+        raise
+    if server_key is not None:
+        progress(f"{server_key} was missing, so the gateways have a new key.")
+    return NewCluster(config, _may_bootstrap_itself(config) and _leave_marks(config, progress))
 
 
 def node_tables(serving: int, hosts: Sequence[str], witness: str | None, base_port: int) -> list[dict[str, Any]]:
@@ -128,8 +163,87 @@ def is_on_loopback(config: ClusterConfig) -> bool:
     return all(node.peer.is_loopback() for node in config.nodes)
 
 
-def _is_on_one_machine(config: ClusterConfig) -> bool:
-    return is_on_loopback(config) or len({node.peer.host for node in config.nodes}) == 1
+def _may_bootstrap_itself(config: ClusterConfig) -> bool:
+    is_on_one_machine = is_on_loopback(config) or len({node.peer.host for node in config.nodes}) == 1
+    return is_on_one_machine and not config.is_sticky
+
+
+def _check_settings(config: ClusterConfig, progress: Progress) -> None:
+    config.check_founding()
+    for clash in clashes_in(config.wireguard, config.nodes):
+        if not clash.may_be_meant:
+            raise ConfigError(str(clash))
+        progress(f"Warning: {clash}")
+
+
+def _check_is_vacant(directory: Path) -> None:
+    existing = _cluster_files_in(directory)
+    if not existing:
+        return
+    refusal = f"{existing[0]} already exists. Choose another directory, or move the file away."
+    if existing[0].name == CONFIG_NAME and not any(path.suffix == ".pem" for path in existing):
+        command = shell_command("raftstore init --certificates", directory)
+        refusal += (
+            f" To keep it and create the certificates of a new cluster, run `{command}`. If the cluster already "
+            "exists, copy its certificates here instead."
+        )
+    raise ProcedureError(refusal)
+
+
+def _certificate_files(config: ClusterConfig) -> list[Path]:
+    """Return the paths of all certificates and their keys. Raises ConfigError if two holders share one."""
+    pairs = [
+        ("the CA", config.ca_path, config.ca_path.with_suffix(".key")),
+        ("the operator", config.tls_dir / f"{OPERATOR}.pem", config.tls_dir / f"{OPERATOR}.key"),
+        *((node.id, node.cert, node.key) for node in config.nodes),
+    ]
+    holders: dict[str, str] = {}
+    for holder, *paths in pairs:
+        for path in paths:
+            if (first := holders.setdefault(os.path.realpath(path), holder)) != holder:
+                raise ConfigError(
+                    f"{config.source}: {first} and {holder} would both use {path}. Give each node its own `cert` and "
+                    "`key`, or omit these keys."
+                )
+    return [path for _, *paths in pairs for path in paths]
+
+
+def _check_has_no_certificate(config: ClusterConfig, wanted: Sequence[Path]) -> None:
+    server_key = None if config.wireguard is None else os.path.realpath(config.wireguard.key)
+    others = [
+        path
+        for path in _cluster_files_in(config.base_dir)
+        if path.name != CONFIG_NAME and os.path.realpath(path) != server_key
+    ]
+    for path in (*wanted, *others, revoked_path(config.ca_path)):
+        if os.path.lexists(path):
+            raise ProcedureError(
+                f"{path} already exists, so nothing was written. If the cluster already exists, copy its certificates "
+                "here instead, or issue missing ones with `raftstore cert renew` where the CA's key is. If the file "
+                "belongs to no cluster that you need, move it away."
+            )
+
+
+def _check_has_no_log(config: ClusterConfig) -> None:
+    for node in config.nodes:
+        with suppress(FileNotFoundError):
+            if _SIGNS_OF_A_LOG.intersection(os.listdir(node.data_dir)):
+                raise ProcedureError(
+                    f"{node.data_dir} contains a node's log, so nothing was written. If the cluster already exists, "
+                    "copy its certificates here instead. If it has none, follow "
+                    '"Data without certificates" in the manual. If the directory is left from a failed first start, '
+                    "move it away."
+                )
+
+
+def _missing_server_key(config: ClusterConfig) -> Path | None:
+    """Return where the gateways' key must be created, if anywhere. An existing key must be valid."""
+    if config.wireguard is None:
+        return None
+    if not os.path.lexists(config.wireguard.key):
+        return Path(config.wireguard.key)
+    read_key(config.wireguard.key)
+    return None
 
 
 def _config_of(plan: Mapping[str, Any], directory: Path) -> ClusterConfig:

@@ -14,12 +14,17 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import os
 import socket
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from pathlib import Path
 
+from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
-from raftstore.store.transport.tls import CertificateDatesError, TlsFiles, check_usable
+from raftstore.store.storage import identity
+from raftstore.store.transport.tls import CertificateDatesError, TlsFiles, check_contents, check_usable, server_context
+from raftstore.system.shell import shell_command
 
 log = logging.getLogger("raftstore.cli.boot")  # Operators filter their logs by this name.
 
@@ -44,7 +49,7 @@ class Boot:
         """Wait while the node's certificate is expired or not yet valid, until a renewal or NTP fixes that.
 
         A renewal replaces the files one at a time. So once this is waiting, it also waits while the files do not match.
-        Otherwise, mismatched files are checked once more, and then the node's startup reports them.
+        Otherwise, mismatched files are checked once more, and then this leaves it to the caller to report them.
         """
         is_waiting = False
         for attempt in itertools.count():
@@ -87,6 +92,34 @@ class Boot:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stop.wait()
+
+
+def check_certificates(config: ClusterConfig, node: NodeConfig) -> None:
+    """Raise TransportError if a certificate file is missing, or if the first start of this node would fail on one.
+
+    A node opens its data directory before it reads these files. A failed first start would thus leave a log behind, for
+    which `raftstore init --certificates` refuses. A node that has a log checks the contents itself.
+    """
+    for path in (config.ca_path, node.cert, node.key):
+        if _is_missing(path):
+            command = shell_command("raftstore init --certificates", config.source)
+            raise TransportError(
+                f"{path}: no such file. If the cluster already exists, copy its {config.ca_path.name} and this node's "
+                f"certificate and key here. Only a new cluster needs `{command}`, which creates them for all nodes."
+            )
+    if not os.path.exists(node.data_dir / identity.FILE_NAME):
+        files = TlsFiles(config.ca_path, node.cert, node.key)
+        server_context(files)
+        check_contents(files, config.cluster, node.id, datetime.now(UTC))
+
+
+def _is_missing(path: Path) -> bool:
+    """An inaccessible file does not count as missing, because reading it gives a better error."""
+    try:
+        path.stat()
+    except OSError as problem:
+        return isinstance(problem, FileNotFoundError)
+    return False
 
 
 def _devices_exist(devices: Sequence[str]) -> bool:

@@ -16,7 +16,7 @@ from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
 from raftstore.hook import Hook, HookError, HookMissingError
-from raftstore.service.boot import Boot
+from raftstore.service.boot import Boot, check_certificates
 from raftstore.service.collector import collect_garbage
 from raftstore.service.resumer import Resumer
 from raftstore.service.signals import Signals
@@ -88,6 +88,8 @@ async def serve(
                 await boot.wait_for_certificate(TlsFiles(config.ca_path, own.cert, own.key))
             if stop.is_set():
                 return None
+            if not insecure or own.api.kind == "tcp":  # That API uses TLS even if the nodes do not.
+                check_certificates(config, own)
             node = Node(config, node_id, insecure=insecure, own_thread=False, wait_for_address=True)
             set_release_timeout(node, release_timeout_ms)
             try:
