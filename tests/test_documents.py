@@ -93,7 +93,7 @@ def test_the_list_of_deprecated_names_has_each_kind_of_warning() -> None:
 
 def test_the_manual_names_every_logger() -> None:
     """The code spells each name out, so that moving a module breaks nobody's filter."""
-    section = (ROOT / "docs/run/monitor.md").read_text().partition("## Loggers")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/reference/reasons.md").read_text().partition("## Loggers")[2].partition("\n## ")[0]
     listed = re.findall(r"`(raftstore[\w.]*)`", section)
     used = set(re.findall(r"getLogger\(([^)]+)\)", code())) - {'"asyncio"'}  # Commands only filter that one.
     assert {f'"{name}"' for name in listed} == used

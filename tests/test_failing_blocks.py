@@ -3,6 +3,7 @@
 Functions stand in for the programs. The deep steps run the same blocks with the real ones.
 """
 
+import re
 import subprocess
 from typing import NamedTuple
 
@@ -26,12 +27,16 @@ call() {
     *) echo new ;;
     esac
 }
-for program in docker ip kubectl ping raftstore ssh systemctl tar; do
+apt() { :; }
+for program in docker ip kubectl nft ping raftstore ssh systemctl tar; do
     eval "$program() { call $program \\"\\$@\\"; }"
 done
 """
 CLEAN_UP = "kubectl delete --ignore-not-found pod/vpn-operator secret/vpn-operator"
 WG0 = "etc/wireguard/wg0.conf"
+[CONNTRACKD] = blocks("networks.md", "NAT with conntrackd")
+[ANNOUNCE] = blocks("clouds.md", "Install the program")
+[METADATA] = blocks("clouds.md", "Keep clients away from the metadata service")
 # Each block that replaces a file, with that file and the commands that must succeed first.
 REPLACING = {
     "kubernetes backup": (page.BACK_UP, "monday.snap", ("snapshot save", "snapshot inspect")),
@@ -40,9 +45,14 @@ REPLACING = {
     "fallback": (blocks("recovery.md", "Fall back to a plain server")[0], WG0, ("export",)),
     "docker fallback": (blocks("containers.md", "Fall back with Docker")[0], WG0, ("export",)),
     "move out": (blocks("move-in.md", "4. Move out again")[0], WG0, ("export",)),
+    "conntrackd": (CONNTRACKD, "etc/conntrackd/conntrackd.conf", ("example conntrackd.conf",)),
+    "announce": (ANNOUNCE, "etc/raftstore/announce", ("example",)),
+    "metadata": (METADATA, "etc/raftstore/metadata.nft", ("example",)),
 }
+# These replace a file that the reader may have written.
+KEEPING = ("fallback", "docker fallback", "move out", "conntrackd", "announce", "metadata")
 RESTARTING = {"update": page.UPDATE, "renew": page.RENEW, "rotate": page.ROTATE}
-RESTORING = {"kubernetes restore": page.RESTORE, "restore": blocks("maintain.md", "Restore")[0]}
+RESTORING = {"kubernetes restore": page.RESTORE, "restore": blocks("recovery.md", "Restore")[0]}
 OTHERS = {"set up": page.SET_UP, "revoke": page.REVOKE, "volume": page.REPLACE_VOLUME}
 ALL = {name: block for name, (block, _, _) in REPLACING.items()} | RESTARTING | RESTORING | OTHERS
 
@@ -55,15 +65,14 @@ class Pasted(NamedTuple):
 @pytest.fixture
 def paste(tmp_path):
     """Return a function that runs a block on a machine whose files are below `tmp_path`, and all contain "old"."""
-    for directory in ("vpn", "root/gw", "etc/wireguard", "srv/raftstore"):
+    for directory in ("vpn", "root/gw", "etc/conntrackd", "etc/raftstore", "etc/wireguard", "srv/raftstore"):
         (tmp_path / directory).mkdir(parents=True)
 
     def run(block, failing=""):
         bundles = [f"root/gw/{name}.bundle" for name in ("vpn-2", "witness")]
         for file in ("calls", "vpn.yaml", *bundles, *(file for _, file, _ in REPLACING.values())):
             (tmp_path / file).write_text("" if file == "calls" else "old\n")
-        for top in ("/root", "/etc", "/srv"):
-            block = block.replace(f" {top}", f" {tmp_path}{top}")
+        block = re.sub(r"(?<=[ =])(?=/(root|etc|srv))", str(tmp_path), block)
         variables = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "FAILING": failing}
         done = subprocess.run(["bash", "-c", STAND_INS + page.HELPERS + block], cwd=tmp_path, env=variables, input=b"")
         calls = (tmp_path / "calls").read_text().splitlines()
@@ -89,6 +98,27 @@ def test_a_file_is_replaced_only_by_a_complete_one(paste, tmp_path, name):
         [call] = [call for call in calls if words in call]
         paste(block, failing=call)
         assert (tmp_path / file).read_text() == "old\n"
+
+
+@pytest.mark.parametrize("name", KEEPING)
+def test_the_copy_of_a_replaced_file_survives_a_second_run(paste, tmp_path, name):
+    block, file, _ = REPLACING[name]
+    assert paste(block + block).status == 0
+    assert (tmp_path / f"{file}.~1~").read_text() == "old\n"
+
+
+def test_the_check_of_an_earlier_announce_program_is_kept(paste, tmp_path):
+    check = tmp_path / "etc/raftstore/announce.check"
+    check.write_text("old\n")
+    assert paste(ANNOUNCE + ANNOUNCE).status == 0
+    assert (check.read_text(), check.with_name("announce.check.~1~").read_text()) == ("new\n", "old\n")
+
+
+def test_the_recipe_for_conntrackd_leaves_the_file_of_systemctl_edit_alone(paste, tmp_path):
+    override = tmp_path / "etc/systemd/system/conntrackd.service.d/override.conf"
+    override.parent.mkdir(parents=True)
+    override.write_text("old\n")
+    assert (paste(CONNTRACKD).status, override.read_text()) == (0, "old\n")
 
 
 @pytest.mark.parametrize("name", RESTORING)

@@ -369,7 +369,8 @@ class HttpReference(Generated):
         if rows:
             yield from table(("argument", "type", "meaning"), rows)
         if body and body["example"]:
-            yield from (".. code-block:: json", "", f"   {json.dumps(body['example'])}", "")
+            lines = json.dumps(body["example"], indent=2).splitlines()
+            yield from (".. code-block:: json", "", *(f"   {line}" for line in lines), "")
         answers = operation["responses"]
         if own := [answer_row(status, answer) for status, answer in answers.items() if "$ref" not in answer]:
             yield from table(("status", "body", "meaning"), own)

@@ -1,4 +1,7 @@
-"""Each session id belongs to one of several independent clusters. A server has one host for each cluster."""
+"""Each session id belongs to one of several independent clusters.
+
+A server has one host for each cluster.
+"""
 
 import hashlib
 from collections.abc import Sequence
@@ -6,7 +9,11 @@ from collections.abc import Sequence
 from raftstore import SessionHost, WorkerHost
 
 
-def host_for(session_id: str, hosts: Sequence[SessionHost | WorkerHost]) -> SessionHost | WorkerHost:
+def host_for(
+    session_id: str,
+    hosts: Sequence[SessionHost | WorkerHost],
+) -> SessionHost | WorkerHost:
     """Every server must list the clusters in the same order."""
-    digest = hashlib.sha256(session_id.encode()).digest()  # Python's own hash() differs between processes.
+    # Python's own hash() differs between processes.
+    digest = hashlib.sha256(session_id.encode()).digest()
     return hosts[int.from_bytes(digest) % len(hosts)]

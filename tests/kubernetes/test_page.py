@@ -141,11 +141,11 @@ class TestEmbedded:
         assert cluster.type(volume) != lost
 
     def test_a_second_job_changes_nothing(self, cluster, clients):
-        *_, start_job, delete_job = page.SET_UP.split("&&\n")
+        *_, start_job, wait_for_pods, delete_job = page.SET_UP.split("&&\n")
         with replacing(cluster, clients, []):
             cluster.type(f"{start_job}\nkubectl wait --for condition=Complete --timeout 10m job/vpn-bootstrap")
             assert "nothing was changed" in cluster.type("kubectl logs job/vpn-bootstrap")
-            cluster.type(delete_job)
+            cluster.type(f"{wait_for_pods}&& {delete_job}")
 
 
 @pytest.mark.usefixtures("bootstrapped")

@@ -28,7 +28,7 @@ from tests.wireguard.rig import sh
 pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(1_200)]
 
 INIT, START, _, ADD_LAPTOP, _, MOVE = blocks("first-vpn.md", "Set up")
-SECRET = re.search(r"^    (--secret .*)", (ROOT / "docs/run/containers.md").read_text(), re.MULTILINE)[1]
+SECRET = re.search(r"^    (--secret .*\n.*)", (ROOT / "docs/run/containers.md").read_text(), re.MULTILINE)[1]
 START_OVER = re.search(r"    raftstore uninstall\n(    .*\n)+", (ROOT / "docs/run/deploy.md").read_text())[0]
 ROUTER = "10.0.0.254"
 STATE = "podman inspect --format '{{.State.Status}} {{.RestartCount}} {{.State.ExitCode}}' raftstore"
@@ -193,7 +193,7 @@ def try_a_lockout_under_sudo(site):
 
 
 def serve_the_page(site):
-    command = re.search(r"ssh .* (raftstore page .*)", (ROOT / "docs/run/maintain.md").read_text())[1]
+    command = re.search(r"ssh .*\n +(raftstore page .*)", (ROOT / "docs/run/maintain.md").read_text())[1]
     site.type("vpn-1", f"{command} >url 2>&1 & echo $! >pid")
     site.repeat("vpn-1", 'curl --fail "$(grep ^http url)"')
     site.type("vpn-1", "kill $(cat pid)")
@@ -236,7 +236,8 @@ def recover_from_one_survivor(site):
 
 
 def replace_a_key_and_restore_a_backup(site):
-    [rekey], [back_up], [restore] = (blocks("maintain.md", each) for each in ("Manage clients", "Back up", "Restore"))
+    [rekey], [back_up] = (blocks("maintain.md", each) for each in ("Manage clients", "Back up"))
+    [restore] = blocks("recovery.md", "Restore")
     in_gw(site, "raftstore wireguard add phone --qr")
     site.type("vpn-1", rekey + back_up)
     for name in site.hosts:
@@ -298,7 +299,7 @@ def test_a_gateway_with_other_options_is_uninstalled_for_good(site):
 
 
 def test_a_gateway_from_a_secret_is_uninstalled_only_after_it_has_stopped(site):
-    create = re.sub("--volume /etc/raftstore.*/var/lib/raftstore", SECRET, GATEWAY)
+    create = re.sub("(?s)--volume /etc/raftstore.*/var/lib/raftstore", SECRET, GATEWAY)
     site.type("vpn-1", f"podman secret create bundle gw/vpn-1.bundle\n{create}podman start raftstore")
     site.repeat("vpn-1", "podman healthcheck run raftstore; tc filter show dev eth0 ingress | grep raftstore")
     same_options = re.sub(r"--restart \S+", "", create).replace("create --name raftstore", "run --rm")
@@ -326,7 +327,7 @@ def test_a_node_from_a_secret_restarts_after_a_kill_and_stays_down_after_a_final
     site.type(
         "witness", "podman run --rm --network host --secret bundle localhost/raftstore config check --node witness"
     )
-    create = re.sub(r"--user .*\n.*/var/lib/raftstore", SECRET, WITNESS[WITNESS.index("podman create") :])
+    create = re.sub("(?s)--user .*/var/lib/raftstore", SECRET, WITNESS[WITNESS.index("podman create") :])
     site.type("witness", create)
     assert site.boot("witness") == ["raftstore"]
     site.repeat("witness", "podman healthcheck run raftstore")

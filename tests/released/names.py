@@ -9,7 +9,7 @@ from tests.released.facts import completed
 from tests.released.releases import LOGGERS_ARE_MODULES
 
 PUBLIC_MODULES = ("raftstore", "raftstore.client")  # Other names are public if the documents of a release name them.
-LOGGER_TABLE = re.compile(r"^\| logger \|.*\n(?:\|.*\n)+", re.MULTILINE)  # in docs/run/monitor.md
+LOGGER_TABLE = re.compile(r"^\| logger \|.*\n(?:\|.*\n)+", re.MULTILINE)  # in docs/reference/reasons.md
 
 
 def python_facts(tree, released):

@@ -19,7 +19,7 @@ from tests.released.releases import RELEASES
 from tests.released.trees import PRESENT
 
 SESSIONS = 1_500
-LOGINS_AT_ONCE = 10  # They may share a log entry, and large entries can cause an election (docs/run/timing.md).
+LOGINS_AT_ONCE = 10  # They may share a log entry, and large entries can cause an election (raft/pacing.py).
 KEPT_SESSIONS = "\n[sessions]\nreattach_window_ms = 3600000\n"
 SHAPER = "tbf rate 1mbit burst 32k latency 50ms"
 NEAR, FAR = ("vpn-1", "vpn-2"), "vpn-3"

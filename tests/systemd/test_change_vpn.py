@@ -19,6 +19,7 @@ from tests.systemd.old_vpn import (
 )
 
 PAGE = GUIDE.with_name("maintain.md")
+RECOVERY = GUIDE.with_name("recovery.md")
 CLIENTS_FILE = "/etc/wireguard/wg0.conf"
 GATEWAYS = ("vpn-1", "vpn-2")
 NEW_ADDRESS, NEW_PORT = "10.0.0.11", 51821
@@ -180,7 +181,9 @@ def lose_all_disks(office, admin):
     before = admin.type("wireguard show phone")
     for name in NODES:
         office[name].type("cd /; raftstore uninstall; rm -rf /etc/raftstore /var/lib/raftstore /root/gw")
-    admin.guide.follow("snapshot restore")
+    recovery = Guide(office, RECOVERY)
+    recovery.skip_to("## Restore")
+    recovery.follow("snapshot restore")
     admin.wait_healthy()
     serve_clients_again(office, admin)
     assert admin.type("wireguard show phone") == before

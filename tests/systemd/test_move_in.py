@@ -12,7 +12,7 @@ from raftstore.system.programs import run
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import public_key
 from tests.systemd.machines import until
-from tests.systemd.office import GUIDE, NODES, OLD_ADDRESS, PUBLIC, WEB, Guide
+from tests.systemd.office import GUIDE, NODES, OLD_ADDRESS, PUBLIC, WEB, Guide, blocks_below
 from tests.systemd.old_vpn import (
     KEYS,
     PRESHARED,
@@ -227,4 +227,4 @@ def test_a_switch_is_rolled_back_and_later_two_machines_are_down(office):
     until(lambda: statuses(office).get("vpn-1", {}).get("voters") == sorted(NODES), "all nodes vote")
     wait_for_gateways(office)
     until(lambda: statuses(office).get("vpn-1", {}).get("not_rejoined") == [], "no node is missed")
-    assert guide.blocks == []
+    assert len(guide.blocks) == blocks_below("## Restore", RECOVERY)  # test_change_vpn.py follows the rest.

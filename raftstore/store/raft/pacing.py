@@ -6,6 +6,15 @@ The follower would lose its leader, and a leader that needs this follower for it
 The leader therefore keeps only a *window* of bytes in transit, and adjusts it to the delay that they cause, as TCP
 Vegas does. It aims at a full link with a short queue. The delay is measured with the timestamp that each response
 echoes, so the follower does nothing for this. Pacing only postpones messages, and has no bearing on safety.
+
+Two things can still hold the heartbeats back:
+
+- **A log entry is never split.** Many simultaneous operations can share one entry, of up to `limits.entry_bytes_max`.
+  At 1 Mbit/s, 30 kB hold the heartbeats back for most of the default election timeout. Two entries of half that size
+  can do the same, and so can a burst of new entries. The follower then refuses its callers for a moment. If the
+  majority depends on that follower, there is also an election, so voters behind such a link need a slower timing.
+- **A traffic shaper's burst looks like a fast link.** If the round trip takes 10 ms or more, the leader may then queue
+  about as much again as the burst, with the same effect as a large entry.
 """
 
 from __future__ import annotations

@@ -116,8 +116,8 @@ def test_an_upgraded_gateway_replaces_the_narrower_rules_that_it_finds(lone):
 def test_the_recipe_without_nat_loads_the_same_rules_now_and_at_each_start(lone, tmp_path):
     gateway = lone.first
     [recipe] = blocks("Keep clients away from the metadata service", "sh", ROOT / "docs/run/clouds.md")
-    recipe = re.sub(r"/etc/\S+/(?=metadata)", f"{tmp_path}/", recipe)
-    recipe = re.sub(r"^(apt|systemctl) .*", "", recipe, flags=re.MULTILINE)
+    recipe = re.sub(r"/etc/(raftstore|systemd\S+)", str(tmp_path), recipe)
+    recipe = re.sub(r"^(apt|systemctl) .*", "true", recipe, flags=re.MULTILINE)
     gateway.sh(recipe.replace("raftstore example", f"{sys.executable} -m raftstore example"))
     assert metadata_rules(gateway) == ALL_BUT_DNS
     [at_start] = re.findall(r"^ExecStartPre=\+(.*)", (tmp_path / "metadata.conf").read_text(), re.MULTILINE)
