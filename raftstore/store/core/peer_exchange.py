@@ -382,6 +382,11 @@ class PeerExchange:
         """Return whether `ask_hand_over` would send its request now."""
         return owner in self._peers and len(self._hand_overs) < HAND_OVERS_MAX
 
+    @property
+    def unanswered_hand_overs(self) -> int:
+        """How many of this node's requests for a hand-over have no response yet."""
+        return len(self._hand_overs)
+
     def ask_hand_over(self, owner: str, request: HandOverRequest, deliver: HandOverWaiter) -> None:
         """Ask the owner of a session to hand it over to this node.
 

@@ -106,7 +106,7 @@ class PatientCall(Claim[T]):
                 self._owners_refusal = refusal
                 raise
             finally:
-                self._fetch.after_answer(at_owner.give_back)
+                at_owner.give_back()
 
     async def _sleep(self, attempts: int) -> None:
         sleepers = self._bindings.sleepers

@@ -12,8 +12,6 @@ from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
 
 _KIND_AT, _SESSION_AT, _TARGET_AT = map(FIELDS.index, ("event", "session_id", "detail"))
 _OP_AT, _OWNER_AT, _ASKED_BY_AT = map(FIELDS.index, ("op", "owner", "asked_by"))
-_FROZEN = EVENT_CODES["Frozen"]
-_OWNER_CHANGED = EVENT_CODES["OwnerChanged"]
 
 
 def on_behalf_of(node_id: str) -> str:
@@ -48,9 +46,9 @@ class Freezes:
         if not self._watched:
             return
         for event in events:
-            if event[_KIND_AT] == _FROZEN and event[_TARGET_AT] == self._node_id:
+            if event[_KIND_AT] == EVENT_CODES["Frozen"] and event[_TARGET_AT] == self._node_id:
                 self._note_freeze(event)
-            elif event[_KIND_AT] == _OWNER_CHANGED and event[_OWNER_AT] == self._node_id:
+            elif event[_KIND_AT] == EVENT_CODES["OwnerChanged"] and event[_OWNER_AT] == self._node_id:
                 self._note_arrival(event)
 
     def _note_freeze(self, event: Event) -> None:

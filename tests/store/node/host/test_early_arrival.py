@@ -8,6 +8,7 @@ import pytest
 
 from raftstore import OutcomeUnknown, Reason, Rejected
 from raftstore.store.node.host import slots
+from raftstore.store.node.moves import fetch
 from raftstore.store.node.moves.fetch import ARRIVAL_CHECK_MS
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import both_hosts, servers
@@ -74,15 +75,17 @@ async def test_ordinary_calls_log_nothing_at_the_level_info(is_worker, caplog):
 async def test_an_owner_that_has_not_answered_gets_no_further_requests(monkeypatch):
     """It may still be working on them, and too many would miss their deadlines after their release."""
     monkeypatch.setattr(slots, "HAND_OVER_SLOTS_MAX", 1)
+    monkeypatch.setattr(fetch, "UNANSWERED_EARLY_MAX", 1)
     async with servers() as (owner, other, _):
         await owner.login("alice")
-        second = await owner.login("bob")
+        await owner.login("bob")
+        third = await owner.login("carol")
         withhold(owner, "hand_over_response")
         await other.reconnect("alice", counter=1)
-        roam = asyncio.create_task(other.reconnect("bob", counter=1))
+        roams = asyncio.gather(*(other.reconnect(name, counter=1) for name in ("bob", "carol")))
         await asyncio.sleep(ARRIVAL_CHECK_MS / 2_000)
-        assert second
-        assert await roam
+        assert third
+        assert all(await roams)
 
 
 async def test_roams_that_share_an_entry_log_nothing_at_the_level_info(caplog):
