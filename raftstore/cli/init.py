@@ -330,8 +330,10 @@ def _print_next_steps(path: Path, made: NewCluster, old_file: str | None) -> Non
     if is_marked and is_on_loopback(config):
         click.echo("The cluster bootstraps itself once they are all running.")
     elif has_bundles and not config.is_sticky:
-        where = "here" if config.nodes[0].api.path is None else "there as root"
-        option = option if config.nodes[0].api.path is None else ""
+        where = "here"
+        if config.nodes[0].api.path is not None:
+            where = "there as root" if len(config.nodes) == 1 else f"as root on the machine of {config.founder}"
+            option = ""
         click.echo(f"When they are all running, run this {where}, only once:\n  raftstore bootstrap{option}")
     elif is_marked:
         click.echo(

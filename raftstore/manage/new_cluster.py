@@ -120,7 +120,7 @@ def create_certificates(config_path: Path, *, progress: Progress = silent) -> Ne
     server_key = _missing_server_key(config)
     files = [*certificates, *bundles.values(), *([] if server_key is None else [server_key])]
     for path in files:
-        OwnedDisk().makedirs(str(path.parent))
+        _make_parent(path)
     ca = create_ca(config.cluster)
     ca.write(config.ca_path, config.ca_path.with_suffix(".key"), for_node=True)  # Only one concurrent command goes on.
     try:
@@ -191,7 +191,14 @@ def _check_is_vacant(directory: Path) -> None:
 
 
 def _certificate_files(config: ClusterConfig) -> list[Path]:
-    """Return the paths of all certificates and their keys. Raises ConfigError if two holders share one."""
+    """Return the paths of all certificates and their keys. Raises ConfigError if one is unusable or is shared."""
+    if OPERATOR in config.node_ids:
+        raise ConfigError(
+            f"{config.source}: the operator's certificate is named {OPERATOR}. Give that node another id."
+        )
+    for path in (config.ca_path, *(path for node in config.nodes for path in (node.cert, node.key))):
+        if os.path.isdir(path):
+            raise ConfigError(f"{config.source}: {path} is a directory. `ca`, `cert` and `key` must name files.")
     pairs = [
         ("the CA", config.ca_path, config.ca_path.with_suffix(".key")),
         ("the operator", config.tls_dir / f"{OPERATOR}.pem", config.tls_dir / f"{OPERATOR}.key"),
@@ -234,6 +241,13 @@ def _check_has_no_log(config: ClusterConfig) -> None:
                     '"Data without certificates" in the manual. If the directory is left from a failed first start, '
                     "move it away."
                 )
+
+
+def _make_parent(path: Path) -> None:
+    try:
+        OwnedDisk().makedirs(str(path.parent))
+    except FileExistsError as problem:
+        raise ConfigError(f"{path} cannot be created, because {problem.filename} is not a directory.") from None
 
 
 def _missing_server_key(config: ClusterConfig) -> Path | None:

@@ -122,6 +122,27 @@ def test_nodes_may_not_share_a_certificate_file(conf):
     assert "vpn-1 and vpn-3 would both use" in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "problem"),
+    [
+        ('ca = "ca.pem"', 'ca = "."', "is a directory"),
+        ('ca = "ca.pem"', 'ca = "/"', "is a directory"),
+        ('dir = "."', 'dir = "cluster.conf/pki"', "cluster.conf is not a directory"),
+        ('id = "vpn-3"', 'id = "operator"\ncert = "a.pem"\nkey = "a.key"', "Give that node another id"),
+    ],
+)
+def test_unusable_paths_are_refused(conf, old, new, problem):
+    conf.write_text(ON_LOOPBACK.replace(old, new))
+    result = init(conf.parent)
+    assert (result.exit_code, list(conf.parent.iterdir())) == (2, [conf])
+    assert problem in result.stderr
+
+
+def test_the_next_steps_say_which_machine_bootstraps_over_its_unix_socket(conf):
+    conf.write_text(EXAMPLE)
+    assert "run this as root on the machine of vpn-1, only once:\n  raftstore bootstrap\n" in init(conf.parent).stdout
+
+
 def test_gateways_get_a_key_if_they_have_none(conf):
     conf.write_text(GATEWAYS)
     assert "the gateways have a new key" in init(conf.parent).stderr
