@@ -27,7 +27,7 @@ from raftstore.testing.waiting import wait_until
 from tests.support.ordinary_user import with_open_code
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
-GUIDE = Path(__file__).parents[2] / "docs/run/hook.md"
+GUIDE = Path(__file__).parents[2] / "docs/run/openvpn.md"
 # Such a client has no second try, so it gets the usual timeouts in place of the manual's short ones.
 ONCE = """
 remap-usr1 SIGTERM
@@ -87,7 +87,7 @@ class OpenVpnGateways(LocalProcesses):
         self.instances = instances
         self.more = more
         self.scripts = SCRIPTS
-        self.server = printed("dev tun0")
+        self.server = printed("dev tun0").replace("10.8.1.0", "10.8.0.0")  # One address reaches any gateway.
         self.net = GatewayNetwork(gateways=size)
         self.hosts = dict(zip(default_ids(size), self.net.gateways, strict=True))
         self._device_numbers = itertools.count(10)

@@ -1,4 +1,4 @@
-"""The manual's additions for an existing site: a full tunnel, a revocation list, one-time passwords, and AppArmor."""
+"""The manual's additions for an existing site: a full tunnel, revocation, passwords, AppArmor and keepalived."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Site(OpenVpnGateways):
         run("openvpn", "--genkey", "auth-token", f"{self._keys}/token.key")
         page = GUIDE.read_text()
         [one_spelling] = re.findall(r"`(case \$common_name .*?)`", page)
-        [chain] = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+        [chain] = re.findall(r"```sh\n(#!.*?)```", page, re.DOTALL)
         chain = replaced(chain, {"/etc/openvpn": self._keys, "/etc/raftstore": self.scripts})
         for name, text in {"verify": VERIFY, "my-connect": f"#!/bin/sh\n{one_spelling}", "connect": chain}.items():
             (self._keys / name).write_text(text)
@@ -145,5 +145,14 @@ def test_the_rules_for_apparmor_compile(first_path: str, tmp_path: Path) -> None
     rules = printed(f"{first_path}[^\n]*")
     (tmp_path / "profile").write_text(f"profile example {{\n{rules}}}\n")
     command = [str(which("apparmor_parser")), "--skip-kernel-load", "--skip-cache", tmp_path / "profile"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.skipif(which("keepalived") is None, reason="keepalived must be installed")
+def test_keepalived_understands_every_line_of_its_configuration(tmp_path: Path) -> None:
+    """A running keepalived skips unknown lines. tests/systemd shows that this configuration moves the address."""
+    (tmp_path / "keepalived.conf").write_text(printed("global_defs {").replace("eth0", "lo"))
+    command = [str(which("keepalived")), "--config-test", "--use-file", tmp_path / "keepalived.conf"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
