@@ -15,6 +15,7 @@ from raftstore.manage.verdict import (
     JUST_STARTED,
     STILL_STARTING,
     about_absent_since_restore,
+    about_stranded_nodes,
     about_unserved,
     at_removed_nodes,
     due_certificates,
@@ -68,6 +69,7 @@ def remarks(views: Views) -> list[str]:
             notes.append(_about_service(name, view, is_member=name in members))
         if has_majority and not isinstance(view, Unanswered):
             notes += _remarks_on_node(name, view)
+    notes += [f"{sentence}." for sentence in about_stranded_nodes(views)]
     notes += _about_faults(views, members, worst.sentence, has_majority=has_majority)
     if has_majority:
         current = current_answers(views).values()

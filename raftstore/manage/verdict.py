@@ -431,6 +431,18 @@ def _stranded_lease(row: Row, best: Status) -> LeaseStatus | None:
     return lease if is_cut_off else None
 
 
+def about_stranded_nodes(views: Views) -> Iterator[str]:
+    """Yield why a node is cut off, if more is known than that it has no leader. The verdict names only the failover."""
+    best = best_of(views)
+    if best is None or not best["quorum"]:
+        return
+    for row in rows(views):
+        if _stranded_lease(row, best):
+            why = _about_old_release(row.node, views) or why_not_serving(row.node, views[row.node])
+            if why and f"{row.node} has no leader" not in why:
+                yield why.rstrip(".")
+
+
 def missing_standby(views: Views) -> Iterator[Problem]:
     """Yield a problem if a drain leaves no node that could take over."""
     if drained := drained_standbys(views):

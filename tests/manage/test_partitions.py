@@ -148,3 +148,18 @@ async def test_waiting_sessions_come_before_a_gone_node_without_any(views):
         views[name]["members"].append("vpn-4")
     assert "vpn-4 is gone" in report(views)
     assert verdict(views).command == FAILOVER
+
+
+@pytest.mark.parametrize(
+    ("cause", "words"),
+    [
+        ({"not_ready": "NO_QUORUM: vpn-3 waits until its machine has the address to which it binds"}, "it binds"),
+        ({"level_max": 1}, "Upgrade vpn-3"),
+    ],
+    ids=["missing address", "old release"],
+)
+async def test_the_failover_does_not_hide_why_the_node_is_cut_off(views, cause, words):
+    assert remarks(views) == []
+    views["vpn-3"] |= cause
+    assert verdict(views).command == FAILOVER
+    assert words in "\n".join(remarks(views))
