@@ -10,6 +10,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
+from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel.waiting import until
 from raftstore.config.timings import DISTANT
 from raftstore.system.programs import run, which
@@ -152,7 +153,15 @@ def test_the_rules_for_apparmor_compile(first_path: str, tmp_path: Path) -> None
 @pytest.mark.skipif(which("keepalived") is None, reason="keepalived must be installed")
 def test_keepalived_understands_every_line_of_its_configuration(tmp_path: Path) -> None:
     """A running keepalived skips unknown lines. tests/systemd shows that this configuration moves the address."""
-    (tmp_path / "keepalived.conf").write_text(printed("global_defs {").replace("eth0", "lo"))
-    command = [str(which("keepalived")), "--config-test", "--use-file", tmp_path / "keepalived.conf"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    if why := why_no_namespaces():
+        pytest.skip(why)
+    # The check of keepalived 2.2.7 sends itself SIGTERM after it has changed its user. The daemon does not.
+    (tmp_path / "keepalived.conf").write_text(printed("global_defs {").replace("user nobody", "user root"))
+    host = Namespace()
+    try:
+        host.ip("link add eth0 type veth peer name eth1")  # The check wants the interface, and refuses loopback.
+        command = [*host.enter, str(which("keepalived")), "--config-test", "--use-file", tmp_path / "keepalived.conf"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    finally:
+        host.kill()
+    assert (done.returncode, done.stderr) == (0, "")
