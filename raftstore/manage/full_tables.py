@@ -37,7 +37,9 @@ def about_full_standbys(views: Views) -> Iterator[str]:
     """Yield a sentence for each of the others."""
     full = with_full_table(views)
     for row in rows(views):
-        if row.node in full and not row.sessions:
+        if row.node in full and row.sessions is None:
+            yield _about(row.node, "it drops new connections of any clients that it has")
+        elif row.node in full and not row.sessions:
             yield _about(row.node, "it would drop new connections after a takeover")
 
 

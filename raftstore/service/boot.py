@@ -23,7 +23,7 @@ from pathlib import Path
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
 from raftstore.store.storage import identity
-from raftstore.store.transport.tls import CertificateDatesError, TlsFiles, check_contents, check_usable, server_context
+from raftstore.store.transport.tls import CertificateDatesError, TlsFiles, check_name, check_usable, server_context
 from raftstore.system.shell import shell_command
 
 log = logging.getLogger("raftstore.cli.boot")  # Operators filter their logs by this name.
@@ -110,7 +110,7 @@ def check_certificates(config: ClusterConfig, node: NodeConfig) -> None:
     if not os.path.exists(node.data_dir / identity.FILE_NAME):
         files = TlsFiles(config.ca_path, node.cert, node.key)
         server_context(files)
-        check_contents(files, config.cluster, node.id, datetime.now(UTC))
+        check_name(files, check_usable(files, node.id, datetime.now(UTC)), config.cluster, node.id)
 
 
 def _is_missing(path: Path) -> bool:

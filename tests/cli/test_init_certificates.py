@@ -13,6 +13,7 @@ from raftstore import deploy
 from raftstore.config import ClusterConfig
 from raftstore.manage import new_cluster
 from raftstore.manage.bundles.file_format import SERVER_KEY, read_bundle
+from raftstore.service.boot import check_certificates
 from raftstore.store.storage.store import Store
 from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.disk import OsDisk
@@ -241,3 +242,12 @@ def test_run_with_a_wrong_certificate_creates_no_data_directory(conf, endings):
     assert cli("run", "-c", str(conf), "--node", "vpn-1").exit_code == 1
     assert files_in(conf.parent) == before
     assert not (conf.parent / "data").exists()
+
+
+def test_the_early_check_leaves_the_warnings_to_the_node(conf, caplog):
+    init(conf.parent)
+    shutil.rmtree(conf.parent / "data")
+    conf.with_name("vpn-1.key").chmod(0o644)
+    config = ClusterConfig.load(conf)
+    check_certificates(config, config.node("vpn-1"))
+    assert not caplog.records

@@ -342,11 +342,7 @@ def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -
         check_dates(link.path, link.cert, link.command, now)
     ca = chain[0].cert
     cert = chain[-1].cert
-    wanted = node_uri(cluster, node_id)
-    if uris_in(cert) != [wanted]:
-        names = ", ".join(uris_in(cert)) or "no node"
-        advice = f"use the certificate of {node_id}, which has that as the only URI in its subjectAltName"
-        raise TransportError(f"{files.cert}: this certificate names {names}, not {wanted} ({advice})")
+    check_name(files, cert, cluster, node_id)
     return Checked(
         end=min(link.cert.not_valid_after_utc for link in chain),
         authority=short(ca),
@@ -357,14 +353,26 @@ def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -
     )
 
 
-def check_usable(files: TlsFiles, node_id: str, now: datetime) -> None:
-    """Raise TransportError unless the files match and are valid now. This logs nothing, so callers may poll.
+def check_name(files: TlsFiles, cert: x509.Certificate, cluster: str, node_id: str) -> None:
+    """Raise TransportError unless this certificate from the files is that node's."""
+    wanted = node_uri(cluster, node_id)
+    if uris_in(cert) != [wanted]:
+        names = ", ".join(uris_in(cert)) or "no node"
+        advice = f"use the certificate of {node_id}, which has that as the only URI in its subjectAltName"
+        raise TransportError(f"{files.cert}: this certificate names {names}, not {wanted} ({advice})")
 
-    The error is a CertificateDatesError if a certificate of the chain has expired or is not valid yet.
+
+def check_usable(files: TlsFiles, node_id: str, now: datetime) -> x509.Certificate:
+    """Return the node's certificate if the files match and are valid now, or raise TransportError.
+
+    This logs nothing, so callers may poll. The error is a CertificateDatesError if a certificate of the chain has
+    expired or is not valid yet.
     """
-    for link in _chain(files, certificates_in(files.ca), node_id):
+    chain = _chain(files, certificates_in(files.ca), node_id)
+    for link in chain:
         _check_validity(link.path, link.cert, link.command, now)
     server_context(files)
+    return chain[-1].cert
 
 
 class _ChainLink(NamedTuple):
