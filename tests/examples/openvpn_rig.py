@@ -28,6 +28,7 @@ from tests.support.ordinary_user import with_open_code
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
 GUIDE = Path(__file__).parents[2] / "docs/run/openvpn.md"
+DETAILS = GUIDE.parents[1] / "reference/openvpn-details.md"
 # Such a client has no second try, so it gets the usual timeouts in place of the manual's short ones.
 ONCE = """
 remap-usr1 SIGTERM
@@ -47,7 +48,8 @@ machine-readable-output
 
 def printed(first_line: str) -> str:
     """Return the first configuration in the manual that begins with this line."""
-    return re.findall(rf"```text\n({first_line}\n.*?)```", GUIDE.read_text(), re.DOTALL)[0]
+    pages = GUIDE.read_text() + DETAILS.read_text()
+    return re.findall(rf"```text\n({first_line}\n.*?)```", pages, re.DOTALL)[0]
 
 
 def replaced(text: str, replacements: Mapping[str, object]) -> str:
