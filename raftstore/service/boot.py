@@ -95,11 +95,13 @@ class Boot:
 
 
 def check_certificates(config: ClusterConfig, node: NodeConfig) -> None:
-    """Raise TransportError if a certificate file is missing, or if the first start of this node would fail on one.
+    """Raise TransportError if the first start of this node would fail on a certificate file.
 
     A node opens its data directory before it reads these files. A failed first start would thus leave a log behind, for
-    which `raftstore init --certificates` refuses. A node that has a log checks the contents itself.
+    which `raftstore init --certificates` refuses. A node that has a log checks them itself, after that log.
     """
+    if os.path.exists(node.data_dir / identity.FILE_NAME):
+        return
     for path in (config.ca_path, node.cert, node.key):
         if _is_missing(path):
             command = shell_command("raftstore init --certificates", config.source)
@@ -107,10 +109,9 @@ def check_certificates(config: ClusterConfig, node: NodeConfig) -> None:
                 f"{path}: no such file. If the cluster already exists, copy its {config.ca_path.name} and this node's "
                 f"certificate and key here. Only a new cluster needs `{command}`, which creates them for all nodes."
             )
-    if not os.path.exists(node.data_dir / identity.FILE_NAME):
-        files = TlsFiles(config.ca_path, node.cert, node.key)
-        server_context(files)
-        check_name(files, check_usable(files, node.id, datetime.now(UTC)), config.cluster, node.id)
+    files = TlsFiles(config.ca_path, node.cert, node.key)
+    server_context(files)
+    check_name(files, check_usable(files, node.id, datetime.now(UTC)), config.cluster, node.id)
 
 
 def _is_missing(path: Path) -> bool:
