@@ -120,7 +120,7 @@ FINDINGS: dict[str, Finding] = {
     "claim-refuses-an-ended-id": Finding(busy_claimants, 0),
     "end-skips-the-fence": Finding(busy_enders, 6),
     "end-takes-any-life": Finding(busy_enders, 0),
-    "end-skips-the-release": Finding(busy_enders, 1),
+    "end-skips-the-release": Finding(busy_enders, 2),
     "end-gives-up-quietly": Finding(busy_enders, 0),
     # Workers under overload
     "arrivals-not-paced": Finding(usual(15, "overload"), 10),
