@@ -11,7 +11,7 @@ import pytest
 from raftstore import BlockingSessionHost, BlockingWorkerHost, blocking_local_cluster
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.store.node.serving.release_times import LEAD_MIN, LEAD_QUICK, ReleaseTimes
-from raftstore.testing.waiting import until
+from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.rig import CALM, address, both_hosts, serve_api, servers, socket_of
 
 pytestmark = pytest.mark.usefixtures("without_tls")
@@ -121,8 +121,8 @@ def test_a_blocking_callback_may_wait_for_a_thread_that_polls(is_worker, work_s)
         stack.callback(is_over.set)
         threads.submit(poll, list(threads.map(lambda name: host.login(name, binding=address()), removed)))
         (host if is_worker else node).stop()
-        time.sleep(1)
-        assert {record.value for record in node._node._runtime.machine.sessions.values()} == {b"last"}
+        sessions = node._node._runtime.machine.sessions  # A worker's node saves the values in the background.
+        wait_until(lambda: all(sessions[name].value == b"last" for name in removed), within_s=1)
 
 
 def lead_after(*durations_s):
