@@ -28,6 +28,6 @@ def test_no_signature_is_typed_by_hand() -> None:
     ],
 )
 def test_a_printed_signature_omits_only_hidden_arguments(name: str, signature: str, shown: str) -> None:
-    pytest.importorskip("sphinx")
+    pytest.importorskip("sphinx", reason="install the extra `docs` to run this test")
     extension = runpy.run_path(str(ROOT / "docs/extensions/signatures.py"))
     assert extension["without_hidden"](name, signature) == shown
