@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import re
 import ssl
 import subprocess
 from contextlib import closing
@@ -19,6 +20,7 @@ POLL_S = 0.5
 API_SERVER = ("10.244.0.1", 6443)
 API_PORT = 7500
 PODS = "/api/v1/namespaces/default/pods"
+END_OF_COMMAND = re.compile(r"(?<![&|\\])\n")  # A line that ends in `&&`, `|` or a backslash continues.
 
 
 class Pod(NamedTuple):
@@ -51,7 +53,7 @@ class Cluster:
 
     def type(self, commands):
         """Run each command, and return the output. Unlike `bash -e`, this also notices a failure before an `&&`."""
-        lines = "".join(f"{line} || exit\n" for line in commands.replace("&&\n", "&& ").splitlines())
+        lines = "".join(f"{line} || exit\n" for line in END_OF_COMMAND.split(commands) if line)
         done = subprocess.run(
             ["bash", "-o", "pipefail", "-c", HELPERS + lines],
             cwd=self.directory if self.directory.exists() else self.home,
