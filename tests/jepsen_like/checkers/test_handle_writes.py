@@ -62,9 +62,9 @@ def freeze(ms, version):
     return transition(ms, version, "Frozen", "freeze", "FROZEN")
 
 
-def errors_of(*events):
+def errors_of(*events, before=()):
     login = transition(0, 1, "SessionCreated", "create", value="key")
-    return [kind.what for kind in handle_writes.check(linked(login, *opened(1, 1), *events), {}).kinds]
+    return [kind.what for kind in handle_writes.check(linked(login, *before, *opened(1, 1), *events), {}).kinds]
 
 
 RECONNECT = (transition(20, 2, "Reattached", "reconnect"), *opened(21, 2, "second"))
@@ -145,3 +145,25 @@ CASES = {
 def test_a_short_history_has_exactly_these_errors(case):
     events, wanted = CASES[case]
     assert errors_of(*events) == wanted
+
+
+EARLY_PROPOSAL = event(0, "host_hands_on", state_version=1)
+NEXT_RECONNECT = transition(50, 3, "Reattached", "reconnect", value="key")
+AFTER_A_LATE_BINDING = {
+    "nothing": ([], []),
+    "the expiry": ([transition(50, 3, "Expired", "sweep", "TERMINATED")], []),
+    "a reconnect of the next process": ([transition(50, 3, "Reattached", "reconnect", incarnation="2")], []),
+    "a reconnect of the same process": ([NEXT_RECONNECT], [VALUE_LOST]),
+    "a move": ([freeze(50, 3)], [VALUE_LOST]),
+    "its handle": (opened(45, 2, "second"), [VALUE_LOST]),
+}
+
+
+@pytest.mark.parametrize("case", AFTER_A_LATE_BINDING)
+def test_a_last_value_stays_due_after_a_reconnect_that_is_older_than_its_handle(case):
+    events, wanted = AFTER_A_LATE_BINDING[case]
+    assert errors_of(RELEASE, MOVED, LATE_BINDING, *events, before=[EARLY_PROPOSAL]) == wanted
+
+
+def test_a_reconnect_that_is_newer_than_the_handle_must_follow_its_last_value():
+    assert errors_of(RELEASE, MOVED, PROPOSAL, LATE_BINDING) == [VALUE_LOST]

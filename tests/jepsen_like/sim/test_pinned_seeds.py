@@ -25,6 +25,7 @@ OPTIONS = {
     "workers-and-claims": Options(extras=("workers", "claims")),
     "awkward-workers": Options(extras=("workers",)),
     "claims": Options(extras=("claims",)),
+    "awkward-claims": Options(extras=("host", "claims")),
     "ends": Options(extras=("ends",)),
     "workers-and-ends": Options(extras=("workers", "ends")),
     "old-level": Options(extras=("old-level",)),
@@ -41,7 +42,8 @@ LEFT_OUT = {
     "workers": "with_varied_hosts",
     "varied-workers": "with_heavy_writes",
 }
-WITH_AWKWARD_CLIENTS = ("ends", "workers-and-ends", "awkward-workers")  # All other kinds have failed without them.
+# All other kinds have failed without these clients.
+WITH_AWKWARD_CLIENTS = ("ends", "workers-and-ends", "awkward-workers", "awkward-claims")
 # The kind of run, its seed, and the fault that it guards against.
 PRODUCT_FAULTS = (
     ("mix", 151890350, "A lease with the default terms let a new cluster have two owners."),
@@ -89,6 +91,7 @@ FALSE_ALARMS = {
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
     "claims": (791233323, 913370055),
+    "awkward-claims": (729658148,),
     "ends": (280129044,),
     "workers-and-ends": (280129165, 353886392),
     "old-level": (920028, 130283147),
