@@ -151,7 +151,9 @@ EARLY_PROPOSAL = event(0, "host_hands_on", state_version=1)
 NEXT_RECONNECT = transition(50, 3, "Reattached", "reconnect", value="key")
 AFTER_A_LATE_BINDING = {
     "nothing": ([], []),
-    "the expiry": ([transition(50, 3, "Expired", "sweep", "TERMINATED")], []),
+    "another process's sweep": ([transition(50, 3, "Expired", "sweep", "TERMINATED", incarnation="2")], []),
+    "ample time": ([DUE], [VALUE_LOST]),
+    "a renewal": ([transition(50, 3, "Renewed", "renew")], [VALUE_LOST]),
     "a reconnect of the next process": ([transition(50, 3, "Reattached", "reconnect", incarnation="2")], []),
     "a reconnect of the same process": ([NEXT_RECONNECT], [VALUE_LOST]),
     "a move": ([freeze(50, 3)], [VALUE_LOST]),
@@ -160,10 +162,18 @@ AFTER_A_LATE_BINDING = {
 
 
 @pytest.mark.parametrize("case", AFTER_A_LATE_BINDING)
-def test_a_last_value_stays_due_after_a_reconnect_that_is_older_than_its_handle(case):
+def test_an_older_reconnect_may_overtake_a_last_value_only_if_its_process_has_died(case):
     events, wanted = AFTER_A_LATE_BINDING[case]
     assert errors_of(RELEASE, MOVED, LATE_BINDING, *events, before=[EARLY_PROPOSAL]) == wanted
 
 
-def test_a_reconnect_that_is_newer_than_the_handle_must_follow_its_last_value():
-    assert errors_of(RELEASE, MOVED, PROPOSAL, LATE_BINDING) == [VALUE_LOST]
+@pytest.mark.parametrize("before", [[], [EARLY_PROPOSAL]], ids=["alone", "after a stale proposal"])
+def test_a_reconnect_that_is_newer_than_the_handle_must_follow_its_last_value(before):
+    proposal = event(35, "host_hands_on", state_version=1)
+    assert errors_of(RELEASE, MOVED, proposal, LATE_BINDING, before=before) == [VALUE_LOST]
+
+
+def test_a_saved_last_value_is_not_due_again_after_an_older_reconnect():
+    second_of_a_pair = event(0, "host_hands_on", state_version=2)
+    reconnects = [transition(ms, version, "Reattached", "reconnect", value="new") for ms, version in ((40, 3), (50, 4))]
+    assert errors_of(RELEASE, MOVED, stored(35, 2, "last"), *reconnects, before=[second_of_a_pair]) == []
