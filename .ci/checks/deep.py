@@ -162,7 +162,7 @@ STEPS = [
         unpin
         "$newest_python" -m venv "$out"
         PATH=$out/bin:$PATH
-        pip install --quiet --editable '.[test,lint]' # Some tests run mypy.
+        pip install --quiet --editable '.[test,lint,docs]' # Some tests need mypy or Sphinx.
         pip freeze
         tests tests
         """,

@@ -1,6 +1,7 @@
 """The promise of docs/reference/hosts.md, for each pair of circumstances. All times are those of the virtual clock."""
 
 import asyncio
+import inspect
 import logging
 import re
 import threading
@@ -174,7 +175,7 @@ class Site:
             self.host = (BlockingSessionHost if "Blocking" in case.host else SessionHost)(self.node, **options)
 
     async def call(self, method, *arguments, **options):
-        if asyncio.iscoroutinefunction(method):
+        if inspect.iscoroutinefunction(method):
             return await method(*arguments, **options)
         return await asyncio.get_running_loop().run_in_executor(self._threads, partial(method, *arguments, **options))
 
