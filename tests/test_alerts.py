@@ -306,6 +306,20 @@ def test_the_session_limit_raises_an_alert_before_it_is_reached(tmp_path, real, 
     recorded(tmp_path, real, changed(real, (counts, counts, counts)), LONGEST_WAIT_S).assert_raised(alerts)
 
 
+@pytest.mark.parametrize(
+    ("free_bytes", "alerts"),
+    [
+        pytest.param(-1, [], id="a starting node has not measured it yet"),
+        pytest.param(0, ["RaftstoreDiskFillsUp"], id="full"),
+        pytest.param((512 << 20) - 1, ["RaftstoreDiskFillsUp"], id="nearly full"),
+        pytest.param(512 << 20, [], id="enough"),
+    ],
+)
+def test_disk_space_pages_only_if_it_is_known_to_be_low(tmp_path, real, free_bytes, alerts):
+    views = changed(real, ({}, {}, {"counters": {"disk_free_bytes": free_bytes}}))
+    recorded(tmp_path, real, views, PAGE_WITHIN_S).assert_raised(alerts, only=PAGES)
+
+
 @pytest.mark.parametrize(("left", "alerts"), [(1, []), (0, ["RaftstoreNoWorkers"])])
 def test_the_loss_of_all_workers_raises_an_alert(tmp_path, real, left, alerts):
     before, after = (changed(real, ({}, {}, {"workers_connected": count})) for count in (2, left))

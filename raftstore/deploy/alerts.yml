@@ -219,7 +219,8 @@ groups:
           summary: 'The certificate of {{ $labels.instance }} has expired'
           description: 'The other nodes refuse it. Renew it with `raftstore cert renew`.'
       - alert: RaftstoreDiskFillsUp
-        expr: 'raftstore_disk_free_bytes < 2 * 268435456'
+        # A starting node reports -1 until it has measured its disk.
+        expr: '(raftstore_disk_free_bytes >= 0) < 2 * 268435456'
         labels: { severity: page }
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full'

@@ -95,6 +95,11 @@ class Monitor:
         await self.scrape(hold_s=PAGE_WITHIN_S)
         await self.assert_raised([alert], only=f'severity="page",cause="{cause}"')
 
+    async def assert_no_page(self):
+        """Check that nothing has paged in this recording. A failure names the alert."""
+        async with self._turn:
+            await asyncio.to_thread(self._recording.assert_raised, [], only='severity="page"')
+
     async def assert_raised(self, wanted, **selection):
         """Check the alerts since the last check, and start a new recording."""
         async with self._turn:
@@ -140,6 +145,7 @@ async def test_routine_work_pages_nobody_and_an_outage_does(tmp_path, monkeypatc
         scraping = tasks.create_task(monitor.run())
 
         await do_routine_work(site, monitor)
+        await monitor.assert_no_page()
         await monitor.assert_raised(["ticket"], by="severity")  # for the nodes that were down
 
         for host in site.hosts.values():
