@@ -230,6 +230,18 @@ def forgiven_by_worker(case, caplog):
     return caplog.text.count("which counts as released") if is_unseen else 0
 
 
+def doubted_by_worker(case, caplog):
+    """Return how many values a worker rightly reports as unconfirmed, because its stop has ended during an election.
+
+    The reference says that it learns "how many of your last values the node cannot save at the moment, because it has
+    no leader". The node must still save them.
+    """
+    if "worker" not in case.occasion or case.cluster == "healthy":
+        return 0
+    summary = r"this worker is stopping, .* may have lost (\d+) last values?, because its node cannot reach a leader"
+    return sum(map(int, re.findall(summary, caplog.text)))
+
+
 def may_lose(case):
     """Return the sessions whose values the promise does not cover."""
     hangs = case.callback.startswith("one hangs")
@@ -248,10 +260,11 @@ async def test_each_last_value_is_saved_or_counted(case, caplog):
         failed, _ = await asyncio.gather(site.leave(case), site.disturb(case))
         finished_in_time = len(site.program.finished)
         counted = failed + reported(caplog) + forgiven_by_worker(case, caplog)
+        doubted = doubted_by_worker(case, caplog)
         unsaved = await site.unsaved()
     assert unsaved <= may_lose(case)
     assert len(unsaved) <= counted
     if case.end == "finished" and not may_lose(case):
-        assert not counted and finished_in_time == len(NAMES)
+        assert counted == doubted and finished_in_time == len(NAMES)
     if case.end == "limit" and case.occasion != "failure" and case.cluster == "healthy":
         assert len(NAMES) - len(unsaved) >= min(10, finished_in_time)
