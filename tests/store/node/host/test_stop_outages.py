@@ -116,3 +116,19 @@ async def test_a_worker_counts_the_values_that_its_node_cannot_save(caplog):
         await server.host.stop()
         server.node.isolate(set())
     assert "may have lost 10 last values, because its node cannot reach a leader" in caplog.text
+
+
+async def test_a_node_still_saves_the_values_that_its_stopped_worker_has_doubted(caplog):
+    async with servers(on_release=lambda handle: b"last", is_worker=True) as (server, other, third):
+        for name in NAMES:
+            await server.login(name, value=b"first")
+        server.node.isolate({other.id, third.id})
+        await until(lambda: not server.node._runtime.core.raft.has_quorum)
+        await server.host.stop()
+        assert "may have lost 10 last values" in caplog.text
+        server.node.isolate(set())
+
+        async def are_saved():
+            return [(await other.node.get(name)).value for name in NAMES] == [b"last"] * len(NAMES)
+
+        await until(are_saved, "the last values", forgiven=(Unavailable,))
