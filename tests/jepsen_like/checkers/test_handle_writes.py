@@ -162,7 +162,7 @@ AFTER_A_LATE_BINDING = {
 
 
 @pytest.mark.parametrize("case", AFTER_A_LATE_BINDING)
-def test_an_older_reconnect_may_overtake_a_last_value_only_if_its_process_has_died(case):
+def test_an_older_reconnect_may_overtake_a_last_value_only_if_its_process_does_no_more(case):
     events, wanted = AFTER_A_LATE_BINDING[case]
     assert errors_of(RELEASE, MOVED, LATE_BINDING, *events, before=[EARLY_PROPOSAL]) == wanted
 
@@ -171,6 +171,13 @@ def test_an_older_reconnect_may_overtake_a_last_value_only_if_its_process_has_di
 def test_a_reconnect_that_is_newer_than_the_handle_must_follow_its_last_value(before):
     proposal = event(35, "host_hands_on", state_version=1)
     assert errors_of(RELEASE, MOVED, proposal, LATE_BINDING, before=before) == [VALUE_LOST]
+
+
+def test_only_the_proposals_of_its_own_node_tell_the_age_of_a_reconnect():
+    late_rival = event(35, "host_hands_on", state_version=1) | {"node": "n2"}
+    assert errors_of(RELEASE, MOVED, late_rival, LATE_BINDING, before=[EARLY_PROPOSAL]) == []
+    early_rival = EARLY_PROPOSAL | {"node": "n2"}
+    assert errors_of(RELEASE, MOVED, LATE_BINDING, before=[early_rival]) == [VALUE_LOST]
 
 
 def test_a_saved_last_value_is_not_due_again_after_an_older_reconnect():
