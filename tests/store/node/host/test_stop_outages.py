@@ -107,28 +107,20 @@ async def test_last_values_outlast_a_long_election(is_worker, leaves_by):
         assert [(await other.host.get(name)).value for name in many] == [b"last"] * len(many)
 
 
-async def test_a_worker_counts_the_values_that_its_node_cannot_save(caplog):
-    async with servers(on_release=lambda handle: b"last", is_worker=True) as (server, *others):
+@pytest.mark.parametrize("outage_s", [0, 5], ids=["while the writes wait", "after the writes have timed out"])
+async def test_a_worker_counts_the_values_that_its_node_can_save_only_later(outage_s, caplog):
+    settings = {"timing": CALM | {"lease_ttl_ms": 30_000, "op_timeout_ms": 2_000}}
+    async with servers(settings=settings, on_release=lambda handle: b"last", is_worker=True) as (server, *others):
         for name in NAMES:
-            await server.login(name)
+            await server.login(name, value=b"first")
         server.node.isolate({other.id for other in others})
         await until(lambda: not server.node._runtime.core.raft.has_quorum)
         await server.host.stop()
-        server.node.isolate(set())
-    assert "may have lost 10 last values, because its node cannot reach a leader" in caplog.text
-
-
-async def test_a_node_still_saves_the_values_that_its_stopped_worker_has_doubted(caplog):
-    async with servers(on_release=lambda handle: b"last", is_worker=True) as (server, other, third):
-        for name in NAMES:
-            await server.login(name, value=b"first")
-        server.node.isolate({other.id, third.id})
-        await until(lambda: not server.node._runtime.core.raft.has_quorum)
-        await server.host.stop()
-        assert "may have lost 10 last values" in caplog.text
+        assert "may have lost 10 last values, because its node cannot reach a leader" in caplog.text
+        await asyncio.sleep(outage_s)
         server.node.isolate(set())
 
         async def are_saved():
-            return [(await other.node.get(name)).value for name in NAMES] == [b"last"] * len(NAMES)
+            return [(await others[0].node.get(name)).value for name in NAMES] == [b"last"] * len(NAMES)
 
         await until(are_saved, "the last values", forgiven=(Unavailable,))
