@@ -1,3 +1,3 @@
 """The release number. It is here rather than in `raftstore/__init__.py` so that every layer can import it."""
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"

@@ -23,7 +23,9 @@ RELEASES = [
     Release("176ffd0", has_new_data_format=False, has_workers=True),
     Release("4fed2fd", has_new_data_format=False, has_workers=True),
     Release("4dc3fff", has_new_data_format=False, has_workers=True),
+    Release("4b72f5cb", has_new_data_format=False, has_workers=True),
 ]
+LAST_RELEASE = RELEASES[-1]
 
 # Up to 0.6.0, a module was public even if the manual named it only as a logger. Those releases keep that promise.
 LOGGERS_ARE_MODULES = {"07bbe2d", "e376b77", "4f510df", "c71e050", "bda11cc", "50df361", "ecaf262"}

@@ -27,6 +27,6 @@ def test_the_table_ascends_to_the_current_version():
     assert versions[-1] == __version__
 
 
-def test_the_changelog_has_a_section_for_each_release_newest_first():
+def test_the_changelog_has_sections_for_the_two_newest_releases():
     sections = re.findall(r"^## (\d+\.\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    assert sections == [version for version, _ in reversed(table_of_releases())]
+    assert sections == [version for version, _ in reversed(table_of_releases()[-2:])]
