@@ -57,7 +57,7 @@ STEPS = [
         "150",
         "50 --workload sticky",
         "20 --with clone",
-        "20 --with old-level",
+        "20 --with upgrade",
     ),
     search(
         "host-seeds",

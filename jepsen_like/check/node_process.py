@@ -25,7 +25,7 @@ from raftstore import ClusterConfig, Gateway, Node, Session, calm_collector
 from raftstore.gate import Gate
 from raftstore.gateway import UserSpaceGate
 from raftstore.gateway.api import SubclassPath, engine_of
-from raftstore.hook import GatedPlace, Hook
+from raftstore.gateway.hook import GatedPlace, Hook
 from raftstore.service import configure_logging
 from raftstore.stand_in import StandInGate, deadline_file
 

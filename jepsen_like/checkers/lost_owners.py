@@ -1,13 +1,13 @@
 """Did the policy "terminate" end exactly the sessions whose owner was lost?
 
-From protocol level 4 on, such a session has ended with the first log entry at whose timestamp its owner is lost,
-whether or not the sweep has run. Its next version is its end, no later read shows it alive, and its owner never acts
-for it again. Below that level, and in a cluster whose only member is the owner, a session may outlive the loss. Then
-only a sweep in an entry that finds the owner lost may end it, so raising the level does not revisit an earlier loss.
+Such a session has ended with the first log entry at whose timestamp its owner is lost, whether or not the sweep has
+run. Its next version is its end, no later read shows it alive, and its owner never acts for it again. In a cluster
+whose only member is the owner, a session may outlive the loss. Then only a sweep in an entry that finds the owner lost
+may end it, so adding a member does not revisit an earlier loss.
 
 The audit trail does not show leases, so only the simulator can record the losses. It writes an event `owner_lost` for
 each entry in which the owner (`node`) of a live "terminate" session (`key`) is lost. The value has the session's
-`epoch` and `state_version`, and the entry's `index`, protocol `level` and cluster `members`.
+`epoch` and `state_version`, and the entry's `index` and cluster `members`.
 
 `raftstore recover` also applies entries that were never committed. A loss in its log is a `recovered_loss`, with the
 same fields. It explains the end of a session in the recovered trail, but says nothing about the lost cluster's answers.
@@ -28,7 +28,6 @@ SURVIVED = "a session with the policy terminate survived the loss of its owner"
 ACTED = "a lost owner acted again for a session with the policy terminate"
 STALE_READ = "a read showed a session alive that had ended with its owner"
 UNFOUNDED = "a session was ended for the loss of an owner that was not lost"
-FINAL_LEVEL = 4  # the first protocol level at which a loss is final
 OWNER_LOST = "OWNER_LOST"
 RECOVERED_LOSS = "recovered_loss"
 
@@ -105,5 +104,4 @@ def _words(loss: Event) -> str:
 
 def ends_its_session(event: Event) -> bool:
     """Whether this is a loss that has ended its session, even if the sweep has not run yet."""
-    value = event["value"]
-    return bool(event["f"] == "owner_lost" and value["level"] >= FINAL_LEVEL and value["members"] != [event["node"]])
+    return bool(event["f"] == "owner_lost" and event["value"]["members"] != [event["node"]])

@@ -20,10 +20,4 @@ line builds on those above it, and the docstring of each folder leads to its fil
     detection/    the stored run that finds each planted defect
     checks.py     names all checks that watch a running cluster
     commands.py   `jepsen_like sim` and `jepsen_like mutants`
-    old_names.py  keeps the released names of these modules working
 """
-
-from jepsen_like.sim import old_names
-
-old_names.install()
-__getattr__ = old_names.moved_module

@@ -61,7 +61,7 @@ from jepsen_like.sim.workers.clients import WorkerLoad
 from jepsen_like.sim.workers.overload import OverloadLoad
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import CorruptionError
-from raftstore.hook import HookError
+from raftstore.gateway.hook_program import HookError
 from raftstore.store.core import proposals
 
 SUPERVISE_EVERY_NS = 250 * MS

@@ -71,7 +71,7 @@ class Losses:
 
     def _lose(self, node_id: str, machine: StateMachine) -> None:
         members = [] if machine.cluster_map is None else list(machine.cluster_map.node_ids)
-        entry = {"index": machine.index, "level": machine.level, "members": members}
+        entry = {"index": machine.index, "members": members}
         for session_id, holding in self._holdings.items():
             if holding.owner == node_id:
                 value = {"epoch": holding.epoch, "state_version": holding.version, **entry}

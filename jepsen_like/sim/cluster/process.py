@@ -31,6 +31,7 @@ from jepsen_like.sim.machine.links import SimLinks
 from jepsen_like.sim.machine.network import SimNetwork
 from jepsen_like.sim.machine.virtual_time import MS, Life, Scheduler, SimClock, SimLoop
 from jepsen_like.sim.plans.plan import Plan
+from jepsen_like.sim.releases import NEW, OLD
 from raftstore.config import ClusterConfig
 from raftstore.errors import CorruptionError, RaftstoreError
 from raftstore.gateway.api import engine_of
@@ -96,7 +97,7 @@ class SimMachine:
         self.world = world
         self.node_id = node_id
         self.config = world.config  # the `cluster.conf` that the next process reads
-        self.release = world.plan.new_release  # the release that the next process runs
+        self.release = NEW if world.plan.is_upgraded else OLD  # the release that the next process runs
         self.rng = Random(f"{seed}:{node_id}")
         self.disk = SimDisk(Random(f"{seed}:{node_id}:disk"))
         self.disk.usual_ns = (100_000, world.plan.sync_max_ms * MS)

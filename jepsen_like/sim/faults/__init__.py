@@ -9,7 +9,5 @@ permanently, in which case an operator restores it.
 """
 
 from jepsen_like.sim.faults.injector import Faults
-from jepsen_like.sim.old_names import names_in
 
 __all__ = ["Faults"]
-__getattr__ = names_in(__name__, "injector")

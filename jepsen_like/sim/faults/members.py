@@ -17,6 +17,7 @@ from jepsen_like.sim.cluster.process import SimMachine
 from jepsen_like.sim.faults.operator import SPREAD_OPS, OperatorFaults, difference, other_values
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import address_of
+from jepsen_like.sim.releases import NEW, OLD
 from raftstore.members import LEARNER, SHORT_LEASE, VOTER, WITNESS, ClusterMap, Member
 
 MEMBERS_MAX = 7
@@ -62,16 +63,15 @@ class MemberFaults(OperatorFaults):
 
     def _upgrade(self, rng: Random, target: SimMachine) -> str | None:
         """Upgrade the nodes one by one, while repeatedly trying to raise the protocol level."""
-        level = self.world.plan.new_release
         for machine in self.world.machine_list:
             self._upgrade_later(rng, machine, UPGRADE_MS)
 
         def raised(now: ClusterMap) -> ClusterMap | None:
-            if now.level == level:
+            if now.level == NEW:
                 return None
             if rng.random() < GOES_BACK:  # The request reaches the leader at about the same time.
                 self.world.later(rng.randint(0, 30) * MS, self._go_back, rng, rng.choice(self.world.machine_list))
-            return now._replace(version=now.version + 1, level=level)
+            return now._replace(version=now.version + 1, level=NEW)
 
         for _ in range(RAISES):
             self.world.later(rng.randint(0, 2 * UPGRADE_MS) * MS, self._ask, rng, raised, _nothing, 0)
@@ -79,13 +79,12 @@ class MemberFaults(OperatorFaults):
 
     def _upgrade_later(self, rng: Random, machine: SimMachine, within_ms: int) -> None:
         """Install the new release at a random time, or when the run ends."""
-        release = self.world.plan.new_release
-        self._until(rng, "upgrade", machine, lambda: self.install(machine, release), rng.randint(0, within_ms))
+        self._until(rng, "upgrade", machine, lambda: self.install(machine, NEW), rng.randint(0, within_ms))
 
     def _go_back(self, rng: Random, machine: SimMachine) -> None:
         """Temporarily roll a node back to the old release."""
-        if not self.world.is_ending and machine.release == self.world.plan.new_release:
-            self.install(machine, self.world.plan.old_release)
+        if not self.world.is_ending and machine.release == NEW:
+            self.install(machine, OLD)
             self._upgrade_later(rng, machine, UPGRADE_MS // 3)
 
     def install(self, machine: SimMachine, release: int) -> None:

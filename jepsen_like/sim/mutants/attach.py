@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.patching import Defect, Mutant, attribute
+from jepsen_like.sim.patching import Defect, Mutant, attribute, several
 from raftstore.errors import OutcomeUnknown
 from raftstore.store.node import node
 from raftstore.store.node.intake.session_turns import SessionTurns
 from raftstore.store.node.moves import attach
 from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.node.runtime import Runtime
+from raftstore.store.ownership import transitions
 from raftstore.types import Reason
 
 OF_A_RACE = {Reason.OWNERSHIP_CONFLICT, Reason.VERSION_MISMATCH, Reason.SESSION_FROZEN}
@@ -84,7 +85,10 @@ ATTACH_MUTANTS: dict[str, Defect] = {
     "attach-outruns-the-policy": Defect(
         "A call takes over a session with the policy `terminate` before the sweep has terminated it.",
         "attach_rules",
-        attribute(Attachment, "_take", _any_policy),
+        several(
+            attribute(Attachment, "_take", _any_policy),
+            attribute(transitions, "ended_with_owner", lambda _: lambda machine, record, now_ms: False),
+        ),
     ),
     "expected-epoch-ignored": Defect(
         "`expected_epoch` is not checked.",

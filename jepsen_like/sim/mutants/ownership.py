@@ -229,11 +229,6 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         "lost_owners",
         attribute(session_lists, "ended_with_owner", lambda _: _never_ended),
     ),
-    "loss-recorded-below-its-level": Defect(
-        "A renewal records a loss although the cluster is still at protocol level 3.",
-        "lost_owners",
-        edit(nodes.counts_as_lost, " or cluster_map.level < LOSSES_LEVEL", ""),
-    ),
     "ttl-not-checked": Defect(
         "Sessions outlive their TTL.",
         "cluster_time",

@@ -8,13 +8,13 @@ from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, patched, several
 from raftstore.gateway.deadline import GateDeadline
+from raftstore.gateway.hook import Hook
 from raftstore.gateway.hook_clients import VpnClients
-from raftstore.hook import Hook
 from raftstore.store.core import membership
+from raftstore.store.core.peer_exchange import PeerExchange
 from raftstore.store.node import node
 from raftstore.store.node.gateway_api import GatewayApi
 from raftstore.store.node.intake.session_lists import usable
-from raftstore.store.node.moves import fetch
 from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.node.moves.drain import Drain
 from raftstore.store.node.moves.outages import Outages
@@ -42,6 +42,15 @@ def _forgets_ended(original: Any) -> Any:
 async def _silence_is_a_refusal(self: Any, refusal: Any) -> bool:
     """`attach` refuses its caller although the owner may still hand the session over."""
     return not self._has_begun
+
+
+def _never_expires(original: Any) -> Any:
+    """A request for a hand-over stays valid long after its caller has left."""
+
+    def ask_hand_over(self: Any, owner: str, request: Any, deliver: Any) -> None:
+        original(self, owner, request._replace(deadline_ms=request.deadline_ms + 3_600_000), deliver)
+
+    return ask_hand_over
 
 
 def _skips_frozen(original: Any) -> Any:
@@ -111,7 +120,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "refused_attach",
         several(
             attribute(Attachment, "_may_refuse", lambda _: _silence_is_a_refusal),
-            attribute(fetch, "HAND_OVER_DEADLINE_LEVEL", lambda level: level + 100),
+            attribute(PeerExchange, "ask_hand_over", _never_expires),
         ),
     ),
     "outage-releases-all": Defect(

@@ -11,10 +11,8 @@ from random import Random
 from typing import NamedTuple
 
 from jepsen_like.sim.plans.hosts import with_claims, with_ends, with_host, with_overload, with_workers
-from jepsen_like.sim.plans.plan import RESTORE, Moment, Plan, upgraded_from, with_faults
+from jepsen_like.sim.plans.plan import RESTORE, UPGRADE, Moment, Plan, with_faults
 from raftstore.config.tables import SHORT_LEASE_TIMING
-from raftstore.members import LEVEL_MAX
-from raftstore.protocol.ops import HANDLES_LEVEL
 
 SHORT_STALL = "short_stall"
 SHORT_STALLS = 8
@@ -42,9 +40,9 @@ def _with_short_stalls(plan: Plan, rng: Random) -> Plan:
     return with_faults(plan, SHORT_STALL, SHORT_STALLS, plan.time_limit_ms - 500, rng)
 
 
-def _with_old_level(plan: Plan, rng: Random) -> Plan:
-    """The cluster starts at the previous protocol level with the policy "terminate", and is then upgraded."""
-    return replace(upgraded_from(plan, LEVEL_MAX - 1, rng), policy="terminate", takeover="manual")
+def _with_upgrade(plan: Plan, rng: Random) -> Plan:
+    """The nodes are upgraded to the next release, as they are in some seeds anyway."""
+    return replace(with_faults(plan, UPGRADE, 1, plan.time_limit_ms // 3, rng), is_upgraded=True)
 
 
 def _with_clones(plan: Plan, rng: Random) -> Plan:
@@ -54,7 +52,7 @@ def _with_clones(plan: Plan, rng: Random) -> Plan:
 
 
 def _can_host(plan: Plan) -> bool:
-    return plan.workload == "mix" and plan.old_release >= HANDLES_LEVEL
+    return plan.workload == "mix"
 
 
 def _has_host_clients(plan: Plan) -> bool:
@@ -62,18 +60,18 @@ def _has_host_clients(plan: Plan) -> bool:
 
 
 def _can_be_upgraded(plan: Plan) -> bool:
-    return plan.workload == "mix" and RESTORE not in plan.fault_kinds
+    return not (plan.is_sticky or plan.is_upgraded or RESTORE in plan.fault_kinds)
 
 
 EXTRAS = {
     "short-stalls": Extra(0.15, lambda plan: not plan.has_gateways, _with_short_stalls),
-    "old-level": Extra(0.1, _can_be_upgraded, _with_old_level),
     "host": Extra(0.3, _can_host, with_host),
     "workers": Extra(0.12, _can_host, with_workers),
     OVERLOAD: Extra(0.15, lambda plan: plan.host is not None and plan.host.workers > 0, with_overload),
     CLAIMS: Extra(0.4, _has_host_clients, with_claims),
     ENDS: Extra(0.0, _has_host_clients, with_ends),
     CLONE: Extra(0.0, lambda plan: not plan.is_sticky, _with_clones),
+    UPGRADE: Extra(0.0, _can_be_upgraded, _with_upgrade),
 }
 
 

@@ -3,9 +3,8 @@
 These choices have their own random generators. They apply only to plans with a host, so no other run depends on them.
 
 The seed decides whether the servers use `keep_alive`, `on_arrival` and `on_release`. Most servers are *varied*
-(`hosts/writes.py`), and may use `release_veto=False`. Some of those seeds have dozens of clients, shrink further
-limits, or start at protocol level 3 and are upgraded. Others are *write-heavy*: their disks are slow, their TTLs are
-short, and `hosts/value_traffic.py` adds load.
+(`hosts/writes.py`), and may use `release_veto=False`. Some of those seeds have dozens of clients, or shrink further
+limits. Others are *write-heavy*: their disks are slow, their TTLs are short, and `hosts/value_traffic.py` adds load.
 
 Independently of that, reconnects may race (`hosts/race_traffic.py`), some clients may leave and never return, and
 `on_release` may take two or six seconds each time for some clients.
@@ -17,9 +16,8 @@ from dataclasses import replace
 from random import Random
 
 from jepsen_like.sim.plans.bounds import BACKLOG_WORKERS, HOST_BOUNDS, draw_bounds
-from jepsen_like.sim.plans.plan import RESTORE, Costs, HostSettings, Plan, upgraded_from, with_faults
+from jepsen_like.sim.plans.plan import Costs, HostSettings, Plan, with_faults
 from raftstore.config.tables import TimingTable
-from raftstore.protocol.ops import HANDLES_LEVEL
 
 WORKER_FAULT = "worker"
 WORKER_FAULT_EVERY_MS = 2_500
@@ -33,7 +31,6 @@ CROWDS = (24, 36)
 CROWD_TTL_MS = 10_000  # With a shorter one, renewals would dominate the run.
 SHORT_BACKLOG = 0.7  # the share of crowded seeds in which a node works on few sessions at a time
 SMALL_BOUNDS = 0.4
-UPGRADED = 0.15  # the share that starts at the last protocol level without handles
 WRITE_HEAVY = 0.4  # the share in which servers save faster than the cluster commits
 SLOW_SYNC_MS = 40
 SHORT_TTL_MS = 3_000
@@ -127,7 +124,7 @@ def with_varied_hosts(plan: Plan) -> Plan:
     if plan.host is None or plan.host.costs or Random(f"{STREAM}:{plan.seed}").random() >= VARIED:
         return plan
     plan = replace(plan, host=plan.host._replace(is_varied=True))
-    for add in (_with_small_bounds, _with_crowd, _with_upgrade):
+    for add in (_with_small_bounds, _with_crowd):
         plan = add(plan, Random(f"hosts:{add.__name__}:{plan.seed}"))
     return plan
 
@@ -163,9 +160,3 @@ def _with_crowd(plan: Plan, rng: Random) -> Plan:
     backlog = {BACKLOG_WORKERS: rng.choice(HOST_BOUNDS[BACKLOG_WORKERS])} if rng.random() < SHORT_BACKLOG else {}
     host = plan.host._replace(ttl_ms=plan.host.ttl_ms and CROWD_TTL_MS)
     return replace(plan, keys=rng.choice(CROWDS), host=host, bounds=plan.bounds | backlog)
-
-
-def _with_upgrade(plan: Plan, rng: Random) -> Plan:
-    if rng.random() >= UPGRADED or RESTORE in plan.fault_kinds:
-        return plan
-    return upgraded_from(plan, HANDLES_LEVEL - 1, rng)

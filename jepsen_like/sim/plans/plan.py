@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from jepsen_like.checkers import unconfirmed
 from jepsen_like.checkers.compose import CHECKERS
 from jepsen_like.sim.plans.bounds import LIMITS, draw_bounds
-from jepsen_like.sim.releases import OLD
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import SHARED
 from raftstore.members import ClusterMap
@@ -166,8 +165,7 @@ class Plan:
     arrivals: float = 0.15  # the share of calls in which a client arrives at a node, which calls `attach`
     begins_again: float = 0.0  # probability that callers reuse the id of an ended session
     leaves_broken: bool = False  # whether a minority stays broken at first when the run ends
-    is_upgraded: bool = False  # whether the cluster starts on an old release and a newer one exists
-    old_release: int = OLD  # the highest protocol level that the nodes support initially
+    is_upgraded: bool = False  # whether the next release of `releases.py` exists
     releases: bool = True  # whether the programs have an external data path and release sessions
     has_values: bool = False  # whether callers give their sessions values
     follows_recipe: bool = False  # whether the programs follow the manual's recipe
@@ -199,11 +197,6 @@ class Plan:
     def has_fetching(self) -> bool:
         """Whether a client's packets reach only one gateway, which then fetches the client."""
         return self.mode != SHARED
-
-    @property
-    def new_release(self) -> int:
-        """The highest protocol level of the newest release that exists in this run."""
-        return self.old_release + 1 if self.is_upgraded else self.old_release
 
     @property
     def acting_lease_ms(self) -> int:
@@ -418,13 +411,6 @@ def with_faults(plan: Plan, kind: str, count: int, last_ms: int, rng: Random) ->
     last_ms = max(FIRST_FAULT_MS, last_ms)
     faults = [Moment(rng.randint(FIRST_FAULT_MS, last_ms), kind, rng.getrandbits(40)) for _ in range(count)]
     return replace(plan, faults=tuple(sorted((*plan.faults, *faults))))
-
-
-def upgraded_from(plan: Plan, level: int, rng: Random) -> Plan:
-    """Return the plan with a cluster that starts at this protocol level, and is then upgraded."""
-    if not plan.is_upgraded:
-        plan = with_faults(plan, UPGRADE, 1, plan.time_limit_ms // 3, rng)
-    return replace(plan, is_upgraded=True, old_release=level)
 
 
 def _weights(rng: Random) -> dict[str, float]:

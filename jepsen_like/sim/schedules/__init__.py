@@ -7,7 +7,6 @@ a function that takes a `ScriptedRun`, and register it in the table of its modul
 
 from __future__ import annotations
 
-from jepsen_like.sim.old_names import names_in
 from jepsen_like.sim.run import Options, Result, run_plan
 from jepsen_like.sim.schedules.gateways import GATEWAY_SCHEDULES
 from jepsen_like.sim.schedules.hosts import HOST_SCHEDULES
@@ -25,7 +24,6 @@ from jepsen_like.sim.schedules.stops import STOP_SCHEDULES
 from jepsen_like.sim.schedules.workers import WORKER_SCHEDULES
 
 __all__ = ["SCHEDULES", "Schedule", "ScriptedRun", "quiet_plan", "run_schedule"]
-__getattr__ = names_in(__name__, "gateways", "nodes")
 
 SCHEDULES: dict[str, Schedule] = {
     **GATEWAY_SCHEDULES,

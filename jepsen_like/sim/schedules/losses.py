@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from jepsen_like.checkers.lost_owners import FINAL_LEVEL
 from jepsen_like.sim.callers.load import Known
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
 
@@ -35,16 +34,6 @@ def owner_that_returns_before_the_sweep(run: ScriptedRun) -> None:
     run.wait(LEASE_MS)
 
 
-def outages_around_a_raise(run: ScriptedRun) -> None:
-    """There is one outage before the protocol level is raised, and one after."""
-    owner_that_returns_before_the_sweep(run)
-    for machine in run.world.machine_list:
-        run.faults.install(machine, FINAL_LEVEL)
-        run.until_ready()
-    run.change(lambda now: now._replace(version=now.version + 1, level=FINAL_LEVEL))
-    owner_that_returns_before_the_sweep(run)
-
-
 def callers_at_the_end_of_a_lease(run: ScriptedRun) -> None:
     """The owner stops, which ends its lease. The leader repeatedly reads the session and requests a failover."""
     run.until_ready()
@@ -59,10 +48,8 @@ def callers_at_the_end_of_a_lease(run: ScriptedRun) -> None:
 
 
 TERMINATE = replace(quiet_plan(lease_ttl_ms=LEASE_MS), policy="terminate", latency_us=40_000)
-UPGRADED = replace(TERMINATE, is_upgraded=True, old_release=FINAL_LEVEL - 1)
 LOSS_SCHEDULES: dict[str, Schedule] = {
     "loss-not-recorded": Schedule(TERMINATE, owner_that_returns_before_the_sweep),
-    "loss-recorded-below-its-level": Schedule(UPGRADED, outages_around_a_raise),
     "failover-outruns-the-policy": Schedule(TERMINATE, callers_at_the_end_of_a_lease),
     "read-outruns-the-policy": Schedule(TERMINATE, callers_at_the_end_of_a_lease),
 }

@@ -40,8 +40,7 @@ ENDS = replace(quiet_plan(lease_ttl_ms=LEASE_MS), policy="terminate", latency_us
 RECIPE = replace(quiet_plan(lease_ttl_ms=LEASE_MS), follows_recipe=True)
 PROGRAM_SCHEDULES: dict[str, Schedule] = {
     "attach-undoes-the-end": Schedule(ENDS, clients_that_wait_for_a_lost_owner),
-    # From protocol level 4 onward, the state machine itself refuses such a failover.
-    "attach-outruns-the-policy": Schedule(replace(ENDS, old_release=3), clients_that_wait_for_a_lost_owner),
+    "attach-outruns-the-policy": Schedule(ENDS, clients_that_wait_for_a_lost_owner),
     "not-named-after-an-outage": Schedule(RECIPE, outage_of_an_owner),
     "regained-although-taken": Schedule(replace(RECIPE, takeover="auto"), outage_of_an_owner),
 }

@@ -168,6 +168,6 @@ def test_the_sweep_may_record_a_loss_after_the_owner_has_returned():
 
 
 def test_a_run_without_reports_is_not_checked():
-    """The simulator records none, and neither did earlier releases."""
+    """The simulator records none."""
     verdict = check_all([], {"checkers": [failovers.NAME]})[failovers.NAME]
     assert (verdict.valid, verdict.stats["compared"]) == ("not checked", 0)

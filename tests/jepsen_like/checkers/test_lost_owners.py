@@ -13,8 +13,8 @@ def session(version, state="ATTACHED"):
     return {"session_id": "s", "state": state, "owner": "n1", "epoch": 1, "state_version": version, "binding": binding}
 
 
-def loss(level=4, members=("n1", "n2")):
-    value = {"epoch": 1, "state_version": 1, "index": 7, "level": level, "members": list(members)}
+def loss(members=("n1", "n2")):
+    value = {"epoch": 1, "state_version": 1, "index": 7, "members": list(members)}
     return at(100, "info", "owner_lost", key="s", node="n1", value=value)
 
 
@@ -31,8 +31,8 @@ def swept(index):
 
 @pytest.mark.parametrize(
     ("lost", "found"),
-    [(loss(), [lost_owners.SURVIVED]), (loss(level=3), []), (loss(members=["n1"]), [])],
-    ids=["level 4", "level 3", "only member"],
+    [(loss(), [lost_owners.SURVIVED]), (loss(members=["n1"]), [])],
+    ids=["several members", "only member"],
 )
 def test_a_renewal_after_the_loss(lost, found):
     assert kinds(lost, *op(200, 210, "ok", 1, value=session(2))) == found
@@ -47,9 +47,9 @@ def test_the_lost_owner_may_not_act_again():
     assert kinds(loss(), at(200, "ok", "packet", key="s", node="n1", value={"epoch": 1})) == [lost_owners.ACTED]
 
 
-def test_below_level_4_only_a_sweep_that_finds_the_owner_lost_ends_the_session():
-    assert kinds(loss(level=3), finals=swept(7)) == []
-    assert kinds(loss(level=3), finals=swept(8)) == [lost_owners.UNFOUNDED]
+def test_a_sole_member_loses_its_session_only_to_a_sweep_that_finds_it_lost():
+    assert kinds(loss(members=["n1"]), finals=swept(7)) == []
+    assert kinds(loss(members=["n1"]), finals=swept(8)) == [lost_owners.UNFOUNDED]
     assert kinds(loss(), finals=swept(8)) == []
 
 

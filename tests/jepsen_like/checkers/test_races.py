@@ -82,11 +82,6 @@ def test_a_request_to_another_owner_evicts_nobody():
     assert errors_of(*WON, loser, hand_over(25)) == set()
 
 
-def test_an_eviction_is_found_in_a_history_without_owners():
-    loser = WITH_A_TOKEN | {"value": WITH_A_TOKEN["value"] | {"asked": [DEADLINE]}}
-    assert errors_of(*WON, loser, hand_over(25)) == {WINNER_EVICTED}
-
-
 def test_a_rival_that_got_no_handle_has_not_won():
     failed = (reconnect("first", "n1", "info", counter=1), bound(2, "first", "n1"))
     assert errors_of(*failed, reconnect("second", "n2", "ok", counter=2), bound(5, "second", "n2")) == set()

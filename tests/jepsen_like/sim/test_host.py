@@ -10,7 +10,6 @@ from jepsen_like.sim.plans.bounds import BACKLOG_WORKERS, HOST_BOUNDS
 from jepsen_like.sim.plans.extras import with_extras
 from jepsen_like.sim.plans.plan import UPGRADE, HostSettings, draw
 from jepsen_like.sim.run import Options, plan_of, run_plan
-from raftstore.protocol.ops import HANDLES_LEVEL
 
 
 @pytest.mark.slow
@@ -74,13 +73,13 @@ async def test_a_last_value_becomes_due_unless_its_release_has_timed_out(lasts_s
 
 
 def test_a_fair_share_of_seeds_has_a_host():
-    assert 15 < sum(plan_of(seed, Options(10)).host is not None for seed in range(100)) < 45
+    assert 25 < sum(plan_of(seed, Options(10)).host is not None for seed in range(100)) < 55
 
 
 def test_seeds_with_hosts_have_crowds_short_backlogs_upgrades_and_heavy_writes():
     plans = [plan_of(seed, Options(extras=("workers",))) for seed in range(100)]
     assert 5 < sum(plan.keys >= 24 and BACKLOG_WORKERS in plan.bounds for plan in plans) < 40
-    assert 3 < sum(plan.old_release < HANDLES_LEVEL and UPGRADE in plan.fault_kinds for plan in plans) < 25
+    assert 3 < sum(UPGRADE in plan.fault_kinds for plan in plans) < 25
     assert 15 < sum(plan.host is not None and plan.host.is_write_heavy for plan in plans) < 50
     assert any(len({draw_options(plan, f"n1/worker-{number}") for number in (1, 2)}) == 2 for plan in plans)
 

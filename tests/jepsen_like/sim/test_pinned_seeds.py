@@ -28,7 +28,6 @@ OPTIONS = {
     "awkward-claims": Options(extras=("host", "claims")),
     "ends": Options(extras=("ends",)),
     "workers-and-ends": Options(extras=("workers", "ends")),
-    "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
     "balanced": Options(workload="gateway", mode="balanced"),
@@ -94,7 +93,6 @@ FALSE_ALARMS = {
     "awkward-claims": (729658148,),
     "ends": (280129044,),
     "workers-and-ends": (280129165, 353886392),
-    "old-level": (920028, 130283147),
     "gateway": (
         1375, 1471, 1500, 1548, 8100832, 8100940, 8500751, 8500782, 11771691, 52063094, 100070037, 132287272,
         157998551, 227981007, 244290434, 831231340,
