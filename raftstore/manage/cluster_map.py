@@ -4,29 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from typing import Any, cast
+from typing import Any
 
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
-from raftstore.config.timings import SHORTHAND, expand_shorthand
+from raftstore.config.timings import expand_shorthand
 from raftstore.errors import TransportError, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.members import (
-    LATER_SETTINGS,
-    SHORT_LEASE_LEVEL,
-    ClusterMap,
-    Member,
-    addressed,
-    known_at,
-    plain_settings,
-    settings_in_force,
-)
-from raftstore.members.public_addresses import PUBLIC_ADDRESSES_LEVEL
+from raftstore.members import ClusterMap, Member, plain_settings, settings_in_force
 from raftstore.types import Reason
 
-SEAT_RETRIES_MAX = 16  # how often a change is retried because the leader granted or withdrew a vote
+RETRIES_MAX = 16  # how often a change is retried because the leader has changed a seat or raised the level
 
 Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the desired map, or None if there is nothing to do
 
@@ -59,32 +49,22 @@ async def change_settings(
     """Change shared settings without downtime, and return the cluster map.
 
     The keys are those of cluster.conf, such as "timing.lease_ttl_ms". They change atomically, because some depend on
-    each other. If they are inconsistent, nothing changes. Once "level" is raised, no node can be rolled back to the
-    previous release. A setting that the new level introduces takes its value from cluster.conf, unless `changes` has
-    one. So do the nodes' public addresses.
+    each other. If they are inconsistent, nothing changes.
 
-    The key "timing" takes "dedicated", "busy" or "distant", and is shorthand for the keys of that preset.
+    The key "timing" takes "dedicated", "busy" or "distant", and is shorthand for the keys of that preset. There is no
+    need to set "level", because the cluster raises it.
     """
-    timing_name = changes.get(SHORTHAND)
     changes = expand_shorthand(changes)
 
     def edit(now: ClusterMap) -> ClusterMap | None:
         values = dict(changes)
-        level = cast(int, values.pop("level", now.level))  # It is checked with the rest of the map.
-        if type(level) is int:
-            if timing_name is not None and max(level, now.level) < SHORT_LEASE_LEVEL:
-                raise RefusedError(
-                    f"A named timing needs protocol level {SHORT_LEASE_LEVEL}, but the cluster uses level {now.level}. "
-                    f"After the upgrade, run: raftstore config set level {SHORT_LEASE_LEVEL} timing {timing_name}"
-                )
-            in_file = known_at(level, cluster.config.settings())
-            new = (in_file.keys() & LATER_SETTINGS.keys()) - settings_in_force(now).keys()
-            values = {name: in_file[name] for name in new} | values
-        wanted = now._replace(level=level).with_settings(values)
-        if type(level) is int and now.level < PUBLIC_ADDRESSES_LEVEL <= level:
-            wanted = addressed(wanted, cluster.config.public_addresses_for(wanted))
+        level = values.pop("level", now.level)
+        if type(level) is not int:
+            raise RefusedError(f"level must be a number, such as {now.level}, and not {level!r}.")
         cluster.config.check_settings(plain_settings(now) | values)
-        return None if changes.items() <= settings_of(now).items() else wanted
+        if changes.items() <= settings_of(now).items():
+            return None
+        return now.with_level(level).with_settings(values)._replace(version=now.version + 1)
 
     async with cluster.connect() as client:
         return await change_map(client, edit, progress)
@@ -111,10 +91,10 @@ async def local_map(client: Client) -> ClusterMap:
 async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterMap:
     """Commit one change to the cluster map, and return the map.
 
-    The leader grants and withdraws seats automatically. If nothing else has changed since the read, this retries.
+    The leader changes seats and raises the level by itself. If nothing else has changed since the read, this retries.
     """
     now = await current_map(client, progress)
-    retries_left = SEAT_RETRIES_MAX
+    retries_left = RETRIES_MAX
     while True:
         wanted = edit(now)
         if wanted is None:
@@ -126,8 +106,8 @@ async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterM
         except Unavailable as refusal:
             before = now
             now = await current_map(client, progress)
-            only_seats_changed = now.version != before.version and now.as_asked() == before.as_asked()
-            if refusal.reason is not Reason.CHANGE_REFUSED or not only_seats_changed or not retries_left:
+            only_leader_changed = now.version != before.version and now.as_asked() == before.as_asked()
+            if refusal.reason is not Reason.CHANGE_REFUSED or not only_leader_changed or not retries_left:
                 raise
             retries_left -= 1
 

@@ -10,15 +10,24 @@
 | `rivals.py` | What follows when two processes claim to be one node. |
 """
 
-from raftstore.members.changes import LeaderView, difference, keeping_unspecified, next_seat_change, why_not_change
+from raftstore.members.changes import (
+    LeaderView,
+    difference,
+    keeping_unspecified,
+    next_seat_change,
+    why_not_change,
+    why_not_level,
+)
 from raftstore.members.cluster_map import (
     ADDRESS_CHOICES,
     ADDRESSES_LEVEL,
     CLIENT_ADDRESSES,
+    HOLD_VARIABLE,
     LATER_SETTINGS,
     LEARNER,
     LEVEL_MAX,
     LEVEL_MIN,
+    LEVEL_SERVED,
     MEMBERS_MAX,
     REVOKED,
     REVOKED_LEVEL,
@@ -57,10 +66,12 @@ __all__ = [
     "ADDRESSES_LEVEL",
     "ADDRESS_CHOICES",
     "CLIENT_ADDRESSES",
+    "HOLD_VARIABLE",
     "LATER_SETTINGS",
     "LEARNER",
     "LEVEL_MAX",
     "LEVEL_MIN",
+    "LEVEL_SERVED",
     "MAP_FORMAT",
     "MEMBERS_MAX",
     "REVOKED",
@@ -96,4 +107,5 @@ __all__ = [
     "why_level_too_low",
     "why_no_public_addresses",
     "why_not_change",
+    "why_not_level",
 ]

@@ -6,14 +6,13 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from raftstore.members.cluster_map import (
+    HOLD_VARIABLE,
     LATER_SETTINGS,
     REVOKED,
-    REVOKED_LEVEL,
     ClusterMap,
     Member,
     plain_settings,
     why_level_too_low,
-    why_no_public_addresses,
 )
 from raftstore.members.encoding import is_readable
 from raftstore.members.public_addresses import (
@@ -37,8 +36,7 @@ class LeaderView(NamedTuple):
 def next_seat_change(now: ClusterMap, caught_up: Collection[tuple[str, int]]) -> ClusterMap | None:
     """Return the next map if the leader should revoke or assign a seat now, or None.
 
-    These are the only changes that the leader makes unprompted. Together they replace a lost disk. See `LeaderView` for
-    `caught_up`.
+    The leader makes these changes unprompted. Together they replace a lost disk. See `LeaderView` for `caught_up`.
     """
     directories = dict(caught_up)
     for member in now.members:
@@ -54,6 +52,20 @@ def next_seat_change(now: ClusterMap, caught_up: Collection[tuple[str, int]]) ->
         if 2 * others > len(now.seats) + 1 or len(now.seats) == 1:
             # The other seats form a majority without the new one, so the cluster survives if it dies right away.
             return now.with_member(member._replace(store_id=directory))
+    return None
+
+
+def why_not_level(level: int, node_ids: Collection[str], levels: Mapping[str, tuple[int, int]]) -> str | None:
+    """Return why these members cannot use a higher protocol level, or None. See `LeaderView` for `levels`.
+
+    A node may have been rolled back, so only what it has announced on its current connection counts.
+    """
+    for node_id in node_ids:
+        if node_id not in levels:
+            return f"{node_id} is not connected, so its release is unknown; start it, or remove it"
+        lowest, highest = levels[node_id]
+        if not lowest <= level <= highest:
+            return f"{node_id} does not speak level {level}; upgrade that node, and start it without {HOLD_VARIABLE}"
     return None
 
 
@@ -83,22 +95,11 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
         return f"a change cannot remove settings, but {', '.join(sorted(missing))} would be removed"
     if wanted.level < now.level:
         return f"the level cannot be lowered, because the log may hold entries that need level {now.level}"
-    for name, value in wanted.settings:
-        if name in LATER_SETTINGS and (level := LATER_SETTINGS[name].level) > wanted.level:
-            return (
-                f"{name} needs protocol level {level}, but the cluster uses level {now.level}; when all nodes run a "
-                f"release that speaks level {level}, run `raftstore config set level {level} {name} {value}`"
-            )
-    if REVOKED in dict(wanted.settings) and (too_low := why_level_too_low(wanted, REVOKED_LEVEL, "a revocation")):
-        return too_low.detail
-    if pieces_in(wanted.settings) and (too_low := why_no_public_addresses(wanted)):
-        return too_low.detail
-    for node_id in wanted.node_ids if wanted.level > now.level else ():
-        # A node may have been downgraded, so only what it reported on its current connection counts.
-        if node_id not in leader.levels:
-            return f"{node_id} is not connected, so its release is unknown; start it, or remove it"
-        if not leader.levels[node_id][0] <= wanted.level <= leader.levels[node_id][1]:
-            return f"the release on {node_id} does not speak level {wanted.level}; upgrade that node first"
+    for name, _ in wanted.settings:
+        if name in LATER_SETTINGS and (too_low := why_level_too_low(wanted, LATER_SETTINGS[name].level, name)):
+            return too_low.detail
+    if wanted.level > now.level and (refusal := why_not_level(wanted.level, wanted.node_ids, leader.levels)):
+        return refusal
     before = now.seats
     after = wanted.seats
     if len(set(before.items()) ^ set(after.items())) > 1:

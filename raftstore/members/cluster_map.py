@@ -44,7 +44,9 @@ ROLES: Final = (VOTER, LEARNER, WITNESS)
 
 # The protocol levels that this release supports. All nodes write messages and entries at the level of the cluster map.
 LEVEL_MIN: Final = 1
+LEVEL_SERVED: Final = 4  # Below it a node takes no lease, and raises the level (raftstore/store/core/levels.py).
 LEVEL_MAX: Final = 4
+HOLD_VARIABLE: Final = "RAFTSTORE_LEVEL_MAX"  # the environment variable that keeps a node from announcing higher levels
 
 # Nodes in `cluster.conf` and in a cluster. With more, a node does not start, or the change is refused.
 MEMBERS_MAX: Final = 64
@@ -159,7 +161,7 @@ class ClusterMap(NamedTuple):
         return self.public_addresses.get(node_id)
 
     def with_public_addresses(self, addresses: Mapping[str, str]) -> ClusterMap:
-        """Return the next map, with these public addresses replacing the current ones. Requires protocol level 3."""
+        """Return the next map, with these public addresses replacing the current ones."""
         return addressed(self, addresses)._replace(version=self.version + 1)
 
     def with_member(self, member: Member) -> ClusterMap:
@@ -174,8 +176,14 @@ class ClusterMap(NamedTuple):
         return self._replace(members=others).with_public_addresses(addresses)
 
     def as_asked(self) -> ClusterMap:
-        """Return the map without its version and its seats, which leaves what operators have requested."""
-        return self._replace(version=0, members=tuple(member._replace(store_id=0) for member in self.members))
+        """Return the map without its version, level and seats, which leaves what only operators change."""
+        members = tuple(member._replace(store_id=0) for member in self.members)
+        return self._replace(version=0, level=0, members=members)
+
+    def with_level(self, level: int) -> ClusterMap:
+        """Return the next map, at this protocol level. A cluster that recorded no client addresses still omits them."""
+        gains_addresses = self.level < ADDRESSES_LEVEL <= level
+        return self.with_settings({CLIENT_ADDRESSES: "omit"} if gains_addresses else {})._replace(level=level)
 
     def with_settings(self, changed: dict[str, Setting]) -> ClusterMap:
         """Return the next map, with some settings changed."""
@@ -212,8 +220,8 @@ def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> U
     if level <= now:
         return None
     detail = (
-        f"{feature} needs protocol level {level}, but the cluster uses level {now}; when all nodes run a release that "
-        f"speaks level {level}, run `raftstore config set level {level}`"
+        f"{feature} needs protocol level {level}, but the cluster uses level {now}; `raftstore status` says which "
+        "member holds the level back"
     )
     return Unavailable(Reason.CHANGE_REFUSED, detail)
 

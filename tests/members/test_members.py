@@ -75,7 +75,7 @@ def test_a_leader_accepts_one_change_at_a_time(wanted: ClusterMap) -> None:
         (ABC.with_member(Member("d", "d:1", store_id=4)), "d is not up to date"),
         (ABC.with_member(Member("d", "d:1", role=LEARNER, store_id=4)), "not a valid cluster map"),
         (ABC._replace(version=6, members=ABC.members[::-1]), "not a valid cluster map"),
-        (ABC.with_settings({"audit.client_addresses": "omit"}), "config set level 2 audit.client_addresses omit"),
+        (ABC.with_settings({"audit.client_addresses": "omit"}), "client_addresses needs protocol level 2"),
         (ABC._replace(version=6, settings=()), "cannot remove settings"),
         (ABC._replace(version=6, members=tuple(m._replace(role=WITNESS) for m in ABC.members)), "only witnesses"),
         (ABC.with_member(Member("d", "d" * (TEXT_MAX + 1))), "not a valid cluster map"),

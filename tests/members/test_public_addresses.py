@@ -84,13 +84,6 @@ def test_a_map_without_addresses_is_unchanged():
     assert "public_addresses" not in map_as_dict(plain)
 
 
-def test_below_level_3_a_file_with_addresses_gets_advice():
-    made = first_map(ADDRESSES, level=2)
-    assert made.settings == first_map({"a": None}).settings
-    [message] = config_with(ADDRESSES).differences(made)
-    assert "public_address has no effect" in message and "`raftstore config set level 3`" in message
-
-
 def test_differences_from_the_file_are_reported():
     config = config_with({"a": "x:1", "b": None, "c": "z:1"})
     made = first_map({**ADDRESSES, "c": None})

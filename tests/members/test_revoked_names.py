@@ -62,10 +62,9 @@ def test_only_a_map_that_names_revocations_changes_them():
     assert keeping_unspecified(REVOKING.with_revoked({}), REVOKING).revoked == {}
 
 
-def test_the_leader_refuses_revocations_at_level_1_and_a_map_without_them():
+def test_the_leader_refuses_a_map_without_its_revocations():
     leader = LeaderView("vpn-1", True, True, PLAIN.seats.items(), {})
     assert why_not_change(PLAIN, REVOKING, leader) is None
-    assert "config set level 2" in why_not_change(PLAIN._replace(level=1), REVOKING._replace(level=1), leader)
     assert "would be removed" in why_not_change(REVOKING, PLAIN._replace(version=REVOKING.version + 1), leader)
 
 

@@ -11,7 +11,8 @@ passes through them in this order:
 5. `lease.py`: which sessions this node may act for, and until when.
 
 `agreement.py` detects nodes whose state has diverged. `membership.py` changes the members and the shared settings.
-`leadership.py` decides when a leader hands over. The tests and the simulator run the same code as a real node.
+`levels.py` raises the protocol level, and `leadership.py` decides when a leader hands over. The tests and the simulator
+run the same code as a real node.
 
 docs/internals/architecture.md follows a `reattach` through ten steps. This table gives the code of each.
 `session_ops.py` and `protocol/ops.py` are in raftstore/, and all other paths are under raftstore/store/.

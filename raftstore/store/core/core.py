@@ -39,6 +39,7 @@ from raftstore.store.core.agreement import Agreement
 from raftstore.store.core.leader import LeaderDuties
 from raftstore.store.core.leadership import Leadership
 from raftstore.store.core.lease import ClusterClock, LeaseKeeper, Owned
+from raftstore.store.core.levels import LevelRise
 from raftstore.store.core.membership import Membership
 from raftstore.store.core.peer_exchange import Links, PeerExchange, ReadRequests, Waiter, is_node_message
 from raftstore.store.core.proposals import Answer, Proposals, Ticket, why_refused, why_unread
@@ -104,6 +105,7 @@ class Core:
         make_links: Callable[[Core], Links],
         observer: Observer,
         store_id: int,
+        level_hold: int | None = None,
     ) -> None:
         self.file_config = config  # what cluster.conf says
         self.config = config  # the same with the settings of the newest cluster map in the log
@@ -111,8 +113,11 @@ class Core:
         # The nodes that bootstrap a cluster together. With the sticky strategy, each node decides alone.
         self.founders = (node_id,) if config.is_sticky else config.node_ids
         self.store_id = store_id
-        # The lowest and highest protocol level supported by this node and by each connected peer.
-        self.levels = {node_id: (LEVEL_MIN, LEVEL_MAX)}
+        # The level at which the operator holds this node, if that has an effect. It cannot undo a rise.
+        is_held = level_hold is not None and journal.level <= level_hold < LEVEL_MAX
+        self.level_hold = level_hold if is_held else None
+        # The lowest and highest protocol level that this node and each connected peer announce.
+        self.levels = {node_id: (LEVEL_MIN, self.level_hold or LEVEL_MAX)}
         self.rng = rng
         self.node_id = node_id
         self.incarnation = incarnation
@@ -154,6 +159,7 @@ class Core:
         self.leadership = Leadership(self)
         self.exchange = PeerExchange(self, links)
         self.membership = Membership(self)
+        self.level_rise = LevelRise(self)
         self.removed_by = self.membership.removed_by
         self._followed: ClusterMap | None = None  # the cluster map whose members the links connect to
         self._announced_cluster_id = self.known_map().cluster_id  # what this node announces in its hellos
@@ -422,6 +428,7 @@ class Core:
         self.short_lease.tick()
         self.leader.tick()
         self.leadership.tick(now)
+        self.level_rise.tick()
         self.membership.tick()
         if raft.has_quorum and self.lease.is_held:
             self.replica.detach_again()

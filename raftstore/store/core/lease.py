@@ -41,6 +41,7 @@ from __future__ import annotations
 from collections.abc import Callable, KeysView, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
+from raftstore.members import LEVEL_SERVED
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.core.renewals import are_frequent, renewal_interval_ms, until_next_round_ms
@@ -459,6 +460,8 @@ class LeaseKeeper:
         self.why_withheld = why
 
     def _is_ready_to_ask(self) -> bool:
+        if self._replica.machine.level < LEVEL_SERVED:
+            return False
         return self._may_ask and not self._busy and not self._owned.has_given_up_all and self.why_withheld is None
 
     def renew_if_due(self, now: int) -> None:

@@ -2,7 +2,7 @@
 
 `raftstore/members` explains the map and its rules. Only the leader changes the map, one change at a time.
 Other nodes send it the map that they want. The requester learns from its own replica whether that map took effect. The
-leader assigns and revokes seats unprompted (`next_seat_change`).
+leader assigns and revokes seats unprompted (`next_seat_change`), and raises the protocol level (levels.py).
 
 The map also holds the revoked certificates. Revoking a node's certificate only closes its connections, which the others
 cannot distinguish from a partition. It keeps its seat and its sessions, and its lease expires like that of any
@@ -20,6 +20,7 @@ from raftstore.config import Address
 from raftstore.config.pasted_addresses import read_public_address
 from raftstore.errors import ConfigError
 from raftstore.members import (
+    LEVEL_SERVED,
     ClusterMap,
     LeaderView,
     MapEntry,
@@ -28,11 +29,9 @@ from raftstore.members import (
     pack_map_entry,
     plain_settings,
     read_map_entry,
-    why_no_public_addresses,
     why_not_change,
 )
 from raftstore.members.revoked_names import beyond, why_not_listed
-from raftstore.store.converted import as_converted
 from raftstore.store.core.answer_times import why_too_short
 from raftstore.system.wording import counted
 
@@ -57,14 +56,12 @@ class Membership:
     def __init__(self, core: Core) -> None:
         self._core = core
         self.asked: dict[int, Refused] = {}  # by number, the changes that the leader has not answered yet
-        self.begins_as_converted = False  # whether a cluster bootstrapped here has certificates without roles
         # The `notBefore` of this node's certificate, or of the one that a peer is connected with.
         self.certificate_start: Callable[[str], float] = lambda _node_id: inf
         self._number = 0
         self._removals: dict[str, int] = {}  # the nodes that refuse this one, with the version of their map
         self._removal_due_ns = 0  # when this node starts to believe them
         self._warned_in = 0  # the last term in which this node warned that the timeouts are too short
-        self._has_checked_level = False  # whether `_warn_of_level` has run
         self._named_in = 0  # the newest map that names this node, according to other nodes
 
     # --- bootstrap -------------------------------------------------------------------------------------------
@@ -133,8 +130,6 @@ class Membership:
             return
         level = min(core.levels[node_id][1] for node_id in core.founders)  # the highest that they all support
         cluster_id = f"{core.rng.getrandbits(128):032x}"
-        if self.begins_as_converted:
-            cluster_id = as_converted(cluster_id)
         cluster_map = config.first_map(cluster_id, level, self.founder_stores())
         core.raft.bootstrap_cluster(pack_map_entry(MapEntry(0, core.clock.wall_ms(), asked_by, cluster_map)))
         core.ask_step()
@@ -148,7 +143,6 @@ class Membership:
         if now is None or not raft.is_leader_ready:
             return
         self._warn_of_back_off()
-        self._warn_of_level(now)
         if not raft.takes_proposals:
             return
         # A wrong leader could feed a new disk, and then both would outvote the one replica that is right.
@@ -168,14 +162,6 @@ class Membership:
                 raft.effective_timeout_ns // 1_000_000,
             )
 
-    def _warn_of_level(self, now: ClusterMap) -> None:
-        """Warn once if a sticky node cannot use the public addresses in its file. Other nodes log all differences."""
-        config = self._core.file_config
-        if config.is_sticky and not self._has_checked_level:
-            self._has_checked_level = True
-            for problem in config.unused_public_addresses(now) if why_no_public_addresses(now) else ():
-                log.warning("%s: %s: %s", self._core.node_id, config.source, problem)
-
     def next_of_sticky(self) -> ClusterMap | None:
         """Return the map that a sticky node still has to put into effect before it serves, or None.
 
@@ -194,7 +180,7 @@ class Membership:
         raft = self._core.raft
         now = raft.journal.map
         is_settled = raft.journal.map_index <= raft.commit_index
-        if now is None or not raft.takes_proposals or not core.cluster_clock.is_live or not is_settled:
+        if now is None or now.level < LEVEL_SERVED or not self.may_propose():
             return BUSY
         leader = LeaderView(core.node_id, raft.is_leader_ready, is_settled, raft.caught_up(), core.levels)
         refusal = (
@@ -204,12 +190,22 @@ class Membership:
             or why_not_listed(now.revoked, wanted.revoked, asked_by, core.clock.wall_ms() / 1000)
             or self._why_not_shut_out(now, wanted)
         )
-        if refusal is not None:
-            return refusal
+        if refusal is None:
+            self.propose(wanted, asked_by)
+        return refusal
+
+    def may_propose(self) -> bool:
+        """Return whether this node is a leader that can propose a map now. Only one may be uncommitted at a time."""
+        raft = self._core.raft
+        is_settled = raft.journal.map_index <= raft.commit_index
+        return raft.takes_proposals and self._core.cluster_clock.is_live and is_settled
+
+    def propose(self, wanted: ClusterMap, asked_by: str) -> None:
+        """Append a map to the log. The caller has checked the change, and `may_propose`."""
+        core = self._core
         entry = MapEntry(core.leader.stamp_ms(), core.clock.wall_ms(), asked_by, wanted)
-        raft.propose_map(pack_map_entry(entry))
+        core.raft.propose_map(pack_map_entry(entry))
         core.ask_step()
-        return None
 
     def _why_not_shut_out(self, now: ClusterMap, wanted: ClusterMap) -> str | None:
         """Return why the cluster cannot do without the nodes whose certificates the new map revokes, or None.

@@ -545,9 +545,8 @@ def why_refused(core: Core) -> Unavailable | None:
     if not core.lease.is_held and core.lease.why_withheld is not None:
         return Unavailable(Reason.LEASE_LOST, f"{node_id}: {core.lease.why_withheld}")
     if not core.lease.is_held:
-        return _disagreement(core) or Unavailable(
-            Reason.LEASE_LOST, f"{node_id} holds no lease at the moment and has requested one"
-        )
+        detail = core.level_rise.why_not_served() or f"{node_id} holds no lease at the moment and has requested one"
+        return _disagreement(core) or Unavailable(Reason.LEASE_LOST, detail)
     if core.config.is_sticky and core.membership.next_of_sticky() is not None:
         return Unavailable(Reason.LEASE_LOST, f"{node_id} has not stored the settings of its cluster.conf yet")
     problem = core.why_storage_refuses()

@@ -7,7 +7,6 @@ does not signal role changes, so these functions poll.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.members import ClusterMap, keeping_unspecified
@@ -16,9 +15,6 @@ from raftstore.store.core.membership import BUSY
 from raftstore.store.node.intake.waiting import POLL_S, becomes_true
 from raftstore.store.raft.seams import LEADER
 from raftstore.types import Reason
-
-if TYPE_CHECKING:
-    pass
 
 CHANGE_MAX_MS = 10_000  # how long a change of the cluster map may take
 ASK_AGAIN_MS = 200  # how long to wait for the leader's answer before asking again
@@ -56,7 +52,7 @@ async def bootstrap(core: Core, asked_by: str) -> ClusterMap:
 
 
 async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMap:
-    """Put a new cluster map into effect. Returns the resulting map, which may have different seats.
+    """Put a new cluster map into effect. Returns the resulting map, which may have other seats or a higher level.
 
     The leader may be lost after it has proposed the map, so only this node's replica can confirm that the map took
     effect. Until then the request is repeated. That cannot apply the same change twice, because the map includes its
@@ -81,7 +77,7 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
         if now is not None and now.version >= wanted.version - 1:
             wanted = keeping_unspecified(wanted, now)
         if now is not None and now.version >= wanted.version:
-            if now.as_asked() == wanted.as_asked():
+            if now.as_asked() == wanted.as_asked() and now.level >= wanted.level:
                 return now
             if now.version > wanted.version and asked > len(refusals):
                 break

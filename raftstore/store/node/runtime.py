@@ -21,11 +21,13 @@ from weakref import WeakSet
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
+from raftstore.members import HOLD_VARIABLE
 from raftstore.protocol import ops
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import LegacyMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
 from raftstore.store.core.lease import LOOP_STALLED
+from raftstore.store.core.levels import read_hold
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
 from raftstore.store.node import cluster_changes
 from raftstore.store.node.disk.first_start import begin_if_marked
@@ -46,7 +48,6 @@ from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.events import Event
 from raftstore.store.storage.worker import CLOSE_MAX_S
 from raftstore.store.transport.links import PeerLinks
-from raftstore.store.transport.tls import is_authority_of_format_1
 from raftstore.system.clock import Clock
 from raftstore.system.tasks import TaskSet, shielded
 from raftstore.system.threads import DaemonExecutor
@@ -76,6 +77,7 @@ class Runtime(ServingNode):
         self._release_timeout_ms = STOP_RELEASES_MAX_MS  # for all releases of the stop
         self._handing_over = TaskSet()
         self._insecure = insecure
+        self._level_hold = read_hold(os.environ)
         self.bindings = Bindings(self)
         self.server.handles = HandleServer(self.bindings)
         self.takeovers = Takeovers(self)
@@ -145,9 +147,16 @@ class Runtime(ServingNode):
             make_links=self._make_links,
             observer=self,
             store_id=persistence.store_id,
+            level_hold=self._level_hold,
         )
-        if not self.core.raft.cluster_id:
-            self.core.membership.begins_as_converted = is_authority_of_format_1(self.config.ca_path)
+        if self._level_hold is not None and persistence.journal.level > self._level_hold:
+            log.warning(
+                "%s: %s=%d has no effect, because the cluster already uses protocol level %d",
+                self.node_id,
+                HOLD_VARIABLE,
+                self._level_hold,
+                persistence.journal.level,
+            )
         self.core.membership.certificate_start = self.links.certificate_start
         self.core.exchange.on_hand_over = self._hand_over
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)

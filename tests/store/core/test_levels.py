@@ -89,6 +89,17 @@ class Cluster(World):
             self.run(10)
         return answer
 
+    def stays_at(self, level: int) -> None:
+        """Check that the cluster serves at this level, and keeps it."""
+        self.serves()
+        self.run(2_000)
+        assert self.levels() == {level}
+
+    def rises_to(self, level: int) -> None:
+        """Check that all running nodes reach this level, and serve."""
+        assert self.run_until(lambda: self.levels() == {level})
+        self.serves()
+
     def levels(self) -> set[int]:
         """The levels at which the running nodes write."""
         return {node.cor.journal.level for node in self.nodes.values() if node.core is not None}
@@ -101,53 +112,72 @@ def _two_releases() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_cluster_is_upgraded_node_by_node_while_it_serves(seed: int) -> None:
-    """It behaves as the old release until the operator raises the level. From then on all use the new heartbeat."""
+def test_the_level_rises_when_the_last_member_is_upgraded(seed: int) -> None:
+    """Until then the cluster behaves as the old release. From then on all use the new heartbeat."""
     world = Cluster(seed)
     for node in world.nodes.values():
+        world.stays_at(OLD)
         assert f"does not speak level {NEW}" in str(world.set_level(NEW))
+        assert not any(node.new_heartbeats for node in world.nodes.values())
         node.install(NEW)
-        world.serves()
-    assert world.levels() == {OLD}
-    assert not any(node.reports or node.refusals or node.new_heartbeats for node in world.nodes.values())
-    assert world.set_level(NEW) is None
-    assert world.run_until(lambda: world.levels() == {NEW})
-    world.serves()
+    world.rises_to(NEW)
     assert any(node.new_heartbeats for node in world.nodes.values())
     assert not any(node.reports or node.refusals for node in world.nodes.values())
 
 
-def test_the_level_rises_only_if_every_member_currently_supports_it() -> None:
-    """A node that was rolled back counts as old, whatever it reported before. The level cannot be lowered."""
+def test_the_level_cannot_be_lowered() -> None:
     world = Cluster(4, NEW)
-    assert world.levels() == {NEW}  # A new cluster starts at the highest level that all its nodes support.
     assert "cannot be lowered" in str(world.set_level(OLD))
 
+
+def test_a_member_counts_only_with_what_it_announces_now() -> None:
+    """It may come back with the old release, whatever it has announced before."""
     world = Cluster(5)
-    for node in world.nodes.values():
+    first, second, last = (world.nodes[node_id] for node_id in ("vpn-3", "vpn-1", "vpn-2"))
+    for node in (first, second):
         node.install(NEW)
-        world.wait_ready()
-    last = world.nodes["vpn-3"]
-    last.crash()
-    world.serves()
-    assert "vpn-3 is not connected" in str(world.set_level(NEW))
-    last.install(OLD)
-    world.serves()
-    assert f"the release on vpn-3 does not speak level {NEW}" in str(world.set_level(NEW))
+        world.serves()
+    first.crash()
     last.install(NEW)
-    world.serves()
-    assert world.set_level(NEW) is None
+    world.stays_at(OLD)
+    assert "vpn-3 is not connected" in str(world.set_level(NEW))
+    first.install(OLD)
+    world.stays_at(OLD)
+    first.install(NEW)
+    world.rises_to(NEW)
+
+
+def test_a_member_that_is_connected_but_silent_holds_the_level_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A connection outlives a machine that has lost power."""
+    world = Cluster(12, size=5)
+    silent, last = [node for node in world.nodes.values() if node.node_id != world.leader][:2]
+    for node in world.nodes.values():
+        if node is not last:
+            node.install(NEW)
+            world.serves()
+    if world.leader in (silent.node_id, last.node_id):
+        other = next(node_id for node_id in world.nodes if node_id not in (silent.node_id, last.node_id))
+        assert world.nodes[world.leader].cor.raft.transfer_leadership(other)
+        assert world.run_until(lambda: world.leader == other)
+    with monkeypatch.context() as patch:
+        patch.setattr(silent, "on_message", lambda peer_id, payload: None)
+        world.run(2_000)
+        last.install(NEW)
+        world.run(2_000)
+        assert world.nodes[world.leader or ""].cor.levels == dict.fromkeys(world.nodes, (LEVEL_MIN, NEW))
+        assert world.levels() == {OLD}
+    silent.install(NEW)
+    world.rises_to(NEW)
 
 
 def test_a_node_that_was_off_while_the_level_rose_needs_the_new_release() -> None:
     """With the old one the others refuse it, and both say what to install. With the new one it catches up."""
     world = Cluster(6)
     for node in world.nodes.values():
-        node.install(NEW)
         world.wait_ready()
-    leader = world.nodes[world.leader or ""]
-    late = next(node for node in world.nodes.values() if node not in (leader, world.nodes["vpn-1"]))
-    leader.cor.membership.request(world.map_at(NEW), "a test", lambda refusal: None)
+        node.install(NEW)
+    assert world.run_until(lambda: NEW in world.levels())
+    late = next(node for node in world.nodes.values() if node.cor.journal.level == OLD)
     late.crash()  # before the entry can reach it
     assert world.run_until(lambda: world.levels() == {NEW})
     late.install(OLD)
@@ -156,8 +186,7 @@ def test_a_node_that_was_off_while_the_level_rose_needs_the_new_release() -> Non
     said = [text for node in world.nodes.values() for text in node.refusals]
     assert said and all(f"install a release on {late.node_id} that speaks level {NEW}" in text for text in said)
     late.install(NEW)
-    world.serves()
-    assert world.levels() == {NEW}
+    world.rises_to(NEW)
 
 
 def test_a_node_stops_before_it_applies_a_level_that_it_does_not_know() -> None:
@@ -165,9 +194,7 @@ def test_a_node_stops_before_it_applies_a_level_that_it_does_not_know() -> None:
     world = Cluster(7, size=1)
     node = world.nodes["vpn-1"]
     node.install(NEW)
-    world.serves()
-    assert world.set_level(NEW) is None
-    world.serves()
+    world.rises_to(NEW)
     node.install(OLD)
     assert world.run_until(lambda: node.failed is not None)
     assert "RELEASE_TOO_OLD" in str(node.failed) and f"install one that speaks level {NEW}" in str(node.failed)
@@ -200,15 +227,12 @@ def test_a_new_cluster_starts_at_the_highest_level_that_all_its_nodes_know(old: 
     assert world.levels() == {level}
 
 
-def test_an_operation_of_a_higher_level_is_refused_until_the_operator_raises_it(
+def test_an_operation_of_a_higher_level_is_refused_until_the_level_has_risen(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It never reaches the log, where it would count as malformed. The refusal says which command to run."""
-    world = Cluster(10)
+    """It never reaches the log, where it would count as malformed. The refusal says where to look."""
+    world = Cluster(10, NEW, old="vpn-3")
     node = world.nodes["vpn-1"]
-    for each in world.nodes.values():
-        each.install(NEW)
-        world.wait_ready()
     monkeypatch.setattr(ops.change_table, "level", NEW)
     request = requests_of(world).make(ops.change_table, (0, [("name", b"value")]))
     next_seq = node.cor.proposals.next_seq
@@ -217,9 +241,9 @@ def test_an_operation_of_a_higher_level_is_refused_until_the_operator_raises_it(
     refusal = error_of(answer, request, OpId("vpn-1", 1, 0))
     assert isinstance(refusal, Unavailable)
     assert refusal.detail.startswith(f"change_table needs protocol level {NEW}, but the cluster uses level {OLD}")
-    assert refusal.detail.endswith(f"run `raftstore config set level {NEW}`")
-    assert world.set_level(NEW) is None
-    world.serves()
+    assert "`raftstore status` says which member" in refusal.detail
+    world.nodes["vpn-3"].install(NEW)
+    world.rises_to(NEW)
     caller = node.submit(request)
     assert world.run_until(lambda: caller.answer is not None)
     assert node.cor.replica.machine.table.entries == {"name": b"value"}
