@@ -14,6 +14,11 @@ from raftstore.manage import upgrade as upgrading
 from raftstore.manage.upgrade import LogEnd, LogEndsMissing, UpgradeOutcome
 from raftstore.manage.upgrade.exchange import KEPT
 
+NEW_CERTIFICATES = (
+    "Client certificates of data format 1 have no role, so they give no access. On the machine with ca.key, run "
+    "`raftstore cert renew operator`, and `raftstore cert client NAME DIR --role ROLE` for each of the others."
+)
+
 
 @click.command()
 @click.option(
@@ -47,7 +52,7 @@ def upgrade(target: Target, log_ends: tuple[str, ...]) -> None:
         raise Failure(str(problem), body=body) from None
     lines = [line for outcome in outcomes for line in _about(config, outcome)]
     if any(outcome.has_changed for outcome in outcomes):
-        lines.append(_what_next(config))
+        lines += [NEW_CERTIFICATES, _what_next(config)]
     show(target.output, {"nodes": [_as_dict(outcome) for outcome in outcomes]}, *lines)
 
 

@@ -1,10 +1,8 @@
 """What a running node needs to know if `raftstore upgrade` converted its data from data format 1.
 
-Two legacy behaviors survive in a converted cluster, and nowhere else.
-
-**Certificates without a role** have operator permissions. All members must know this, including those that are added
-later or lose their disks. It is therefore encoded in the cluster id, which every node knows and which never changes. A
-cluster inherits this if it is restored from a converted one, or if it is bootstrapped with a CA from that release.
+**Its audit trail begins with files of data format 1,** which any other node refuses. A node that has lost its data
+directory may still have those files. So the cluster id, which every node knows and which never changes, marks the
+cluster as converted. A cluster inherits the mark if it is restored from a converted one.
 
 **A sticky node accepts caller-chosen session ids.** The file `converted` in its data directory holds the weights of the
 last mapping from data format 1, which assigns each id to one node. Such an id never has two owners:

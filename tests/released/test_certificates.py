@@ -34,6 +34,10 @@ def test_each_holder_keeps_its_permissions(release, tree_of):
         assert {holder: rights(cluster, holder) for holder in expected} == expected
         cluster.stop(NODE)
 
+        if release.needs_upgrade:  # Its client certificates have no role, so the operator takes the upgrade step.
+            cluster.run(PRESENT, "cert", "renew", "operator")
+            cluster.api[NODE] = api_for(cluster, "operator")
+            expected["plain"] = NOTHING
         start_on_old_data(cluster, release, PRESENT)
         assert {holder: rights(cluster, holder) for holder in expected} == expected
         cluster.run(released, "session", "create", "alice")

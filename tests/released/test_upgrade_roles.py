@@ -1,59 +1,53 @@
-"""A certificate without a role has full permissions in a cluster that descends from data format 1, and in no other."""
-
-import shutil
+"""The certificates of data format 1 have no role, so the operator of a converted cluster has to replace them."""
 
 import pytest
 
 from tests.released.cluster import Cluster
 from tests.released.releases import Release
-from tests.released.roles import ALL, NODE, api_for, rights
+from tests.released.roles import ALL, NODE, NOTHING, api_for, rights
 from tests.released.trees import PRESENT
 
 FORMAT_1 = Release("07bbe2d", needs_upgrade=True)
-WITH_ROLES = Release("e376b77")
 
 
-def rights_without_role(cluster):
-    """Start the node with its API on a TCP port, and return what the holder of plain.pem may do there."""
-    text, line = cluster.config.read_text(), f'id = "{NODE}"\n'
-    cluster.config.write_text(text.replace(line, f'{line}api = "tcp:127.0.0.1:{cluster.base_port + 1}"\n'))
-    socket, cluster.api[NODE] = cluster.api[NODE], api_for(cluster, "plain")
+@pytest.fixture
+def converted(tree_of):
+    """A stopped and converted node with its API on a TCP port, a session, and the certificates of that release."""
+    released = tree_of(FORMAT_1)
+    with Cluster(released, "--nodes", 1) as cluster:
+        line = f'id = "{NODE}"\n'
+        api = f'api = "tcp:127.0.0.1:{cluster.base_port + 1}"\n'
+        cluster.config.write_text(cluster.config.read_text().replace(line, line + api))
+        cluster.run(released, "cert", "client", "plain", ".")
+        cluster.api[NODE] = api_for(cluster, NODE)
+        cluster.begin(released)
+        cluster.run(released, "session", "create", "alice")
+        cluster.stop(NODE)
+        assert "raftstore cert renew operator" in cluster.run(PRESENT, "upgrade")
+        yield cluster
+
+
+def start(cluster):
+    """Start the node. It is polled with its own certificate, which keeps its rights."""
     cluster.start(PRESENT, NODE)
     cluster.wait_ready(NODE)
-    found = rights(cluster, "plain")
-    cluster.stop(NODE)
-    cluster.config.write_text(text)
-    cluster.api[NODE] = socket
-    return found
 
 
-@pytest.mark.parametrize(
-    ("maker", "founder", "expected"),
-    [(FORMAT_1, None, ALL), (FORMAT_1, WITH_ROLES, {"read"}), (WITH_ROLES, None, {"read"}), (None, None, {"read"})],
-    ids=["old authority", "old authority, begun with roles", "authority with roles", "all of today"],
-)
-def test_a_cluster_that_starts_empty(maker, founder, expected, tree_of):
-    with Cluster(tree_of(maker) if maker else PRESENT, "--nodes", 1) as cluster:
-        cluster.run(tree_of(FORMAT_1), "cert", "client", "plain", ".")
-        cluster.begin(tree_of(founder) if founder else PRESENT)
-        cluster.stop(NODE)
-        assert rights_without_role(cluster) == expected
+def test_the_operator_gets_a_role_while_no_node_runs(converted):
+    converted.run(PRESENT, "cert", "renew", "operator")
+    start(converted)
+    found = {holder: rights(converted, holder) for holder in ("operator", "plain", NODE)}
+    assert found == {"operator": ALL, "plain": NOTHING, NODE: {"read", "steer"}}
 
 
-def test_the_permissions_survive_a_recovery_and_a_restore(tree_of):
-    """The CA is new, so only the conversion can account for the permissions."""
-    released = tree_of(FORMAT_1)
-    with Cluster(tree_of(WITH_ROLES), "--nodes", 1) as cluster:
-        cluster.run(released, "cert", "client", "plain", ".")
-        cluster.begin(released)
-        cluster.stop(NODE)
-        cluster.run(PRESENT, "upgrade")
-        cluster.run(PRESENT, "recover", "--node", NODE, "--confirm", "the others are gone")
-        assert rights_without_role(cluster) == ALL
+def test_a_refused_operator_is_told_a_command_that_works(converted):
+    start(converted)
+    for command in ("status", "session list", "session get alice", "member list", "audit tail", "snapshot save a.snap"):
+        ended = PRESENT.raftstore(*command.split(), cwd=converted.directory)
+        assert ended.returncode == 1, command
+        assert "'raftstore cert renew operator' replaces operator.pem" in ended.stderr, command
 
-        cluster.begin(PRESENT)
-        cluster.run(PRESENT, "snapshot", "save", "saved.snap")
-        cluster.stop(NODE)
-        shutil.rmtree(cluster.directory / "data")
-        cluster.run(PRESENT, "snapshot", "restore", "saved.snap", "--node", NODE)
-        assert rights_without_role(cluster) == ALL
+    converted.run(PRESENT, "cert", "client", "plain", "new", "--role", "read")
+    converted.run(PRESENT, "cert", "renew", "operator")
+    assert (rights(converted, "operator"), rights(converted, "new/plain")) == (ALL, {"read"})
+    assert "alice" in converted.run(PRESENT, "session", "list")

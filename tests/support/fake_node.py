@@ -46,7 +46,6 @@ class FakeNode(SessionOps):
         self.isolated: list[str] | None = None
         self.outcomes: dict[OpId, dict[str, Any]] = {}
         self.is_ready = True
-        self.is_converted = False
         self.extra_status: dict[str, Any] = {}
         self.places = Placement({"vpn-1": 1, "vpn-2": 1, "vpn-3": 1})
         self.maps: list[ClusterMap] = []  # All cluster maps up to the current one. The nodes of a cluster share them.

@@ -59,9 +59,6 @@ class Recorder:
         if self.on_each is not None:
             self.on_each(peer_id, payload)
 
-    def upgrade_needed(self, detail: str) -> None:
-        self.events.append(("upgrade", "", detail))
-
     def removed_by(self, peer_id: str, map_version: int) -> None:
         self.events.append(("removed", peer_id, map_version))
 

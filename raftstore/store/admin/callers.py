@@ -27,7 +27,7 @@ from typing import Any, cast
 
 from raftstore.store.transport.certs import OPERATOR
 from raftstore.store.transport.interfaces import Accepted
-from raftstore.store.transport.tls import ApiUser
+from raftstore.store.transport.tls import ApiUser, NoAccess
 
 HEAD_TIMEOUT_S = 5.0  # after the TLS handshake, the head of the first request must arrive within this time
 HEAD_BYTES_MAX = 16_384
@@ -54,8 +54,7 @@ HEAD_TOO_LONG = _refusal(
 ExtraInfo = Callable[[str], Any]  # the `get_extra_info` of a transport, whose result depends on the name
 
 
-def _revoked(why: str) -> bytes:
-    problem = f"this certificate is revoked: {why}" if why else "this certificate is revoked"
+def _forbidden(problem: str) -> bytes:
     body = json.dumps({"outcome": "forbidden", "problem": problem}, separators=(",", ":"))
     return _refusal("403 Forbidden", body + "\n")
 
@@ -69,7 +68,7 @@ class ConnectionSlots:
     """The callers currently being served, and the health checks and commands that have no slot.
 
     At most `slots_max` callers are served, and at most `slots_of_one_max` per user. `identify` returns the user who
-    opened a connection, or None if the caller must not be served. `serve` creates an HTTP protocol for a caller.
+    opened a connection, or why the caller must not be served. `serve` creates an HTTP protocol for a caller.
     `refused` is called for each caller that gets no slot. It is told the `limit` from which both numbers come.
     """
 
@@ -77,14 +76,12 @@ class ConnectionSlots:
         self,
         slots_max: int,
         slots_of_one_max: int,
-        identify: Callable[[ExtraInfo], ApiUser | None],
+        identify: Callable[[ExtraInfo], ApiUser | NoAccess],
         serve: Callable[[], asyncio.Protocol],
         refused: Callable[[], None],
         limit: str = CONFIGURED_LIMIT,
-        why_revoked: Callable[[Any], str] | None = None,
     ) -> None:
         self.identify = identify
-        self.why_revoked = why_revoked or (lambda _: "")  # explains the refusal of a connection's TLS object
         self.serve = serve
         self.refused = refused
         self.taken: set[ApiConnection] = set()
@@ -125,7 +122,7 @@ class ConnectionSlots:
     def identify_again(self) -> None:
         """Disconnect all callers that are no longer authorized."""
         for connection in (*self.taken, *self.checks.values(), *self.commands.values()):
-            if not connection.identify():
+            if isinstance(connection.identify(), NoAccess):
                 connection.hang_up()
 
 
@@ -201,8 +198,9 @@ class ApiConnection(Accepted):
     def _decide(self) -> None:
         """The head is complete. Serve the caller, answer its health check or command, or refuse it."""
         slots = self._slots
-        if not self.identify():
-            self._refuse(_revoked(slots.why_revoked(self._transport.get_extra_info("ssl_object"))))
+        user = self.identify()
+        if isinstance(user, NoAccess):
+            self._refuse(_forbidden(user.why))
         elif slots.take(self):
             self.end_greeting()
             self._serve(slots.serve())
@@ -213,7 +211,7 @@ class ApiConnection(Accepted):
             http = slots.serve()
             slots.checks[http] = self
             self._serve(http)
-        elif self.user.role == OPERATOR and _COMMAND.match(self._head) and len(slots.commands) < COMMANDS_MAX:
+        elif user.role == OPERATOR and _COMMAND.match(self._head) and len(slots.commands) < COMMANDS_MAX:
             self.end_greeting()
             http = slots.serve()
             slots.commands[http] = self
@@ -222,12 +220,12 @@ class ApiConnection(Accepted):
             slots.refused()
             self._refuse(_overloaded(slots.why_full()))
 
-    def identify(self) -> bool:
-        """Identify the caller. Returns False if it must not be served."""
+    def identify(self) -> ApiUser | NoAccess:
+        """Identify the caller, and return its user or why it must not be served."""
         user = self._slots.identify(self._transport.get_extra_info)
-        if user is not None:
+        if isinstance(user, ApiUser):
             self.user = user
-        return user is not None
+        return user
 
     def _serve(self, http: asyncio.Protocol) -> None:
         self._http = http

@@ -19,7 +19,7 @@ from aiohttp import web
 from raftstore.protocol.ops import is_id
 from raftstore.store.admin.callers import ApiConnection, ExtraInfo
 from raftstore.store.transport.certs import GATEWAY, OPERATOR, ROLES
-from raftstore.store.transport.tls import ApiUser, TlsContexts
+from raftstore.store.transport.tls import ApiUser
 from raftstore.system.platform import peer_user_id
 from raftstore.system.users import user_name
 
@@ -70,18 +70,14 @@ class NotPermitted(Exception):  # noqa: N818 - an outcome, not a failure
 class _Node(Protocol):
     """What this file needs of a `Node`. Importing it would put every route into a cycle, since it starts the API."""
 
-    @property
-    def is_converted(self) -> bool: ...
     def asked_by(self, name: str) -> Self: ...
 
 
 N = TypeVar("N", bound=_Node)
 
 
-def identify(info: ExtraInfo, tls: TlsContexts | None, node: _Node) -> ApiUser | None:
-    """Return the user who opened a connection, or None if the certificate is revoked."""
-    if tls is not None:
-        return tls.user(info("ssl_object"), is_converted=node.is_converted)
+def socket_user(info: ExtraInfo) -> ApiUser:
+    """Return the user who opened a connection to the Unix socket in `api`."""
     return ApiUser(local_user(peer_user_id(info("socket"))), OPERATOR)
 
 

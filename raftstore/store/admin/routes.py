@@ -46,7 +46,7 @@ class ApiAnswer(NamedTuple):
 
 
 BAD_REQUEST = ApiAnswer(400, "The request is invalid. The response names the field.", bodies.InvalidAnswer)
-FORBIDDEN = ApiAnswer(403, "The role does not allow this, or the certificate is revoked.", bodies.ForbiddenAnswer)
+FORBIDDEN = ApiAnswer(403, "The certificate is revoked, or has no role that allows this.", bodies.ForbiddenAnswer)
 SLOW_BODY = ApiAnswer(408, f"The body did not arrive within {BODY_TIMEOUT_S:g} s.", bodies.InvalidAnswer)
 LONG_BODY = ApiAnswer(413, "The body exceeds `limits.api_body_bytes_max` in cluster.conf.", bodies.InvalidAnswer)
 LONG_HEAD = ApiAnswer(431, "The request headers are too long.", bodies.InvalidAnswer)

@@ -4,8 +4,8 @@ The API runs on the node's own event loop, so no request may block the loop for 
 endpoint:
 
 - A Unix socket in `api` can be opened only by the user that runs the node.
-- A TCP port serves only callers with a client certificate from the cluster's CA. The certificate's role determines what
-  the caller may do.
+- A TCP port serves only callers with a certificate from the cluster's CA that names this cluster and a role. The role
+  determines what the caller may do.
 - The additional Unix sockets for workers give the role `gateway` (`worker_sockets.py`).
 - A TCP port without TLS is deprecated. `raftstore/compat/api.py` defines what its callers may do.
 
@@ -40,7 +40,7 @@ from raftstore.store.admin.callers import CONFIGURED_LIMIT, DESCRIPTOR_LIMIT, Ap
 from raftstore.store.admin.cluster import ClusterHandlers, TableHandlers
 from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.store.admin.nodes import FaultHandlers, HealthHandlers, NodeHandlers
-from raftstore.store.admin.roles import identify
+from raftstore.store.admin.roles import socket_user
 from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.admin.worker_sockets import GroupSocket, WorkerSocket
 from raftstore.store.admin.workers import WorkerHandlers
@@ -48,7 +48,7 @@ from raftstore.store.node.intake.listing import Turns
 from raftstore.store.transport.counters import LinkEvent, Notices
 from raftstore.store.transport.interfaces import AcceptLimits
 from raftstore.store.transport.listener import Listener
-from raftstore.store.transport.tls import ApiUser, TlsContexts
+from raftstore.store.transport.tls import ApiUser, NoAccess, TlsContexts
 from raftstore.system.directories import ENTER_ONLY, make_directory
 from raftstore.system.log_queue import LOG_QUEUE
 
@@ -125,14 +125,13 @@ class AdminServer:
             limits = LOCAL_LIMITS
             slots_of_one_max = slots_max
         self._node = node
-        self._access_state = (0, False)  # what permissions depend on: `TlsContexts.look_again`, `Node.is_converted`
+        self._readings = 0  # what `TlsContexts.look_again` has last returned
         self._timer: asyncio.TimerHandle | None = None
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
-        user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls, node=node)
-        why_revoked = None if self._tls is None else self._tls.why_revoked
+        user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else self._identify
         self._slots = ConnectionSlots(
-            slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc, limit, why_revoked
+            slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc, limit
         )
         self._worker_sockets = self._sockets_for_workers(descriptors // 16)
         strangers_max = descriptors // 2 - len(self._worker_sockets) * (descriptors // 8)
@@ -259,6 +258,16 @@ class AdminServer:
         """Return a sentence for each socket that callers cannot reach. Any thread may call this."""
         return list(filter(None, (listener.problem for listener in (self._listener, *self._worker_sockets))))
 
+    def _identify(self, info: ExtraInfo) -> ApiUser | NoAccess:
+        """Identify a caller of `api`. A refusal is logged, because a scraper or a probe shows only the status code."""
+        if self._tls is None:
+            return socket_user(info)
+        user = self._tls.user(info("ssl_object"))
+        if isinstance(user, NoAccess):
+            host, *_ = info("peername") or ("a closed connection",)
+            self._stranger_notices.say(f"request from {host}", user.why)
+        return user
+
     def _serve(self) -> web.RequestHandler:
         assert self._runner.server is not None
         return self._runner.server()
@@ -268,8 +277,8 @@ class AdminServer:
 
     def _poll_revocations(self) -> None:
         if self._tls is not None:
-            if self._access_state != (seen := (self._tls.look_again(), self._node.is_converted)):
-                self._access_state = seen
+            if self._readings != (readings := self._tls.look_again()):
+                self._readings = readings
                 self._slots.identify_again()
             self._timer = asyncio.get_running_loop().call_later(REVOCATION_POLL_S, self._poll_revocations)
 

@@ -35,7 +35,6 @@ from raftstore.status import (
     Ownership,
     Status,
 )
-from raftstore.store.converted import is_converted
 from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.store.node import cluster_changes, status
 from raftstore.store.node.disk.backup import Backup
@@ -318,14 +317,6 @@ class Node(Caller):
             files = TlsFiles(self.config.ca_path, me.cert, me.key)
             links.certificates = TlsContexts(files, self.config.cluster, me.id, links.revoked_in_cluster)
         return links.certificates
-
-    @property
-    def is_converted(self) -> bool:
-        """Whether the cluster descends from data format 1.
-
-        If so, a certificate without a role counts as an operator.
-        """
-        return self._runtime.is_open and is_converted(self._runtime.core.raft.cluster_id)
 
     # --- operations: SessionOps has their methods ----------------------------------------------------------------
     def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:

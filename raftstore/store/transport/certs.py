@@ -5,15 +5,14 @@ with other tools. A single URI in each certificate states its purpose:
 
 - `raftstore://CLUSTER/NODE` is for a node.
 - `raftstore-client://CLUSTER/NAME/ROLE` is for a person or a program that uses the HTTP API. The role says what it may
-  do there, see ROLES. Without a role it may only read, unless the cluster is converted
-  (`raftstore/store/converted.py`).
+  do there, see ROLES.
 - `raftstore-client://CLUSTER/NAME/gateway/NODE` is for a program that manages the sessions of one node.
 
 The forms differ, so an API certificate cannot be used to impersonate a node. A name has no "/", so a role cannot be
 smuggled in through a name. `tls.py` reads the URIs. Private keys are written so that only their owner can read them.
 
-The subject is ignored, because a CA may copy it from a request unchecked. A certificate whose URI names another cluster
-may only read.
+The subject is ignored, because a CA may copy it from a request unchecked. A certificate without one of these URIs, or
+with that of another cluster, gives no access.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ BACKDATE = timedelta(days=2)  # New certificates are backdated, for nodes whose 
 ROLES = READ, GATEWAY, OPERATOR = ("read", "gateway", "operator")  # Each includes the permissions of those before it.
 NODE_URI = re.compile(r"raftstore://([A-Za-z0-9._-]{1,64})/([a-z0-9-]{1,32})\Z")
 CLIENT_URI = re.compile(
-    r"raftstore-client://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._@-]{1,64})(?:/(read|operator)|/gateway/([a-z0-9-]{1,32}))?\Z"
+    r"raftstore-client://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._@-]{1,64})(?:/(read|operator)|/gateway/([a-z0-9-]{1,32}))\Z"
 )
 _CA_NAME_END = " raftstore CA"
 _COMMON_NAME_MAX = 64  # X.520 allows no longer names here. The URI always has the whole name.
@@ -63,7 +62,7 @@ def node_uri(cluster: str, node_id: str) -> str:
 def client_uri(cluster: str, name: str, role: str, node_id: str | None = None) -> str:
     """Return the URI in the certificate of a user of the HTTP API. Raises TransportError if the name is not allowed."""
     uri = "/".join(("raftstore-client:/", cluster, name, role, *([] if node_id is None else [node_id])))
-    if CLIENT_URI.match(uri) is None:
+    if "/" in name or CLIENT_URI.match(uri) is None:
         raise TransportError(f"{name}: a name in a certificate must be 1 to 64 of A-Z, a-z, 0-9, '.', '_', '-' and '@'")
     return uri
 

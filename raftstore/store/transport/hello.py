@@ -12,7 +12,7 @@ A node that refuses the other one sends the reason before it closes the connecti
 is wrong, and an operator may read either.
 
 Once a restored cluster has had a leader, its nodes refuse those of the previous cluster as REPLACED, which makes them
-stop. Releases that do not know this reason only log it.
+stop.
 
 Both nodes may open a connection to each other at the same moment. The function `replaces` decides which one stays.
 """
@@ -32,7 +32,6 @@ from raftstore.members import LEVEL_MAX, LEVEL_MIN, Hello, KnownMap
 from raftstore.members.lineage import is_successor
 from raftstore.members.rivals import Evidence
 from raftstore.store.codec import is_u64
-from raftstore.store.formats import DATA_FORMAT, FIRST_DATA_FORMAT, UPGRADE
 from raftstore.store.transport.tls import PeerName
 from raftstore.system.shell import shell_command
 
@@ -42,9 +41,6 @@ PROBE_GENERATION = 0  # marks a hello that only asks which process answers (dupl
 _MAGIC = "raftstore"
 # The fields of a hello that are strings. All others are numbers.
 _TEXTS = {"cluster": CLUSTER_NAME, "node_id": NODE_ID, "cluster_id": re.compile(r"([0-9a-f]{32})?\Z")}
-# The release of data format 1 names the same protocol version. Its hello and its refusal have these fields instead.
-_FIRST_HELLO = [str, int, str, str, int, str, bool, int]
-_FIRST_REFUSAL = [str, str]
 
 
 class RefusalReason(StrEnum):
@@ -52,8 +48,7 @@ class RefusalReason(StrEnum):
 
     # The other side's first message is not a hello.
     MALFORMED_HELLO = "MALFORMED_HELLO"
-    # One node's release is incompatible with the others. Install a compatible one there. If the message names data
-    # format 1, stop all nodes and convert their data with `raftstore upgrade`.
+    # One node's release is incompatible with the others. Install a compatible one there.
     PROTOCOL_VERSION = "PROTOCOL_VERSION"
     # The other node belongs to a different cluster. Correct the address or the file that the message names.
     WRONG_CLUSTER = "WRONG_CLUSTER"
@@ -105,12 +100,6 @@ class Answer(NamedTuple):
 
 
 Answers = Mapping[int, Answer]  # by incarnation
-
-NEEDS_UPGRADE = Refusal(
-    RefusalReason.PROTOCOL_VERSION,
-    f"one node runs the release of data format {FIRST_DATA_FORMAT} and the other one a release of data format "
-    f"{DATA_FORMAT}, and these cannot share a cluster; {UPGRADE}",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,8 +171,6 @@ def decode_hello(payload: bytes) -> Hello | Refusal:
     if fields[1] != PROTOCOL_VERSION:
         detail = f"one node speaks protocol version {fields[1]} and the other one {PROTOCOL_VERSION}"
         return Refusal(RefusalReason.PROTOCOL_VERSION, f"{detail} (run the same release on all nodes)")
-    if [type(field) for field in fields] == _FIRST_HELLO:
-        return NEEDS_UPGRADE
     if len(fields) != 2 + len(Hello._fields):
         detail = f"the hello has {len(fields)} fields instead of {2 + len(Hello._fields)}"
         return Refusal(RefusalReason.MALFORMED_HELLO, detail)
@@ -195,9 +182,8 @@ def decode_hello(payload: bytes) -> Hello | Refusal:
 
 
 def encode_refusal(refusal: Refusal) -> bytes:
-    """Return the bytes of a refusal. A node of data format 1 gets it in the layout that it can read and log."""
-    texts = [str(refusal.reason), refusal.detail[:REFUSAL_DETAIL_MAX]]
-    packed: bytes = msgpack.packb(texts if refusal == NEEDS_UPGRADE else [*texts, int(refusal.number)])
+    """Return the bytes of a refusal."""
+    packed: bytes = msgpack.packb([str(refusal.reason), refusal.detail[:REFUSAL_DETAIL_MAX], int(refusal.number)])
     return packed
 
 
@@ -207,8 +193,6 @@ def decode_refusal(payload: bytes) -> Refusal:
     Its text goes to this node's log, so it is truncated, and characters that could garble a terminal are replaced.
     """
     fields = _unpack(payload)
-    if fields is not None and [type(field) for field in fields] == _FIRST_REFUSAL:
-        return NEEDS_UPGRADE  # Its own reason is that it cannot read the hello of this node.
     if fields is None or [type(field) for field in fields] != [str, str, int] or not is_u64(fields[2]):
         return Refusal(RefusalReason.OTHER, "the other node gave a reason that this node cannot read")
     name, detail = (

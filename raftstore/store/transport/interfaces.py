@@ -95,9 +95,6 @@ class LinkHandler(Protocol):
     def receive(self, peer_id: str, payload: bytes) -> None:
         """Called for each message. TLS has authenticated the sender, but the bytes have not been validated yet."""
 
-    def upgrade_needed(self, detail: str) -> None:
-        """Called whenever a peer turns out to run the release of data format 1. `detail` says what to do."""
-
     def removed_by(self, peer_id: str, map_version: int) -> None:
         """Called when a peer refuses this node, because version `map_version` of the cluster map does not name it.
 

@@ -36,7 +36,6 @@ from raftstore.store.transport.dial_turns import DialTurns
 from raftstore.store.transport.dialer import INSECURE, Dialer
 from raftstore.store.transport.duplicates import Duplicates
 from raftstore.store.transport.hello import (
-    NEEDS_UPGRADE,
     PROBE_GENERATION,
     LocalIdentity,
     Origin,
@@ -340,8 +339,6 @@ class PeerLinks:
         """Open, refuse or close a connection whose hello has arrived. `hello` is a Refusal if it could not be read."""
         if isinstance(hello, Refusal):
             self.refuse(connection, hello)
-            if hello == NEEDS_UPGRADE:
-                self.handler.upgrade_needed(hello.detail)
             return
         refusal = judge(hello, self.local, self._founders, certified=connection.certified, dialed=connection.dialed)
         if refusal is not None and self._is_dialed_by_successor(connection, hello, refusal):
@@ -375,8 +372,6 @@ class PeerLinks:
             for other in self._connections - {connection}:
                 other.doom(LinkEvent.CLOSED_HERE)
             self.handler.refused_as_duplicate(peer_id, refusal.detail, refusal.number)
-        elif refusal == NEEDS_UPGRADE:
-            self.handler.upgrade_needed(refusal.detail)
 
     def refuse(self, connection: Connection, refusal: Refusal) -> None:
         """Count and log a refusal, send it, and close the connection."""
@@ -475,11 +470,11 @@ class PeerLinks:
 
     def _refuse_revoked(self, connection: Connection) -> bool:
         """Refuse the other side if its certificate is revoked, and return whether it is."""
-        if self.tls is None or self.tls.user(connection.tls) is not None:
+        why = None if self.tls is None else self.tls.why_revoked(connection.tls)
+        if why is None:
             return False
         name = connection.certified.name if connection.certified else "this node"
-        detail = f"the certificate of {name} is revoked: {self.tls.why_revoked(connection.tls)}"
-        self.refuse(connection, Refusal(RefusalReason.REVOKED, detail))
+        self.refuse(connection, Refusal(RefusalReason.REVOKED, f"the certificate of {name} is revoked: {why}"))
         return True
 
     def _greeting_failed(self, connection: Connection, reason: LinkEvent) -> None:

@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives import hashes
 
 from raftstore.errors import TransportError
 from raftstore.members.revoked_names import NOBODY
-from raftstore.store.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, OPERATOR, READ, has_name_of_our_ca, node_uri
+from raftstore.store.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, has_name_of_our_ca, node_uri
 from raftstore.store.transport.chains import chain_to, extension_of, may_sign
 from raftstore.store.transport.key_modes import advice_on_mode
 from raftstore.store.transport.loading import load_authorities, load_identity, reason_of
@@ -78,6 +78,12 @@ class ApiUser(NamedTuple):
     name: str  # A name from a certificate has no ":", so it can never look like "node:vpn-1".
     role: str
     node_id: str | None = None  # With the role GATEWAY, the node whose sessions the user may manage.
+
+
+class NoAccess(NamedTuple):
+    """A certificate from the cluster's CA that the HTTP API refuses, whatever the request is."""
+
+    why: str  # for its holder, with the command that issues a proper one
 
 
 class Checked(NamedTuple):
@@ -206,38 +212,43 @@ class TlsContexts:
             self._log_revoked(shown_names(shared), "the cluster map")
         return self._readings
 
-    def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, *, is_converted: bool = False) -> ApiUser | None:
-        """Return the user who presented this connection's certificate, or None if the certificate is revoked.
+    def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> ApiUser | NoAccess:
+        """Return the user who presented this connection's certificate, or why the HTTP API must not serve it."""
+        user = self._named_user(ssl_object)
+        if user is None:
+            return NoAccess(
+                f"this certificate names no role in the cluster {self._cluster}, so it gives no access (on the machine "
+                "with ca.key, 'raftstore cert client NAME DIR --role ROLE' issues one that does, and "
+                "'raftstore cert renew operator' replaces operator.pem)"
+            )
+        if why := self.why_revoked(ssl_object):
+            return NoAccess(f"this certificate is revoked: {why}")
+        return user
 
-        Data format 1 had no roles, so in a cluster that `is_converted`, a certificate without one keeps all
-        permissions.
-        """
-        user = self._named_user(ssl_object, OPERATOR if is_converted else READ)
-        name = user.name.removeprefix("node:")
-        lists = (self.revocations.before, self.revoked_in_cluster())
-        return None if any(name in revoked and is_revoked(ssl_object, name, revoked) for revoked in lists) else user
-
-    def why_revoked(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
-        """Explain why `user` has returned None for this connection, to follow "is revoked: "."""
-        user = self._named_user(ssl_object, READ)
+    def why_revoked(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str | None:
+        """Return the words that follow "is revoked: ", or None if this cluster has not revoked the certificate."""
+        user = self._named_user(ssl_object)
+        if user is None:
+            return None
         name = user.name.removeprefix("node:")
         before = max(self.revocations.before.get(name, 0), self.revoked_in_cluster().get(name, 0))
+        if not before or start_of(ssl_object) >= before:
+            return None
         renewal = shell_command("raftstore cert client" if name == user.name else "raftstore cert renew", name)
         return why_revoked(name, start_of(ssl_object), before, renewal)
 
-    def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, without_role: str) -> ApiUser:
-        """Return the user whom the certificate names, and what this user may do at the HTTP API.
+    def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> ApiUser | None:
+        """Return the user of this cluster whom the certificate names, or None.
 
-        A node has the same permissions as a gateway program on that node. Anyone who is not a user of this cluster may
-        only read.
+        A node has the same permissions as a gateway program on that node.
         """
         node = _named(ssl_object, NODE_URI)
-        client = _named(ssl_object, CLIENT_URI)
         if node is not None and node[1] == self._cluster:
             return ApiUser(f"node:{node[2]}", GATEWAY, node[2])
-        if client is None or client[1] != self._cluster:
-            return ApiUser("somebody", READ)
-        return ApiUser(client[2], client[3] or (GATEWAY if client[4] else without_role), client[4])
+        client = _named(ssl_object, CLIENT_URI)
+        if client is not None and client[1] == self._cluster:
+            return ApiUser(client[2], client[3] or GATEWAY, client[4])
+        return None
 
     def _refresh(self) -> None:
         if self._long_list is not None:
@@ -449,7 +460,7 @@ def renewal_of(cert: x509.Certificate) -> str:
             return shell_command("renew", node[2])
         if client := CLIENT_URI.match(uri):
             _cluster, name, role, gateway_at = client.groups()
-            scope = f"{GATEWAY} --node {gateway_at}" if gateway_at else role or "ROLE"
+            scope = f"{GATEWAY} --node {gateway_at}" if gateway_at else role
             return shell_command("client", name, "new/", options=f"--role {scope}")  # The command overwrites no file.
     return "client NAME new/ --role ROLE"
 

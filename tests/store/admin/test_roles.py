@@ -5,23 +5,27 @@ from __future__ import annotations
 import asyncio
 import os
 import pwd
+import re
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from raftstore.client import Client, Forbidden, NoAnswer
 from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import Rejected, Unavailable
 from raftstore.protocol.ops import Operation
 from raftstore.session_ops import SESSION_OPS
-from raftstore.store.admin import audit_stream, server
+from raftstore.store.admin import audit_stream, openapi, server
 from raftstore.store.admin.callers import ApiConnection, ConnectionSlots
 from raftstore.store.admin.roles import check_role
+from raftstore.store.transport import certs
 from raftstore.store.transport.certs import READ, issue_node
-from raftstore.store.transport.tls import ApiUser, client_context
+from raftstore.store.transport.tls import ApiUser, NoAccess, client_context
 from raftstore.testing.waiting import until
 from raftstore.types import Binding
 from tests.support.fake_node import FakeNode
@@ -79,6 +83,40 @@ COMMANDS: Any = [("POST", "/v1/node/drain", {}), ("POST", "/v1/sessions/s/termin
 def test_a_role_allows_what_its_requests_need(tmp_path: Path, name: str, may: Any, may_not: Any, why: str) -> None:
     """Every role may read. Any other request is refused with the name of the required role."""
     assert forbidden(name, tmp_path, *READS, *may, *may_not) == [f"{path} {why}" for _, path, _ in may_not]
+
+
+@pytest.mark.parametrize(
+    "holder",
+    [
+        x509.DNSName("printer.example.org"),
+        x509.UniformResourceIdentifier("raftstore-client://test/operator"),
+        x509.UniformResourceIdentifier("raftstore-client://test/alice/root"),
+        x509.UniformResourceIdentifier("raftstore-client://staging/alice/operator"),
+        x509.UniformResourceIdentifier("raftstore://staging/vpn-1"),
+    ],
+    ids=["no URI", "no role", "an unknown role", "a user of another cluster", "a node of another cluster"],
+)
+async def test_a_certificate_needs_a_role_in_this_cluster_for_every_route(
+    tmp_path: Path, holder: x509.GeneralName, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The cluster's own CA has signed it. The node logs the refusal, because a scraper shows only the status code."""
+    node, pki = FakeNode(), Pki(tmp_path)
+    issued = certs._leaf(pki.ca, "operator", [holder], [ExtendedKeyUsageOID.CLIENT_AUTH], certs.CLIENT_LIFE)
+    issued.write(tmp_path / "other.pem", tmp_path / "other.key")
+    paths = openapi.document()["paths"]
+    routes = [(method.upper(), re.sub(r"\{.*?\}", "s", path)) for path in paths for method in paths[path]]
+    assert {("GET", "/metrics"), ("GET", "/livez"), ("GET", "/v1/audit"), ("GET", "/v1/worker")} < set(routes)
+    async with (
+        Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as api,
+        Client(f"https://127.0.0.1:{api.port}", client_context(pki.files("other"))) as client,
+    ):
+        for method, path in routes:
+            with pytest.raises(Forbidden, match=r"names no role in the cluster test.*raftstore cert client NAME"):
+                await client._transport.json(method, path, {} if method == "POST" else None)
+        with pytest.raises(Forbidden, match="raftstore cert renew operator"):
+            await anext(client.events())
+    assert node.calls == []
+    assert sum("request from 127.0.0.1: this certificate names no role" in line for line in caplog.messages) == 1
 
 
 def test_a_reader_may_run_no_operation(tmp_path: Path) -> None:
@@ -202,7 +240,7 @@ async def test_a_caller_that_is_revoked_before_the_response_gets_none(slots_max:
     connection.data_received(b"GET /v1/status HTTP/1.1\r\n\r\n")
     slots.identify_again()
     transport.abort.assert_not_called()
-    identify.return_value = None
+    identify.return_value = NoAccess("this certificate is revoked")
     slots.identify_again()
     transport.abort.assert_called_once()
 

@@ -274,12 +274,7 @@ def test_members_with_old_snapshots_do_not_refuse_each_other() -> None:
     assert verdict(hello, lagging) is None, "the log of vpn-1 has a newer map, which may name it"
 
 
-def test_a_node_of_data_format_1_is_told_to_upgrade() -> None:
-    """Its hello has the same version as ours, and other fields. It can read only refusals with two fields."""
+def test_the_hello_of_data_format_1_is_malformed() -> None:
+    """It has the same version as ours, and other fields."""
     refusal = decode_hello(msgpack.packb(["raftstore", 1, "vpn", "vpn-2", 7, "ab12", False, 1]))
-    assert isinstance(refusal, Refusal)
-    assert refusal.reason is RefusalReason.PROTOCOL_VERSION
-    assert "data format 1" in refusal.detail
-    assert refusal.detail.endswith("stop all nodes and run `raftstore upgrade`")
-    assert msgpack.unpackb(encode_refusal(refusal)) == ["PROTOCOL_VERSION", refusal.detail]
-    assert decode_refusal(msgpack.packb(["MALFORMED_HELLO", "12 fields in a hello"])) == refusal
+    assert refusal == Refusal(RefusalReason.MALFORMED_HELLO, "the hello has 8 fields instead of 12")

@@ -14,14 +14,13 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-import msgpack
 import pytest
 
 from raftstore.members import KnownMap
 from raftstore.store.codec import FrameType, frame_header
 from raftstore.store.transport.certs import OPERATOR, Issued, issue_client, issue_node, revoked_path
 from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.hello import NEEDS_UPGRADE, RefusalReason
+from raftstore.store.transport.hello import RefusalReason
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.testing.waiting import until
 from tests.support.links import CLUSTER, CLUSTER_ID, QUICK, Peer, Pki, Stranger, context, linked, make, running
@@ -377,21 +376,5 @@ def test_silent_and_slow_peers_hit_the_handshake_timeout(run: Run, pki: Pki) -> 
             await closed_as(b, LinkEvent.HANDSHAKE_TIMEOUT, silent)
             await closed_as(b, LinkEvent.HANDSHAKE_TIMEOUT, slow, 1)
             await until(lambda: len(b.links._listener.strangers) == 0)
-
-    run(main)
-
-
-def test_the_handler_is_notified_of_a_node_of_data_format_1(run: Run, pki: Pki) -> None:
-    """The connection is refused for its version, and not as malformed."""
-
-    async def main() -> None:
-        b = make(pki, "b", AB)
-        async with running(b):
-            old = await Stranger.connect(b.bound, pki.node("a"))
-            old.write(FrameType.HELLO, msgpack.packb(["raftstore", 1, CLUSTER, "a", 7, "ab12", False, 1]))
-            await old.ended()
-            await old.close()
-            assert b.handler.events == [("upgrade", "", NEEDS_UPGRADE.detail)]
-            assert b.links.counters["HELLO_REFUSED.PROTOCOL_VERSION"] == 1
 
     run(main)

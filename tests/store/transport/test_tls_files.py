@@ -24,12 +24,20 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key as
 from raftstore.errors import TransportError
 from raftstore.store.transport import certs, revocations
 from raftstore.store.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
-from raftstore.store.transport.tls import TlsContexts, TlsFiles, check_files, client_context, renewal_of, server_context
+from raftstore.store.transport.tls import (
+    NoAccess,
+    TlsContexts,
+    TlsFiles,
+    check_files,
+    client_context,
+    renewal_of,
+    server_context,
+)
 from raftstore.testing.waiting import PATIENCE_S, wait_until
 from tests.support.links import CLUSTER, Pki
 
 BEGAN = {"notBefore": "Dec 20 10:00:00 2026 GMT"}
-NOBODY = ("somebody", "read", None)
+NOBODY = None
 
 
 def problem(files: TlsFiles, node_id: str = "vpn-1", *, now: datetime | None = None) -> str:
@@ -254,10 +262,10 @@ def test_files_that_cannot_be_used_yet_are_tried_again(pki: Pki, monkeypatch: py
     [
         (["raftstore-client://test/alice/operator"], ("alice", "operator", None)),
         (["raftstore-client://test/alice/read"], ("alice", "read", None)),
-        (["raftstore-client://test/alice"], ("alice", "read", None)),
         (["raftstore-client://test/alice/gateway/vpn-2"], ("alice", "gateway", "vpn-2")),
         (["raftstore://test/vpn-2"], ("node:vpn-2", "gateway", "vpn-2")),
-        # Everything else may only read: another cluster, an unknown role, two URIs, and none.
+        # Everything else gives no access: no role, another cluster, an unknown role, two URIs, and none.
+        (["raftstore-client://test/alice"], NOBODY),
         (["raftstore-client://prod/alice/operator"], NOBODY),
         (["raftstore://prod/vpn-2"], NOBODY),
         (["raftstore-client://test/alice/root"], NOBODY),
@@ -275,12 +283,13 @@ def test_the_uri_of_a_certificate_says_what_its_holder_may_do(pki: Pki, uris: li
             names = tuple(("URI", uri) for uri in uris)
             return {"subject": ((("commonName", "operator"),),), "subjectAltName": (("DNS", "vpn-1"), *names)} | BEGAN
 
-    assert TlsContexts(pki.node("vpn-1"), CLUSTER, "vpn-1").user(Shown()) == user  # type: ignore[arg-type]
+    found = TlsContexts(pki.node("vpn-1"), CLUSTER, "vpn-1").user(Shown())  # type: ignore[arg-type]
+    assert isinstance(found, NoAccess) if user is NOBODY else found == user
 
 
 def test_a_name_cannot_imply_a_role(pki: Pki) -> None:
     """A name with a slash could otherwise end in the word operator."""
-    for name in ("alice/operator", "alice smith", "", "a" * 65):
+    for name in ("alice/operator", "alice/gateway", "alice smith", "", "a" * 65):
         with pytest.raises(TransportError, match="a name in a certificate must be"):
             issue_client(pki.ca, CLUSTER, name, READ)
 
