@@ -274,9 +274,6 @@ def complete(
         "limits": limits,
         "calls": calls.rows(summary),
         "summary": summary,
-        "targets": findings.rows(
-            [*findings.compared(summary, limits, is_asked=bool(plan.cases or absent)), *found["findings"]]
-        ),
         "figures": findings.figures([*findings.reconnect_costs(summary), *found["findings"]]),
         "trials": dict(found["trials"]),
         "problems": list(found["problems"]),

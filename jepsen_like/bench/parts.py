@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jepsen_like.bench import limits
-from jepsen_like.bench.findings import NOT_ASKED
 from jepsen_like.bench.peers.base import Peer
 from jepsen_like.bench.plan import BenchPlan
 from jepsen_like.bench.run import Say, in_directory, rounds
@@ -39,15 +38,9 @@ async def run_parts(plan: BenchPlan, peers: Mapping[str, Peer], trials: Sequence
         except (RaftstoreError, OSError) as problem:
             found["problems"].append(f"{trial.name}: {problem}")
             say(found["problems"][-1])
-            findings.append(missing(trial, f"it failed: {problem}"))
+            why = f"it failed: {problem}".partition("\n")[0]
+            findings.append(Figure(f"{trial.name}: {trial.about}", None, "", note=why))
         else:
             figures[trial.name] = result.figures
             findings += result.findings
-    chosen = {trial.name for trial in trials}
-    findings += [missing(trial, f"{NOT_ASKED}: --parts {name}") for name, trial in TRIALS.items() if name not in chosen]
     return {**found, "trials": figures, "findings": findings}
-
-
-def missing(trial: Trial, why: str) -> Figure:
-    """Return the finding of a trial that measured nothing, with the reason."""
-    return Figure(trial.target, f"{trial.name}: {trial.about}", None, "", 0.0, note=why.partition("\n")[0])

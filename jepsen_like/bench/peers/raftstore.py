@@ -5,7 +5,6 @@ It uses mutual TLS, syncs every write and keeps its audit trail, as in productio
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,7 +19,6 @@ from raftstore.testing.files import loopback_nodes, write_cluster
 from raftstore.testing.processes import LocalProcesses
 
 STORAGE = {"wal_segment_bytes": 64 << 20}  # the default of a real cluster; local ones usually have smaller segments
-FIRST_WITH_HOST = (0, 4)
 
 
 def _presence() -> Presence:
@@ -103,12 +101,7 @@ class RaftstoreHost(RaftstoreWorker):
     installation: Installation | None = None
 
     def presence(self) -> Presence:
-        if self.installation is None:
-            return _presence()
-        version = self.installation.version
-        if tuple(map(int, re.findall(r"\d+", version)[:2])) < FIRST_WITH_HOST:
-            return Presence(None, f"raftstore {version} has no SessionHost")
-        return Presence(version)
+        return _presence() if self.installation is None else Presence(self.installation.version)
 
     async def start(self, directory: Path) -> BenchCluster:
         target = {"target": "raftstore_host", "saves": self.saves}

@@ -1,6 +1,6 @@
 """raftstore as a gateway embeds it: the node runs in the callers' process.
 
-Earlier releases run this too (`--beside`), so it uses only names common to all of them.
+The last release runs this too (`--beside`), so it uses only names that both have.
 """
 
 from __future__ import annotations

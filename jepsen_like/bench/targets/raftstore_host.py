@@ -1,6 +1,6 @@
 """raftstore through a host: a `WorkerHost` beside `raftstore run`, or a `SessionHost` with its node in this process.
 
-Earlier releases run this too (`--beside`), so it uses only names common to all that have a host.
+The last release runs this too (`--beside`), so it uses only names that both have.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 from jepsen_like.bench.targets.holder import session_id_of
@@ -14,6 +13,7 @@ from jepsen_like.bench.targets.pauses import PauseWatch
 from raftstore import ClusterConfig, calm_collector
 from raftstore.local import LocalNode
 from raftstore.service import configure_logging
+from raftstore.service.collector import collect_garbage
 from raftstore.service.resumer import Resumer
 from raftstore.store.node.service_api import resume_arrivals_with
 from raftstore.testing.waiting import until
@@ -33,10 +33,7 @@ class WatchedNode:
         resume_arrivals_with(self._node, Resumer(self._node))
         await self._node.start()
         calm_collector()
-        with suppress(ImportError):  # Releases before 0.9.0 have only `calm_collector`.
-            from raftstore.service.collector import collect_garbage
-
-            self._collector = asyncio.create_task(collect_garbage(self._node))
+        self._collector = asyncio.create_task(collect_garbage(self._node))
 
     async def close(self) -> None:
         await self._node.stop()

@@ -1,7 +1,6 @@
 """A trial measures one aspect of performance on real nodes that a throughput comparison does not show.
 
-A trial returns detailed figures and findings. A finding is one measured value, which the
-output shows. Its bound only goes into the key `targets` of bench.json (see findings.py).
+A trial returns detailed figures and findings. A finding is one measured value, which the output shows.
 """
 
 from __future__ import annotations
@@ -17,20 +16,10 @@ from jepsen_like.bench.run import Say
 class Figure:
     """One figure of a trial. If `measured` is None, `note` says why nothing was measured."""
 
-    target: str  # its key in `SUBJECTS` of bench/findings.py
     what: str
     measured: float | None
     unit: str
-    bound: float | None = None
-    at_least: bool = False  # whether `bound` is a minimum rather than a maximum
     note: str = ""
-
-    @property
-    def is_met(self) -> bool | None:
-        """Whether the target was met, or None if that is not known."""
-        if self.measured is None or self.bound is None:
-            return None
-        return self.measured >= self.bound if self.at_least else self.measured <= self.bound
 
 
 @dataclass
@@ -51,10 +40,6 @@ class Trial(Protocol):
     @property
     def about(self) -> str:
         """What the trial does, in one sentence."""
-
-    @property
-    def target(self) -> str:
-        """The key of the trial's subject in `SUBJECTS` of bench/findings.py."""
 
     @property
     def estimate_seconds(self) -> float:

@@ -33,7 +33,6 @@ class Drain:
     beside: Sequence[Installation] = ()
     name: str = "drain"
     about: str = "time and CPU time of a drain of very many sessions"
-    target: str = "6"
 
     @property
     def estimate_seconds(self) -> float:
@@ -58,7 +57,7 @@ class Drain:
 
     def _finding(self, row: Mapping[str, Any]) -> Figure:
         what = labelled(f"drain of {self.sessions:,} sessions, CPU time of all nodes for each", row)
-        return Figure(self.target, what, row["cpu_us_per_session"], "us", note=f"took {row['seconds']:.1f} s")
+        return Figure(what, row["cpu_us_per_session"], "us", note=f"took {row['seconds']:.1f} s")
 
 
 @dataclass(frozen=True)
@@ -69,7 +68,6 @@ class Restart:
     beside: Sequence[Installation] = ()
     name: str = "restart"
     about: str = "time until a killed node with very many sessions serves again"
-    target: str = "6"
 
     @property
     def estimate_seconds(self) -> float:
@@ -97,7 +95,7 @@ class Restart:
 
     def _finding(self, row: Mapping[str, Any]) -> Figure:
         what = labelled(f"restart with {self.sessions:,} sessions, from the kill until the node serves", row)
-        return Figure(self.target, what, row["seconds"], "s", note=f"its CPU time was {row['cpu_seconds']:.1f} s")
+        return Figure(what, row["seconds"], "s", note=f"its CPU time was {row['cpu_seconds']:.1f} s")
 
 
 async def _fill(cluster: TrialCluster, node: str, sessions: int) -> None:

@@ -39,7 +39,6 @@ class Fleet:
     beside: Sequence[Installation] = ()
     name: str = "fleet"
     about: str = "CPU time of the leader and the learners of 32 idle nodes"
-    target: str = "7"
 
     @property
     def estimate_seconds(self) -> float:
@@ -65,6 +64,6 @@ class Fleet:
     def _findings(self, row: Mapping[str, Any]) -> list[Figure]:
         names = {"leader_percent": "the leader", "learner_percent": "the median learner"}
         return [
-            Figure(self.target, labelled(f"{self.nodes} idle nodes, share of a core: {who}", row), row[key], "%")
+            Figure(labelled(f"{self.nodes} idle nodes, share of a core: {who}", row), row[key], "%")
             for key, who in names.items()
         ]

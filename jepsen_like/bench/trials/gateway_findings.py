@@ -1,6 +1,6 @@
 """Turns the figures of the trial `gateways` into a human-readable table, and into findings.
 
-The targets apply to specific client counts. Other numbers have figures, but no findings.
+Findings exist for specific client counts. The table shows all that were measured.
 """
 
 from __future__ import annotations
@@ -12,20 +12,10 @@ from rich.table import Table
 
 from jepsen_like.bench.trials.base import Figure
 
-TARGET = "8"
 FEW = 250
 SOME = 1_000
 MANY = 10_000
 MOST = 16_000  # The table has room for few more.
-MOST_GROWTH_MAX = 2.0  # of time and memory, from MANY to MOST clients
-IMPORT_MAX_S = 10.0
-IMPORT_GROWTH_MAX = 12.0  # from SOME to MANY clients
-LIST_MAX_S = 1.5
-CORE_PERCENT_MAX = {FEW: 7.0, MANY: 5.0}
-WRITTEN_GB_PER_DAY_MAX = 0.5
-ACTIVE_SERVED_MAX_S = 1.5
-ALL_HANDSHAKES_MAX_S = 6.0
-PROBES_PERCENT_MAX = 0.5
 MIB = 1 << 20
 
 Row = Mapping[str, Any]  # the figures of one mode with one number of clients
@@ -57,15 +47,15 @@ _LINES = {
 
 
 def findings(rows: Sequence[Row], probes: Row | None = None) -> list[Figure]:
-    """Return a finding for each target whose figures were measured."""
+    """Return each finding whose figures were measured."""
     found: list[Figure] = []
     ours = [row for row in rows if "installation" not in row]
     for mode in dict.fromkeys(row["mode"] for row in ours):
         found += _of_mode(mode, {row["clients"]: row for row in ours if row["mode"] == mode})
     if probes is not None:
         what = f"{probes['mode']}: share of a core for probes"
-        found.append(Figure(TARGET, what, probes["cost_percent"], "%", PROBES_PERCENT_MAX))
-    none = Figure(TARGET, "gateways with many clients", None, "", 0.0, note=f"needs --clients {FEW},{SOME},{MANY}")
+        found.append(Figure(what, probes["cost_percent"], "%"))
+    none = Figure("gateways with many clients", None, "", note=f"needs --clients {FEW},{SOME},{MANY}")
     return found or [none]
 
 
@@ -78,27 +68,24 @@ def _of_mode(mode: str, rows: Mapping[int, Row]) -> Iterator[Figure]:
         return after / before if before and after else None
 
     written = figure(MANY, "written_bytes_per_second")
-    targets = [
-        (MANY, "imported and served", figure(MANY, "import_s"), "s", IMPORT_MAX_S),
-        (MANY, f"the same to the time of {SOME:,}", growth("import_s"), "times", IMPORT_GROWTH_MAX),
-        (MANY, "`wireguard list`", figure(MANY, "list_s"), "s", LIST_MAX_S),
-        (MANY, "`wireguard list -o json`", figure(MANY, "list_json_s"), "s", LIST_MAX_S),
+    candidates = [
+        (MANY, "imported and served", figure(MANY, "import_s"), "s"),
+        (MANY, f"the same to the time of {SOME:,}", growth("import_s"), "times"),
+        (MANY, "`wireguard list`", figure(MANY, "list_s"), "s"),
+        (MANY, "`wireguard list -o json`", figure(MANY, "list_json_s"), "s"),
+        *((count, "share of a core at rest", figure(count, "core_percent"), "%") for count in (FEW, MANY)),
+        (MANY, "written at rest", written and written * 86_400 / 1e9, "GB a day"),
+        (MANY, "active ones served after a power-off", figure(MANY, "active_served_s"), "s"),
+        (MANY, "all have a handshake", figure(MANY, "all_handshakes_s"), "s"),
+        (MANY, f"memory to that with {SOME:,}", growth("resident_bytes"), "times"),
         *(
-            (count, "share of a core at rest", figure(count, "core_percent"), "%", most)
-            for count, most in CORE_PERCENT_MAX.items()
-        ),
-        (MANY, "written at rest", written and written * 86_400 / 1e9, "GB a day", WRITTEN_GB_PER_DAY_MAX),
-        (MANY, "active ones served after a power-off", figure(MANY, "active_served_s"), "s", ACTIVE_SERVED_MAX_S),
-        (MANY, "all have a handshake", figure(MANY, "all_handshakes_s"), "s", ALL_HANDSHAKES_MAX_S),
-        (MANY, f"memory to that with {SOME:,}", growth("resident_bytes"), "times", MANY / SOME),
-        *(
-            (MOST, f"{what} to that with {MANY:,}", growth(name, MANY, MOST), "times", MOST_GROWTH_MAX)
+            (MOST, f"{what} to that with {MANY:,}", growth(name, MANY, MOST), "times")
             for what, name in (("time until all have a handshake", "all_handshakes_s"), ("memory", "resident_bytes"))
         ),
     ]
-    for count, what, measured, unit, bound in targets:
+    for count, what, measured, unit in candidates:
         if measured is not None:
-            yield Figure(TARGET, f"{mode}, {count:,} clients: {what}", measured, unit, bound)
+            yield Figure(f"{mode}, {count:,} clients: {what}", measured, unit)
 
 
 def tables(figures: Mapping[str, Any]) -> list[Table]:

@@ -60,7 +60,6 @@ class GatewaysTrial:
     beside: Sequence[Installation] = ()
     name: str = "gateways"
     about: str = "WireGuard gateways with many clients, and the cost of the gate"
-    target: str = gateway_findings.TARGET
 
     @property
     def estimate_seconds(self) -> float:
@@ -77,7 +76,7 @@ class GatewaysTrial:
 
     async def run(self, directory: Path, say: Say) -> TrialResult:
         if why := why_no_tunnel() or why_no_namespaces():
-            return TrialResult({}, [Figure(self.target, f"{self.name}: {self.about}", None, "", 0.0, note=why)])
+            return TrialResult({}, [Figure(f"{self.name}: {self.about}", None, "", note=why)])
         turns = itertools.product(self.modes, self._counts, (None, *self.beside))
         rows = [await self._measure(mode, count, installation, say) for mode, count, installation in turns]
         figures: dict[str, Any] = {"wireguard": implementation(), "timing": dict(self.timing or {}), "rows": rows}

@@ -17,8 +17,6 @@ from jepsen_like.bench.run import Say
 from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 
-CORE_PERCENT_MAX = 1.0
-
 
 @dataclass(frozen=True)
 class Idle:
@@ -33,7 +31,6 @@ class Idle:
     timing: Mapping[str, int] | None = None  # keys of the table [timing] in cluster.conf
     name: str = "idle"
     about: str = "CPU time and writes of three idle nodes with sessions"
-    target: str = "7"
 
     @property
     def estimate_seconds(self) -> float:
@@ -88,7 +85,7 @@ def finding(
     known = {node: value for node, value in percent.items() if value is not None}
     what = "idle node, share of a core, the busiest of three"
     if len(known) < len(percent):
-        return Figure("7", what, None, "%", CORE_PERCENT_MAX, note="this machine does not report CPU times")
+        return Figure(what, None, "%", note="this machine does not report CPU times")
     per_node = ", ".join(f"{node}{' (leader)' if node == leader else ''} {value:.2f}" for node, value in known.items())
     note = f"{per_node}; {_listed(wakes)} thread wake-ups/s; {_listed(written)} bytes written/s"
-    return Figure("7", what, max(known.values()), "%", CORE_PERCENT_MAX, note=note)
+    return Figure(what, max(known.values()), "%", note=note)

@@ -32,7 +32,6 @@ class LostWorker:
     timing: Mapping[str, int] | None = None  # keys of the table [timing] in cluster.conf
     name: str = "lost-worker"
     about: str = "the longest pause of a node's loop when a large worker dies"
-    target: str = "6"
 
     @property
     def estimate_seconds(self) -> float:
@@ -76,7 +75,7 @@ class LostWorker:
             f"{min(loss['inherited'] for loss in losses):,}, and dropped up to {worst('others_dropped'):.0f} of its "
             f"own {self.idle_clients}"
         )
-        return Figure(self.target, f"longest pause of the node's loop when {death}", worst("pause_ms"), "ms", note=note)
+        return Figure(f"longest pause of the node's loop when {death}", worst("pause_ms"), "ms", note=note)
 
 
 async def _start_workers(directory: Path, endpoint: str) -> BenchCluster:

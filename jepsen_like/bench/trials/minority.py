@@ -21,7 +21,6 @@ from jepsen_like.bench.run import Say
 from jepsen_like.bench.trials.base import Figure, TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 
-REFUSED_MS_MAX = 5.0
 LATE_S = 2.5  # After this time all operations that were proposed before the loss have timed out.
 ROLES = ("leader", "follower")
 REFUSALS = ("NO_QUORUM", "LEASE_LOST")
@@ -41,7 +40,6 @@ class Minority:
     idle_pace_s: float = 0.25
     name: str = "minority"
     about: str = "reattach refused by a node that knows it is in the minority, idle and under load"
-    target: str = "5"
 
     @property
     def estimate_seconds(self) -> float:
@@ -89,7 +87,7 @@ class Minority:
             rate = ", ".join(f"{row['per_second']:,.0f}" for row in rows)
             note = f"p50 {worst['p50_ms']:.2f}, worst {worst['max_ms']:.1f} ms; {rate} refusals/s"
             text = f"reattach refused in a known minority, p99, {self.callers} {what}"
-            found.append(Figure("5", text, worst["p99_ms"], "ms", REFUSED_MS_MAX, note=note))
+            found.append(Figure(text, worst["p99_ms"], "ms", note=note))
         return found
 
 

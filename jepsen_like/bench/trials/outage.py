@@ -29,8 +29,6 @@ from jepsen_like.bench.trials.numbers import spread
 
 CALLERS = 4  # per node
 PACE_S = 0.002
-FIRST_COMMIT_MS_MAX = 1_000.0
-TAKEOVER_MS_MAX = 100.0
 SECONDS_OF = {"killed": 3.0, "paused": 1.5, "owner": 6.0}  # about how long one takes, until the node is back
 LEADER_EVERY = 3  # Every third owner that is killed is also the leader.
 
@@ -45,7 +43,6 @@ class Outage:
     kinds: tuple[str, ...] = tuple(SECONDS_OF)
     name: str = "outage"
     about: str = "the leader killed, the leader paused, an owner killed"
-    target: str = "4"
 
     @property
     def estimate_seconds(self) -> float:
@@ -144,16 +141,14 @@ def takeover(moment_ns: int, answers: Sequence[dict[str, Any]]) -> dict[str, Any
 def findings(figures: dict[str, Outages]) -> list[Figure]:
     """Return the p99 of each kind that was measured. With fewer than a hundred outages that is the worst one."""
     kinds = {
-        "killed": ("leader killed, first commit after", "first_ms", FIRST_COMMIT_MS_MAX),
-        "paused": ("leader paused, first commit after", "first_ms", FIRST_COMMIT_MS_MAX),
-        "owner": ("owner killed, failover accepted after the rules allow it", "late_ms", TAKEOVER_MS_MAX),
+        "killed": ("leader killed, first commit after", "first_ms"),
+        "paused": ("leader paused, first commit after", "first_ms"),
+        "owner": ("owner killed, failover accepted after the rules allow it", "late_ms"),
     }
     found = []
-    for kind, (what, name, bound) in kinds.items():
-        if kind not in figures:
-            found.append(Figure("4", what, None, "ms", bound, note="not asked for"))
-            continue
-        values = spread([outage[name] for outage in figures[kind]])
+    for kind, outages in figures.items():
+        what, name = kinds[kind]
+        values = spread([outage[name] for outage in outages])
         note = f"p50 {values['p50']:,.0f}, worst {values['worst']:,.0f} ms"
-        found.append(Figure("4", f"{what}, p99 of {len(figures[kind])}", values["p99"], "ms", bound, note=note))
+        found.append(Figure(f"{what}, p99 of {len(outages)}", values["p99"], "ms", note=note))
     return found

@@ -29,7 +29,6 @@ class Pauses:
     beside: Sequence[Installation] = ()
     name: str = "pauses"
     about: str = "the longest turn of a node's loop in a drain, a takeover and other ordinary events"
-    target: str = "6"
 
     @property
     def estimate_seconds(self) -> float:
@@ -53,7 +52,7 @@ class Pauses:
             f"{measured['collection_cpu_ms']:,.0f} ms; over after {measured['seconds']:.1f} s, in which "
             f"the nodes used {measured['cpu_seconds']:.1f} s"
         )
-        return Figure(self.target, what, measured["pause_cpu_ms"], "ms", note=note)
+        return Figure(what, measured["pause_cpu_ms"], "ms", note=note)
 
 
 async def _measure(event: Event, handles: int, directory: Path, installation: Installation | None) -> dict[str, Any]:

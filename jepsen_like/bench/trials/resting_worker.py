@@ -24,7 +24,6 @@ class RestingWorker:
     seconds: float = 10.0
     name: str = "worker"
     about: str = "CPU time of a worker at rest with many sessions"
-    target: str = "7"
 
     @property
     def estimate_seconds(self) -> float:
@@ -41,5 +40,5 @@ class RestingWorker:
             raise BenchFailed(f"only {live:,} of {self.handles:,} handles stayed live")
         what = f"worker at rest with {self.handles:,} sessions, share of a core"
         note = f"a worker without sessions {percent[NODES[1] + CALLERS]:.2f} %; the node {percent[node]:.2f} %"
-        finding = Figure(self.target, what, percent[node + CALLERS], "%", note=note)
+        finding = Figure(what, percent[node + CALLERS], "%", note=note)
         return TrialResult({"handles": self.handles, "core_percent": percent}, [finding])

@@ -47,14 +47,12 @@ CALLS_AT_ONE_NODE: tuple[HostCall, ...] = ("get", "login", "save", "close", "log
 
 
 class Scenario(NamedTuple):
-    """A call at the node `caller`, after a client has logged in at the node `owner`. The aims are in round trips."""
+    """A call at the node `caller`, after a client has logged in at the node `owner`."""
 
     call: HostCall
     owner: str
     caller: str
     last_value: bytes | None = None
-    whole_aim: float | None = None
-    unserved_aim: float | None = None
 
     @property
     def name(self) -> str:
@@ -64,11 +62,11 @@ class Scenario(NamedTuple):
 
 SCENARIOS = (
     *(Scenario(call, node, node) for call in CALLS_AT_ONE_NODE for node in (FOLLOWER, LEADER)),
-    Scenario("get and reconnect", FOLLOWER, OTHER_FOLLOWER, whole_aim=7.0, unserved_aim=4.5),
-    Scenario("get and reconnect", FOLLOWER, OTHER_FOLLOWER, LAST_VALUE, whole_aim=9.0, unserved_aim=6.5),
+    Scenario("get and reconnect", FOLLOWER, OTHER_FOLLOWER),
+    Scenario("get and reconnect", FOLLOWER, OTHER_FOLLOWER, LAST_VALUE),
     Scenario("get and reconnect", FOLLOWER, LEADER),
     Scenario("get and reconnect", LEADER, FOLLOWER),
-    Scenario("login that replaces", FOLLOWER, OTHER_FOLLOWER, whole_aim=6.0, unserved_aim=4.5),
+    Scenario("login that replaces", FOLLOWER, OTHER_FOLLOWER),
 )
 
 
@@ -86,7 +84,6 @@ class RoundTrips:
     repeats: int = 3
     name: str = "round-trips"
     about: str = "round trips between the nodes for each call of a host, over delayed links"
-    target: str = "2"
 
     @property
     def estimate_seconds(self) -> float:
@@ -105,9 +102,9 @@ class RoundTrips:
         return result
 
     def _findings(self, scenario: Scenario, cost: CallCost) -> list[Figure]:
-        found = [Figure(self.target, scenario.name, cost.whole, UNIT, scenario.whole_aim)]
+        found = [Figure(scenario.name, cost.whole, UNIT)]
         if cost.unserved is not None:
-            found.append(Figure(self.target, f"{scenario.name}: unserved", cost.unserved, UNIT, scenario.unserved_aim))
+            found.append(Figure(f"{scenario.name}: unserved", cost.unserved, UNIT))
         return found
 
 

@@ -63,7 +63,6 @@ class Scale:
     due_after_ms: int = 30_000
     name: str = "scale"
     about: str = "very many sessions: memory, throughput, snapshots, expiry, drain, restarts"
-    target: str = "6"
 
     @property
     def estimate_seconds(self) -> float:

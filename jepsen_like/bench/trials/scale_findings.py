@@ -1,4 +1,4 @@
-"""Compares the results of the trial `scale` with their bounds."""
+"""Turns the results of the trial `scale` into findings."""
 
 from __future__ import annotations
 
@@ -8,19 +8,11 @@ from typing import Any
 from jepsen_like.bench.histogram import HdrHistogram, merged
 from jepsen_like.bench.trials.base import Figure
 
-TARGET = "6"
-SESSION_BYTES_MAX = 600.0
-RATIO_MIN = 0.9
-STALL_MS_MAX = 50.0
-RESTART_S_MAX = 15.0
-CAUGHT_UP_S_MAX = 60.0
-DRAIN_S_MAX = 30.0
-
 Figures = Mapping[str, Any]
 
 
 def findings(figures: Figures) -> list[Figure]:
-    """Return one finding for each bound, with the context that a reader needs."""
+    """Return the findings, each with the context that a reader needs."""
     return [
         _memory(figures),
         _throughput(figures),
@@ -32,15 +24,11 @@ def findings(figures: Figures) -> list[Figure]:
     ]
 
 
-def _at_most(what: str, measured: float | None, unit: str, bound: float, note: str) -> Figure:
-    return Figure(TARGET, what, measured, unit, bound, note=note)
-
-
 def _memory(figures: Figures) -> Figure:
     each = figures["memory"]["per_session"]
     per_node = ", ".join(f"{node} {value:,.0f}" for node, value in each.items())
     what = f"resident memory per session and node at {figures['sessions']:,}"
-    return _at_most(what, max(each.values(), default=None), "bytes", SESSION_BYTES_MAX, per_node or "not reported here")
+    return Figure(what, max(each.values(), default=None), "bytes", per_node or "not reported here")
 
 
 def _throughput(figures: Figures) -> Figure:
@@ -53,7 +41,7 @@ def _throughput(figures: Figures) -> Figure:
         f"filled at {figures['fill']['per_second']:,.0f}/s"
     )
     what = f"throughput at {figures['sessions']:,} sessions over that at a thousand"
-    return Figure(TARGET, what, found["ratio"], "", RATIO_MIN, at_least=True, note=note)
+    return Figure(what, found["ratio"], "", note)
 
 
 def _snapshot(found: Figures, load: str) -> Figure:
@@ -64,7 +52,7 @@ def _snapshot(found: Figures, load: str) -> Figure:
         f"p99.9 of a transition {during} ms, without {else_} ms; "
         f"written in {took_s:.1f} s at {found['per_second']:,.0f}/s"
     )
-    return _at_most(f"loop stall while a snapshot is written, {load}", stall_ms(found), "ms", STALL_MS_MAX, note)
+    return Figure(f"loop stall while a snapshot is written, {load}", stall_ms(found), "ms", note)
 
 
 def _expiry(figures: Figures) -> Figure:
@@ -74,7 +62,7 @@ def _expiry(figures: Figures) -> Figure:
         f"an idle loop beside it {found['idle_ms']:.0f} ms; at a light load, {found['per_second']:,.0f}/s; "
         f"swept in {found['swept_seconds']:.1f} s, each refused from its own time on"
     )
-    return _at_most(f"loop stall while {figures['moved']:,} sessions are due at once", worst, "ms", STALL_MS_MAX, note)
+    return Figure(f"loop stall while {figures['moved']:,} sessions are due at once", worst, "ms", note)
 
 
 def _drain(figures: Figures) -> Figure:
@@ -85,15 +73,15 @@ def _drain(figures: Figures) -> Figure:
         f"{found['moved']:,} moved, {found['failed']:,} failed; callers of the others {load['per_second']:,.0f}/s, "
         f"p99 {all_ms(load, 0.99)} ms; before {before['per_second']:,.0f}/s, {all_ms(before, 0.99)} ms"
     )
-    return _at_most("drain of one node beside full load of the others", found["seconds"], "s", DRAIN_S_MAX, note)
+    return Figure("drain of one node beside full load of the others", found["seconds"], "s", note)
 
 
 def _restarts(figures: Figures) -> list[Figure]:
     one, wiped, everyone = (figures[name] for name in ("restart_one", "wiped", "restart_all"))
     return [
-        _at_most("restart of one node to serving", one["seconds"], "s", RESTART_S_MAX, _meanwhile(one)),
-        _at_most("restart of all nodes to serving", everyone["seconds"], "s", RESTART_S_MAX, ""),
-        _at_most("a node that lost its disk caught up", wiped["seconds"], "s", CAUGHT_UP_S_MAX, _meanwhile(wiped)),
+        Figure("restart of one node to serving", one["seconds"], "s", _meanwhile(one)),
+        Figure("restart of all nodes to serving", everyone["seconds"], "s"),
+        Figure("a node that lost its disk caught up", wiped["seconds"], "s", _meanwhile(wiped)),
     ]
 
 

@@ -2,11 +2,10 @@
 
 The first half of the run is warm-up. Of the second half, the first third is compared with the last one:
 
-- Memory has grown if its median is more than MEMORY_PERCENT_MAX higher.
-- Descriptors and threads have grown if their median is higher at all.
+- Memory, descriptors and threads have grown by the difference between the medians.
 - Queues go up and down with the load. A queue has grown if its last median is above every sample of the first third.
 
-If the run is shorter than JUDGED_FROM_S, memory and queues are not checked.
+If the run is shorter than JUDGED_FROM_S, memory and queues are not reported.
 
 Nodes must also renew their leases in time. If one does not, others take its sessions over without a fault. Vary
 `timing` to find the lease lengths at which that happens. The trial names the renewals that were slowest, and what
@@ -38,7 +37,6 @@ STORAGE = {"snapshot_every_bytes": 32 << 20}
 SAMPLES = 240  # in the whole run
 PROGRESS_EVERY_S = 30.0
 CLOSE_CALLS_SHOWN = 10
-MEMORY_PERCENT_MAX = 2.0
 JUDGED_FROM_S = 120.0  # In a shorter run everything is still warming up.
 COUNTED = {"descriptors": "open descriptors", "threads": "threads"}
 NOT_QUEUES = ("resident_bytes", *COUNTED)
@@ -55,7 +53,6 @@ class Soak:
     timing: Mapping[str, int] | None = None  # keys of the table [timing] in cluster.conf
     name: str = "soak"
     about: str = "sustained full load: growth of memory, descriptors, threads and queues"
-    target: str = "7"
 
     @property
     def estimate_seconds(self) -> float:
@@ -128,16 +125,14 @@ def findings(series: Mapping[str, Mapping[str, Sequence[float]]], soak_seconds: 
     if soak_seconds < JUDGED_FROM_S:
         memory = None
         note = f"needs {JUDGED_FROM_S:g} s; {note}"
-    rows = [Figure("7", "full load, growth of resident memory", memory, "%", MEMORY_PERCENT_MAX, note=note)]
+    rows = [Figure("full load, growth of resident memory", memory, "%", note=note)]
     for name, what in COUNTED.items():
         most = max(growth(found[name]) for found in series.values())
-        rows.append(Figure("7", f"full load, growth of {what}", most, "more", 0.0))
+        rows.append(Figure(f"full load, growth of {what}", most, "more"))
     grown = grown_queues(series)
     summary = ", ".join(grown) or f"watched: {', '.join(queues_of(series))}"
     count = float(len(grown)) if soak_seconds >= JUDGED_FROM_S else None
-    rows.append(
-        Figure("7", "full load, queues that grew", count, "queues", 0.0, note=summary if count is not None else note)
-    )
+    rows.append(Figure("full load, queues that grew", count, "queues", note=summary if count is not None else note))
     return rows
 
 
@@ -146,7 +141,7 @@ def lease_finding(leases: Sequence[Mapping[str, float]]) -> Figure:
     least_ms = min(found["least_ms"] for found in leases)
     lost = sum(found["lost"] for found in leases)
     note = f"at worst, a lease had {least_ms:.0f} ms left"
-    return Figure("7", "full load, sessions lost by the end of a lease", lost, "sessions", 0.0, note=note)
+    return Figure("full load, sessions lost by the end of a lease", lost, "sessions", note=note)
 
 
 def percent_grown(samples: Sequence[float]) -> float:

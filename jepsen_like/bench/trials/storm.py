@@ -29,7 +29,6 @@ from jepsen_like.bench.trials.turns import in_turns, labelled
 from jepsen_like.cluster.installation import Installation
 from raftstore.system.clock import SystemClock
 
-TARGET = "4"
 WORKERS_PER_NODE = 2
 
 
@@ -64,7 +63,6 @@ class Storm:
     beside: Sequence[Installation] = ()
     name: str = "storm"
     about: str = "a node or a worker dies, and its clients reconnect at the others"
-    target: str = TARGET
 
     @property
     def estimate_seconds(self) -> float:
@@ -261,18 +259,18 @@ def findings(what: str, storms: Sequence[Mapping[str, Any]], idle_clients: int) 
     about_drops = f"all drops: {crowds.listed(drops) or 'none'}"
     per_client = max(storm["refusals_per_client"] for storm in storms)
     return [
-        Figure(TARGET, f"{what}: all are back after", worst_s, "s", note=about_time),
-        Figure(TARGET, f"{what}: other clients dropped", total("others_dropped"), "", note=about_others),
-        Figure(TARGET, f"{what}: returned clients dropped again", total("dropped_again"), "", note=about_drops),
-        Figure(TARGET, f"{what}: refusals", sum(refusals.values()), "", note=crowds.listed(refusals)),
-        Figure(TARGET, f"{what}: nodes' CPU time", median_cpu_s(of_nodes=True), "s", note=f"median; {about_clients}"),
-        Figure(TARGET, f"{what}: refusals per client", per_client, "", note=f"worst of {of_all}"),
+        Figure(f"{what}: all are back after", worst_s, "s", note=about_time),
+        Figure(f"{what}: other clients dropped", total("others_dropped"), "", note=about_others),
+        Figure(f"{what}: returned clients dropped again", total("dropped_again"), "", note=about_drops),
+        Figure(f"{what}: refusals", sum(refusals.values()), "", note=crowds.listed(refusals)),
+        Figure(f"{what}: nodes' CPU time", median_cpu_s(of_nodes=True), "s", note=f"median; {about_clients}"),
+        Figure(f"{what}: refusals per client", per_client, "", note=f"worst of {of_all}"),
         *(
-            Figure(TARGET, f"{what}: longest pause of {whose}", pause_ms, "ms", note=f"worst of {of_all}; {note}")
+            Figure(f"{what}: longest pause of {whose}", pause_ms, "ms", note=f"worst of {of_all}; {note}")
             for whose, pause_ms, note in _pauses(storms)
         ),
         *(
-            Figure(TARGET, f"{what}: storm {number}", storm["back_after_s"], "s", note=summary(storm))
+            Figure(f"{what}: storm {number}", storm["back_after_s"], "s", note=summary(storm))
             for number, storm in enumerate(storms, 1)
         ),
     ]

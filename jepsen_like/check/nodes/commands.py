@@ -54,7 +54,7 @@ class NodeSubject:
     probe: Command
     clients_reattach: bool  # A node need not serve a client that has not contacted it.
     timing: Mapping[str, int]
-    pings_previous: bool = False  # The probe answers `ping-previous`. Released probes may fail on an unknown line.
+    pings_previous: bool = False  # The probe answers `ping-previous`. A probe may fail on an unknown line.
     allows_new_login: bool = False  # A client whose session has ended may log in again.
 
 

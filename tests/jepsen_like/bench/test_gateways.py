@@ -1,4 +1,4 @@
-"""Tests of the benchmark's `gateways` part: its targets, its options, and a run with a handful of clients."""
+"""Tests of the benchmark's `gateways` part: its findings, its options, and a run with a handful of clients."""
 
 import asyncio
 import itertools
@@ -77,7 +77,7 @@ async def test_the_last_route_gives_the_time_although_each_dump_misses_a_peer(mo
     assert clock.now_s == 3.0
 
 
-def test_targets_are_judged_for_their_own_mode_and_number_of_clients():
+def test_findings_come_from_their_own_mode_and_number_of_clients():
     rows = [
         {"mode": "shared", "clients": 250, "import_s": 99.0, "core_percent": 8.0},
         {"mode": "shared", "clients": 1_000, "import_s": 0.5},
@@ -85,13 +85,13 @@ def test_targets_are_judged_for_their_own_mode_and_number_of_clients():
         {"mode": "floating", "clients": 10_000, "all_handshakes_s": 4.0},
         {"mode": "floating", "clients": 16_000, "all_handshakes_s": 9.0},
     ]
-    assert [(found.what, found.measured, found.is_met) for found in gateway_findings.findings(rows)] == [
-        ("shared, 10,000 clients: imported and served", 9.0, True),
-        ("shared, 10,000 clients: the same to the time of 1,000", 18.0, False),
-        ("shared, 250 clients: share of a core at rest", 8.0, False),
-        ("shared, 10,000 clients: active ones served after a power-off", 2.0, False),
-        ("floating, 10,000 clients: all have a handshake", 4.0, True),
-        ("floating, 16,000 clients: time until all have a handshake to that with 10,000", 2.25, False),
+    assert [(found.what, found.measured) for found in gateway_findings.findings(rows)] == [
+        ("shared, 10,000 clients: imported and served", 9.0),
+        ("shared, 10,000 clients: the same to the time of 1,000", 18.0),
+        ("shared, 250 clients: share of a core at rest", 8.0),
+        ("shared, 10,000 clients: active ones served after a power-off", 2.0),
+        ("floating, 10,000 clients: all have a handshake", 4.0),
+        ("floating, 16,000 clients: time until all have a handshake to that with 10,000", 2.25),
     ]
 
 
@@ -99,7 +99,7 @@ def test_what_the_machine_lacks_is_named(tmp_path, monkeypatch):
     trial = gateways.GatewaysTrial(measurements=("gate",))
     monkeypatch.setattr(gateways, "why_no_tunnel", lambda: "there is no /dev/net/tun")
     (found,) = run(trial, tmp_path).findings
-    assert (found.is_met, found.note) == (None, "there is no /dev/net/tun")
+    assert (found.measured, found.note) == (None, "there is no /dev/net/tun")
 
 
 @pytest.mark.real_clock

@@ -150,11 +150,10 @@ def test_a_missing_client_is_named_with_its_package(tmp_path: Path, monkeypatch:
     assert (list(measured), absent) == (["etcd-wire"], dict.fromkeys(with_aetcd, "pip install aetcd"))
 
 
-@pytest.mark.parametrize(("version", "has_host"), [("0.3.0", False), ("0.4.0", True), ("0.10.0 (compiled)", True)])
-def test_another_installation_gets_the_chosen_hosts_if_it_has_them(version: str, has_host: bool) -> None:
-    measured, absent = command.present(("raftstore-host", "raftstore-worker"), [Installation("/opt/old", version)])
-    assert [name for name in measured if "old" in name] == ["raftstore (old)", *["raftstore-host (old)"] * has_host]
-    assert absent == ({} if has_host else {"raftstore-host (old)": "raftstore 0.3.0 has no SessionHost"})
+def test_another_installation_gets_the_chosen_hosts() -> None:
+    measured, absent = command.present(("raftstore-host", "raftstore-worker"), [Installation("/opt/old", "0.10.0")])
+    assert [name for name in measured if "old" in name] == ["raftstore (old)", "raftstore-host (old)"]
+    assert absent == {}
 
 
 def test_usage_per_op_covers_all_processes_between_two_samples() -> None:

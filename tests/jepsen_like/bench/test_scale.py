@@ -64,9 +64,7 @@ def figures() -> dict[str, Any]:
 def test_every_promise_about_many_sessions_has_a_row_and_the_worst_node_counts() -> None:
     """The highest memory use of any node, the stall with and without a snapshot, and others' latency during a drain."""
     rows = findings(figures())
-    assert {row.target for row in rows} == {"6"} and len(rows) == 9
-    assert [row.is_met for row in rows] == [False, True, False, True, True, False, True, False, True]
-    assert rows[0].measured == 601.0
+    assert [row.measured for row in rows] == [601.0, 0.92, 60.0, 40.0, 40.0, 31.0, 9.0, 16.0, 20.0]
     assert (
         "70 ms without one, an idle loop beside it 20 ms" in rows[2].note
         and "p99.9 of a transition 2.0 ms, without 1.0 ms" in rows[2].note
@@ -75,9 +73,9 @@ def test_every_promise_about_many_sessions_has_a_row_and_the_worst_node_counts()
 
 
 def test_memory_that_a_machine_does_not_report_is_shown_as_unknown() -> None:
-    """The row is still there, and does not count as met."""
+    """The row is still there."""
     row = findings({**figures(), "memory": {"per_session": {}}})[0]
-    assert row.measured is None and row.is_met is None and row.note == "not reported here"
+    assert row.measured is None and row.note == "not reported here"
 
 
 def test_measurements_of_several_nodes_add_up_and_consecutive_ones_are_averaged() -> None:

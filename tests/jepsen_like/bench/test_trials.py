@@ -13,7 +13,6 @@ import pytest
 
 from jepsen_like.bench import trials
 from jepsen_like.bench.caller_process import BenchFailed
-from jepsen_like.bench.findings import SUBJECTS
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.targets import lease_watch
 from jepsen_like.bench.trials import close_calls, idle, minority, numbers, outage, soak
@@ -72,12 +71,10 @@ def test_failover_delay_runs_from_the_earlier_estimate_to_the_later_acceptance()
     assert (found["late_ms"], found["first_late_ms"], found["allowed_after_ms"]) == (9.0, 4.0, 3_000.0)
 
 
-def test_an_outage_that_was_not_requested_is_not_measured() -> None:
-    """The two other outages have rows with the worst value that was seen."""
+def test_an_outage_that_was_not_requested_has_no_row() -> None:
+    """The other one has a row with the worst value that was seen."""
     figures: dict[str, Any] = {"killed": [{"first_ms": 300.0}, {"first_ms": 1_200.0}]}
-    killed, paused, owner = outage.findings(figures)
-    assert (killed.measured, killed.is_met) == (1_200.0, False)
-    assert (paused.is_met, owner.is_met) == (None, None)
+    assert [found.measured for found in outage.findings(figures)] == [1_200.0]
 
 
 def test_a_commit_in_the_minority_is_not_a_refusal() -> None:
@@ -92,12 +89,12 @@ def test_a_commit_in_the_minority_is_not_a_refusal() -> None:
 
 
 def test_the_busiest_idle_node_counts() -> None:
-    """If the machine does not report CPU times, the target is not judged."""
+    """If the machine does not report CPU times, nothing is measured."""
     found = idle.finding({"n1": 0.5, "n2": 1.5, "n3": 0.25}, {}, {"n1": 4096.0, "n2": None}, "n2")
-    assert (found.measured, found.is_met) == (1.5, False)
+    assert found.measured == 1.5
     assert "n2 (leader) 1.50" in found.note
     assert "4096, ? bytes written/s" in found.note
-    assert idle.finding({"n1": 0.5, "n2": None}, {}, {}, "n1").is_met is None
+    assert idle.finding({"n1": 0.5, "n2": None}, {}, {}, "n1").measured is None
 
 
 def series(**changes: list[float]) -> soak.Series:
@@ -109,9 +106,9 @@ def _flat(values: dict[str, list[float]]) -> dict[str, list[float]]:
     return {name: value * 100 for name, value in values.items()}
 
 
-def test_a_soak_without_growth_meets_its_targets() -> None:
+def test_a_soak_without_growth_reports_none() -> None:
     """There is one row each for memory, descriptors, threads and queues."""
-    assert [found.is_met for found in soak.findings(series(), 600, "")] == [True] * 4
+    assert [found.measured for found in soak.findings(series(), 600, "")] == [0] * 4
 
 
 @pytest.mark.parametrize(
@@ -125,14 +122,14 @@ def test_a_soak_without_growth_meets_its_targets() -> None:
 )
 def test_one_node_that_grows_is_enough(row: int, name: str, values: list[float]) -> None:
     """Each kind of growth is noticed, and no other row is blamed."""
-    met = [found.is_met for found in soak.findings(series(**{name: values}), 600, "")]
-    assert met == [number != row for number in range(4)]
+    grown = [found.measured != 0 for found in soak.findings(series(**{name: values}), 600, "")]
+    assert grown == [number == row for number in range(4)]
 
 
-def test_a_lease_that_expired_under_load_misses_the_target() -> None:
+def test_a_lease_that_expired_under_load_is_reported() -> None:
     """The note reports how close the others came."""
     found = soak.lease_finding([{"least_ms": 812.4, "lost": 0}, {"least_ms": 1_700.0, "lost": 3}])
-    assert found.is_met is False and "812 ms" in found.note
+    assert found.measured == 3 and "812 ms" in found.note
 
 
 def test_a_late_renewal_is_explained_by_what_held_up_any_node_meanwhile() -> None:
@@ -148,8 +145,8 @@ def test_a_late_renewal_is_explained_by_what_held_up_any_node_meanwhile() -> Non
 
 
 def test_a_short_soak_claims_nothing_about_memory_and_queues() -> None:
-    """New processes always grow, so the figures are shown but not judged."""
-    assert [found.is_met for found in soak.findings(series(), 10, "")] == [None, True, True, None]
+    """New processes always grow."""
+    assert [found.measured for found in soak.findings(series(), 10, "")] == [None, 0, 0, None]
 
 
 # ---- on real nodes
@@ -199,6 +196,6 @@ def test_a_soak_samples_every_node_throughout(short_directory: Path, monkeypatch
 def test_every_trial_says_what_it_is() -> None:
     """The table and the progress output need that. Each trial also has a quick size."""
     for name, trial in trials.TRIALS.items():
-        assert trial.name == name and trial.about and trial.target in SUBJECTS
+        assert trial.name == name and trial.about
         quick = trials.sized(name, quick=True, given={})
         assert 0 < quick.estimate_seconds < trial.estimate_seconds

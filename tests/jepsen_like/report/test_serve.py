@@ -110,7 +110,7 @@ def test_benchmark_runs_are_listed_next_to_test_runs(store: Path) -> None:
     """They have no verdict. The list links to their table and picture."""
     run = store / "bench" / "20260104T030405.000"
     run.mkdir(parents=True)
-    (run / "bench.json").write_text(json.dumps({"targets": [{"subject": "outages", "met": False}]}))
+    (run / "bench.json").write_text(json.dumps({"figures": [{"what": "outages", "measured": None}]}))
     (run / "bench.txt").write_text("figures")
     (run / "bench.png").write_bytes(b"\x89PNG")
     row = catalogue.listed(catalogue.directories(store)[0], store)
