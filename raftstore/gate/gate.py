@@ -14,7 +14,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument
-from raftstore.gate.placement import Code, GatePlacement, Place
+from raftstore.gate.placement import GatePlacement, Place
 from raftstore.system import apparmor, bpf
 from raftstore.system.bpf import BpfDeniedError, GateError
 from raftstore.system.clock import SystemClock
@@ -30,9 +30,9 @@ FOR_GOOD = (1 << 64) - 1  # the deadline of a leftover gate that nothing relies 
 
 _LOCKS: dict[str, OsFile] = {}  # the gates this process uses, each locked by an open file until the process exits
 _MAP_VALUE_BYTES = 16  # the deadline and the version
-# The deadline stored for a closed gate. Releases that predate tcx support write 0, which disables our tcx programs.
-# After a rollback those programs still read the same map, but their `Passage` is stale, so they would drop a standby's
-# probes. Such a release uses its own `tc` filters, which treat 0 and 1 alike.
+# The deadline stored for a closed gate. The programs of 0.10.0 stay attached after an upgrade until `_attach` replaces
+# them, and its tcx programs would pass every packet at a deadline of 0. Any other deadline means the same to both
+# releases, so either one can close the other's programs, also after a rollback.
 _SHUT = 1
 _LINK_HEADER_BYTES = {1: 14, 772: 14, 512: 0, 519: 0, 65534: 0}  # Ethernet, loopback, PPP, raw IP, devices like tun
 _IP_PROTOCOLS = {"tcp": 6, "udp": 17}
@@ -58,24 +58,18 @@ _IS_AMONG_HOSTS = """
         call 1                      # Look the key up.
         jeq r0 0 pass
 """
-# The prologue of every tcx program. An open gate never reads the packet, so it passes even a truncated one to the next
+# Every program begins with this. An open gate never reads the packet, so it passes even a truncated one to the next
 # program.
-_IS_SHUT_FOR_TCX = """
+_IS_SHUT = """
         movx r6 r1
-        address r1 r2 {deadline}
-        address2
-        read8 r7 r1
-        jeq r7 0 pass               # See `_SHUT`.
-        call 125
-        jltx r0 r7 pass
-        movx r1 r6
-"""
-_CHECK = """
         address r1 r2 {deadline}    # Here r2 is not a register. It marks an address inside a map.
         address2
         read8 r7 r1                 # r7 = the deadline
         call 125                    # r0 = CLOCK_BOOTTIME of the kernel
         jltx r0 r7 pass
+        movx r1 r6
+"""
+_VERDICTS = """
         mov r0 2                    # Drop the packet.
         exit
 pass:   mov r0 -1                   # Continue with the next tcx program or filter of the device, if there is one.
@@ -88,7 +82,7 @@ class DeviceMissingError(GateError, NotReadyYet):
 
 
 class Passage(NamedTuple):
-    """Programs that run before the gate's own check and may let a packet through. Only a warm standby uses them."""
+    """Programs that may let a packet through the closed gate. Only a warm standby uses them."""
 
     ingress: str = ""
     egress: str = ""
@@ -141,8 +135,6 @@ class Gate:
         if not watch:
             with _writing_to(bpffs):
                 _lock(path)
-            if gate._deadline.value == 0:  # It was closed by a release that predates tcx support.
-                gate._deadline.value = _SHUT
         return gate
 
     @classmethod
@@ -231,7 +223,7 @@ class Gate:
             raise GateError("; ".join(obstacle))
         for direction, program in programs.items():
             values["side"] = 2 if direction == "ingress" else 0  # Our port is the destination of incoming packets.
-            code = Code(_assemble(program, values), _assemble(program, values, first=_IS_SHUT_FOR_TCX))
+            code = _assemble(program, values)
             self._placement.attach(Place(device, direction, use), code, is_exclusive="hosts" not in values)
         self.why_bypassed = self._placement.why_bypassed()
 
@@ -330,9 +322,9 @@ def try_out(bpffs: str = "/sys/fs/bpf") -> None:
         os.close(deadline)
 
 
-def _assemble(program: str, values: dict[str, int], first: str = "") -> bytes:
+def _assemble(program: str, values: dict[str, int]) -> bytes:
     """Return a program that gates the packets that `program` matches."""
-    return bpf.assemble((first + bpf.BEGIN + program + _CHECK).format(**values))
+    return bpf.assemble((_IS_SHUT + bpf.BEGIN + program + _VERDICTS).format(**values))
 
 
 @contextlib.contextmanager

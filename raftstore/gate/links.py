@@ -5,9 +5,6 @@ link would also outlive its process, but the next process would need CAP_SYS_ADM
 not remove it with ordinary tools.
 
 The name of a pin is `raftstore-GATE-_USE_DEVICE_HOOK`, with the use in hexadecimal and the last two as numbers.
-Releases that predate tcx support treat such a name as a leftover from a crash, so their `uninstall` deletes it too.
-After a rollback to such a release the links can stay, because they read the same deadline as its filters. They must be
-deleted by hand only if the node is also renamed.
 
 All functions work in the network namespace of the calling thread.
 """
@@ -55,7 +52,7 @@ class GateLink(NamedTuple):
 
     def put_first(self, code: bytes) -> None:
         """Attach this program before all others. The previous link stays until then, so no packet slips through."""
-        temporary = f"{self.bpffs}/raftstore-{self.gate}-{self.use}"  # Every release cleans this path up.
+        temporary = f"{self.bpffs}/raftstore-{self.gate}-{self.use}"  # `uninstall` removes it after a crash.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(temporary)
         with (

@@ -1,8 +1,7 @@
 """Attaches a gate's programs to their devices, and keeps them first in line.
 
 Each program is a `tc` filter. Where the kernel has tcx it is also a tcx link, and the order of the filters no longer
-matters. The filters are kept anyway, because they are all that an earlier release can find and replace after a
-rollback.
+matters. The filters are attached there too, because they still gate a device on which the kernel refuses a link.
 
 **Why the filters are attached with `tc`:** machines that route packets already have it, operators know its messages,
 and it takes little code. pyroute2 would be an extra dependency that sends the same requests.
@@ -46,13 +45,6 @@ class Place(NamedTuple):
         return self.device, self.direction
 
 
-class Code(NamedTuple):
-    """The two forms of a program. They refer to maps by file descriptors, which must stay open."""
-
-    for_tc: bytes
-    for_tcx: bytes
-
-
 def handle_of(gate: str, use: str) -> str:
     """Return the handle of a gate's `tc` filter. It is the same in all releases, so each replaces the other's."""
     return f"{zlib.crc32(f'raftstore-{gate}-{use}'.encode()) or 1:#x}"
@@ -65,15 +57,16 @@ class GatePlacement:
         self._bpffs = bpffs
         self._gate = gate
         self._lock = threading.Lock()
-        self._attached: dict[Place, Code] = {}
+        self._attached: dict[Place, bytes] = {}
         self._refused: set[Place] = set()  # places whose missing link has been logged
         self._seen_ids: dict[Hook, list[int] | None] = {}  # the tcx programs before the last check
         self._displacements = Displacements()
 
-    def attach(self, place: Place, code: Code, *, is_exclusive: bool) -> None:
+    def attach(self, place: Place, code: bytes, *, is_exclusive: bool) -> None:
         """Attach a program ahead of all others, replacing this gate's previous program for the same use.
 
-        With `is_exclusive`, raise GateError if another gate has a program with this use there.
+        `code` refers to maps by file descriptors, which must stay open. With `is_exclusive`, raise GateError if another
+        gate has a program with this use there.
         """
         with self._lock:
             try:
@@ -89,7 +82,7 @@ class GatePlacement:
             remove_orphans(self._bpffs, self._gate)
             link = self._link(place)
             if link in self._links(place.hook):
-                link.replace_program(code.for_tcx)
+                link.replace_program(code)
             self._restore_order(place.hook, show_filters(*place.hook))
 
     def check(self) -> bool:
@@ -149,7 +142,7 @@ class GatePlacement:
         try:
             for place in places:
                 if has_tcx:
-                    self._link(place).put_first(self._attached[place].for_tcx)
+                    self._link(place).put_first(self._attached[place])
                 else:
                     self._put_filter_first(place)
         except (CommandError, OSError) as problem:
@@ -176,20 +169,20 @@ class GatePlacement:
         Nothing runs before the filter, so the gate works even if this fails.
         """
         try:
-            self._link(place).put_first(self._attached[place].for_tcx)
+            self._link(place).put_first(self._attached[place])
         except (GateError, OSError) as problem:
             if place not in self._refused:
                 log.warning("the gate of %s is only a tc filter on %s: %s", self._gate, place.device, problem)
             self._refused.add(place)
 
     # --- tc -----------------------------------------------------------------------------------------------------------
-    def _set_filter(self, place: Place, code: Code, handle: str) -> None:
+    def _set_filter(self, place: Place, code: bytes, handle: str) -> None:
         """Load the program, and attach it as the tc filter with this handle.
 
         A new filter runs first within its priority. One that replaces another keeps that one's position.
         """
         path = f"{self._bpffs}/raftstore-{self._gate}-{place.use}"  # Operators see this name in `tc filter show`.
-        descriptor = bpf.load_filter(code.for_tc)
+        descriptor = bpf.load_filter(code)
         try:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)  # A previous process may have crashed before the unlink below.

@@ -37,12 +37,11 @@ _NO_WORD = -1  # pads the key of an IPv4 address
 _SOURCE_AT = {4: 12, 6: 8}
 _DESTINATION_AT = {4: 16, 6: 24}
 
-# These programs run before the gate's own check, which starts at the label `gated`.
+# These programs run only while the gate is closed. It drops a packet that reaches the label `gated`.
 _IS_IN_TIME = """
         address r1 r2 {passage_deadline}
         address2
         read8 r8 r1
-        jeq r8 0 gated              # This saves a serving gateway from reading the clock twice.
         call 125
         jltx r0 r8 in_time
         ja gated
