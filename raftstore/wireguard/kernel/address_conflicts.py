@@ -17,7 +17,7 @@ from ipaddress import IPv4Address, ip_address
 from raftstore.config import WireguardTable
 from raftstore.wireguard.kernel import neighbours
 from raftstore.wireguard.kernel.findings import Finding, Impact
-from raftstore.wireguard.kernel.neighbours import AddressSocket, multicast_mac
+from raftstore.wireguard.kernel.neighbours import AddressSocket
 
 FORGET_AFTER_S = 8.0  # A conflict is over when the machine has not claimed the address for this long.
 CONFLICTS_MAX = 4  # how many are remembered
@@ -68,8 +68,7 @@ def check_address_conflicts(settings: WireguardTable) -> list[Finding]:
                 end_s = time.monotonic() + ANSWER_S
                 while (left_s := end_s - time.monotonic()) > 0 and _is_readable(lan.socket, left_s):
                     message = lan.receive()
-                    # A gateway of an older release does answer. In `shared` mode, its MAC address identifies it.
-                    if message.is_answer_to_us and message.claimed_by not in (None, multicast_mac(address)):
+                    if message.is_answer_to_us and message.claimed_by is not None:
                         conflicts.note(message.claimed_by)
     return conflicts.findings()
 

@@ -28,7 +28,7 @@ from raftstore.wireguard.kernel.neighbours import (
     ndp_socket,
 )
 from raftstore.wireguard.kernel.routes import machine_routes
-from raftstore.wireguard.kernel.state import MAIN_TABLE, MARK, Network
+from raftstore.wireguard.kernel.state import MAIN_TABLE, MARK
 from raftstore.wireguard.kernel.warm_routes import WarmRoutes
 
 
@@ -60,17 +60,14 @@ class ClientAddresses:
         self._mac_watch = MacWatch(inner)
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)  # The caller must close it, which is slow.
 
-    def adopt(self, of_peers: Collection[str], unmarked_in: Collection[Network]) -> set[str]:
+    def adopt(self, of_peers: Collection[str]) -> set[str]:
         """Adopt the proxy entries of a previous process, and return their addresses.
 
-        These are the marked entries, and those of the device's peers. In the `unmarked_in` ranges every entry counts,
-        because the previous process ran the release that did not mark them. An address that is routed to another device
-        belongs to another gateway on this machine.
+        An address that is routed to another device belongs to another gateway on this machine, unless one of this
+        device's peers has it.
         """
-        entries = proxy_entries(self._inner)
-        left = {a for a, is_marked in entries.items() if is_marked or any(ip_address(a) in n for n in unmarked_in)}
-        adopted = (left - routed_elsewhere(left, self._tunnel)) | (entries.keys() & of_peers)
-        run("ip", "-batch", "-", text="\n".join(self._proxy_command(a) for a in adopted if not entries[a]))
+        left = self.claimed()
+        adopted = left - routed_elsewhere(left, self._tunnel).difference(of_peers)
         self._ours |= adopted.union(of_peers)
         return adopted
 

@@ -155,14 +155,12 @@ class KernelPath:
         Peers without allowed IPs are removed too: `balanced` mode left them, and only its own device class hides them.
         So are warm peers, and the probe peer, which is recreated once the cluster is known.
         """
-        is_unmarked = not kernel.links()[self.device.name].alias and self.device.has_key()
-        is_of_old_release = is_unmarked or self._source_routes.is_of_old_release()
         routed = self._networks.adopt()
         peers = self.peers()
         of_peers = {address for peer in peers.values() for address in peer.addresses}
         addresses = ClientAddresses(self._settings.inner, self.device.name)
         self.sockets.append(addresses.socket)
-        claimed = addresses.adopt(of_peers, self._ranges if is_of_old_release else ())
+        claimed = addresses.adopt(of_peers)
         of_warm = addresses.warm.adopt()
         self.addresses = addresses  # Until now, only the previous object knew what it could release.
         served = (peer for peer in peers.values() if peer.allowed_ips and peer.key != self.probe_peer.key)

@@ -7,7 +7,6 @@ checks.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import ip_address, ip_network
@@ -15,12 +14,10 @@ from typing import Literal
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import BALANCED
-from raftstore.errors import ConfigError
 from raftstore.gate import BpfDeniedError, GateError, find_obstacle
 from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.system.shell import quoted
-from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.firewall import firewall_findings, list_firewall
@@ -70,15 +67,14 @@ def check_device(settings: WireguardTable, node_id: str, read_links: ReadLinks =
         why = f"belongs to the gateway {link.alias.removeprefix(ALIAS)}"
         remedy += f", or run `ip link del {quoted(link.name)}` if that gateway is gone for good"
     else:
-        why = _why_foreign(link, settings)
+        why = _why_foreign(link)
     return [Finding(Impact.REFUSES, f"the device {link.name} already exists and {why}", remedy)] if why else []
 
 
-def _why_foreign(link: Link, settings: WireguardTable) -> str:
+def _why_foreign(link: Link) -> str:
     """Return why a device without a gateway's alias cannot be adopted, or an empty string.
 
-    An empty device can be adopted, and so can one with our key and no address, as left by the release that set no
-    aliases. A `wg-quick` server that is about to be replaced may have our key too, but it has an address.
+    Only an empty device can be adopted. A gateway sets the alias before the key.
     """
     if link.kind not in _WIREGUARD_KINDS:
         return "is not a WireGuard device"
@@ -90,12 +86,9 @@ def _why_foreign(link: Link, settings: WireguardTable) -> str:
         if error_texts.says(problem, error_texts.NO_WIREGUARD_DEVICE):
             return "is not a WireGuard device"
         raise
-    if key == "(none)":
-        return "has peers that belong to another program" if run("wg", "show", link.name, "peers").strip() else ""
-    with contextlib.suppress(OSError, ConfigError):
-        if key == public_key(read_key(settings.key)):
-            return ""
-    return f"has a different key from {settings.key}"
+    if key != "(none)":
+        return "has a key, so another program uses it"
+    return "has peers that belong to another program" if run("wg", "show", link.name, "peers").strip() else ""
 
 
 def check_links(

@@ -1,7 +1,7 @@
 """Finds the interface that `outer = "auto"` and `inner = "auto"` stand for: the one in the subnet of the virtual IP.
 
 A running gateway never sees "auto". `raftstore install` writes the name into the machine's cluster.conf, so the choice
-is made once, in front of the operator, and earlier releases can run with that file.
+is made once, in front of the operator.
 """
 
 from __future__ import annotations

@@ -55,7 +55,6 @@ def current_sysctls(settings: WireguardTable) -> dict[str, int]:
     """Return the values of the sysctls that a gateway may change, by path under /proc/sys/net."""
     inner = settings.inner
     names = [*kernel.settings_like("ipv4/conf/*/arp_ignore"), "ipv4/conf/all/arp_announce"]
-    names += [f"ipv4/conf/{device}/arp_announce" for device in (settings.outer, inner)]  # Older releases set these.
     names += [f"ipv{version}/neigh/{inner}/proxy_delay" for version in (4, 6)]
     names += [f"ipv6/conf/{device}/proxy_ndp" for device in (inner, "all")]
     names += ["ipv4/conf/all/send_redirects"]  # Kernel WireGuard clears it whenever a device comes up.

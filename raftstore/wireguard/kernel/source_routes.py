@@ -81,10 +81,6 @@ class SourceRoutes:
             return [Finding(Impact.NOTE, problem, f"run `ip route add default via ROUTER dev {self._outer}`")]
         return []
 
-    def is_of_old_release(self) -> bool:
-        """Return whether the rule was left by the release that did not mark its state."""
-        return any(self._is_our_rule(rule) and not rule.is_kept for rule in kernel.rules(self._version))
-
     def _expected(self, copies: list[KernelRoute]) -> list[KernelRoute]:
         """Return the copies that should work by now. A stopped gateway loses those of a device that goes down."""
         if self._has_restored:
@@ -197,10 +193,6 @@ class NoSourceRoutes:
     def findings(self) -> list[Finding]:
         """Return nothing, because the machine's own routes are the operator's responsibility."""
         return []
-
-    def is_of_old_release(self) -> bool:
-        """Return false, because that release always had a virtual IP."""
-        return False
 
 
 def source_routes_of(settings: WireguardTable) -> SourceRoutes | NoSourceRoutes:

@@ -34,14 +34,15 @@ def set_key(key, device="wg0"):
 @pytest.mark.parametrize(
     ("script", "device", "why"),
     [
-        (f"{set_key(new_key())} peer {PEER} allowed-ips 192.168.77.0/24", "wg0", "has a different key"),
+        (f"{set_key(new_key())} peer {PEER} allowed-ips 192.168.77.0/24", "wg0", "has a key"),
+        (set_key(SERVER_KEY), "wg0", "has a key"),
         (f"{set_key(SERVER_KEY)}; ip address add 192.0.2.1/24 dev wg0", "wg0", "has the address 192.0.2.1/24"),
         (f"wg set wg0 peer {PEER}", "wg0", "has peers that belong to another program"),
         (f"{set_key(SERVER_KEY)}; ip link set wg0 alias raftstore-vpn-9", "wg0", "belongs to the gateway vpn-9"),
         ("ip link add br0 type bridge", "br0", "is not a WireGuard device"),
         ("ip tuntap add tun0 mode tun", "tun0", "is not a WireGuard device"),
     ],
-    ids=["key", "address", "peers", "gateway", "bridge", "tun"],
+    ids=["key", "our key", "address", "peers", "gateway", "bridge", "tun"],
 )
 def test_a_foreign_device_is_refused_before_anything_is_changed(lone, script, device, why):
     gateway = lone.first
@@ -72,26 +73,18 @@ def test_a_device_that_another_program_creates_in_place_of_ours_is_left_alone(lo
     assert gateway.claimed() == set()
 
 
-def test_what_the_release_without_marks_has_left_is_adopted(lone):
+def test_an_unmarked_rule_for_its_port_is_replaced_with_its_routes(lone):
     gateway = lone.first
     gateway.sh(f"""
-        {set_key(SERVER_KEY)} listen-port {PORT} peer {PEER} allowed-ips 10.20.128.1
-        ip link set wg0 up; ip route add 10.20.128.1 dev wg0; ip address add {SHARED[0]} dev lo
-        for a in 10.20.128.1 10.20.128.2 10.20.0.50; do ip neigh add proxy $a dev inner; done
+        ip address add {SHARED[0]} dev lo
         ip route add 203.0.0.0/16 dev outer src {SHARED[0]} table 5182
         ip route add default via 203.0.113.9 dev outer onlink src {SHARED[0]} table 5182
         ip rule add priority 5182 iif lo ipproto 17 sport {PORT} lookup 5182
     """)
     gateway.start()
-    assert gateway.peers().keys() == {PEER}
-    assert gateway.claimed() == {"10.20.128.1"}
-    assert sorted(gateway.sh("ip neigh show proxy | cut -d ' ' -f 1").split()) == ["10.20.0.50", "10.20.128.1"]
     [rule] = gateway.sh("ip -details rule | grep sport").splitlines()
     [route] = gateway.sh("ip route show table 5182 dev outer").splitlines()
     assert "lookup 5182 proto kernel" in rule and "proto kernel" in route
-    gateway.run(gateway.carry(PEER, ("10.20.128.1",)))
-    gateway.run(gateway.path.release(PEER))
-    assert gateway.sh("ip -4 route show dev wg0") == ""
 
 
 def test_a_gateway_recognizes_its_device_after_a_key_change(lone, tmp_path):
