@@ -315,6 +315,5 @@ def level(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> in
 
 @pytest.fixture
 def forgetful_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the cluster forget ended sessions of a gateway without a gate, as under a leader of protocol level 1."""
-    _speak_up_to(1, monkeypatch)
+    """Make the cluster forget ended sessions of a gateway without a gate, as a restore does."""
     monkeypatch.setattr("raftstore.store.ownership.sweep.is_held", lambda machine, record: False)

@@ -81,7 +81,6 @@ class Engine:
             owned_epoch=lambda session_id: node.owned_epoch(session_id),
             owner_of=lambda session_id: self.store.owner_of(session_id),
             get=lambda session_id: self.sessions.get(session_id),
-            cluster_map=lambda: node.cluster_map(),
             cluster_time_ms=lambda: self.store.leases().cluster_time_ms,
             healthy_others=lambda: self.store.healthy_others(),
             lease_ns=lambda: self.reconciler.lease_ns,

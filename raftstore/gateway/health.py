@@ -240,11 +240,6 @@ class DataPathHealth(GatewayHealth):
         """Ask the mode."""
         return self._mode.why_not_serving()
 
-    def rank(self) -> tuple[Fitness, str | None]:
-        """Keep clients away from a gateway whose mode is not allowed."""
-        why = self._mode.why_forbidden()
-        return (Fitness.UNABLE, why) if why else super().rank()
-
     async def examine(self) -> bool:
         """Rerun the data path's checks."""
         await self._data_path.run_checks(partial(self._loops.once_more, DATA_PATH))

@@ -60,7 +60,6 @@ from raftstore.store.node.gateway_api import GatewayApi
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
-WARM_LEVEL = 3  # the first protocol level with bulk takeover, and with probes on the ports that may pass
 WARM_AT_ONCE = 500  # how many warm clients are set, removed or checked before yielding
 WARM_AGAIN_NS = 10 * 10**9  # the retry delay for warm clients that could not be set or removed
 FOLLOW_S = 0.5  # how often a gateway checks its warm clients in the absence of events
@@ -190,9 +189,7 @@ class WarmStandby:
     def _may_stand_by(self) -> bool:
         if not self._deadline.is_in_kernel or not self._installed.is_known or self._installed.clients:
             return False
-        cluster_map = self._node.cluster_map()
-        has_level = cluster_map is not None and cluster_map.level >= WARM_LEVEL
-        return has_level and self._store.owner_of(self._anchor) not in (None, self._node.node_id)
+        return self._store.owner_of(self._anchor) not in (None, self._node.node_id)
 
     async def _update_some(self) -> None:
         """Sync the next batch of clients with the table and their sessions."""

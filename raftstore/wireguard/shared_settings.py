@@ -55,7 +55,7 @@ def pack(digests: Mapping[str, str]) -> str:
 
 
 def unpack(text: str) -> dict[str, str]:
-    """Return the digests in a report by name. A report from an older release has none."""
+    """Return the digests in a report by name."""
     return {name: value for name, _, value in (word.partition("=") for word in text.split())}
 
 

@@ -31,7 +31,7 @@ from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry
 from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, new_key, new_preshared_key, public_key
 from raftstore.wireguard.kernel import state as kernel
-from tests.cli.wireguard_rig import OTHER_KEY, SERVER, SERVER_KEY, edit_table, entries, use_level
+from tests.cli.wireguard_rig import OTHER_KEY, SERVER, SERVER_KEY, edit_table, entries
 from tests.support.fake_cluster import cli
 
 if TYPE_CHECKING:
@@ -374,7 +374,7 @@ def test_a_network_is_not_an_address(gateways):
 def test_add_says_how_long_a_client_may_wait_if_the_logged_lease_is_long(gateways):
     assert "within" not in gateways.run("wireguard", "add", "alice").stderr
     timing = {"timing.short_lease_ms": 500, "timing.lease_ttl_ms": 6_000}
-    gateways.maps.append(gateways.maps[-1]._replace(level=3).with_settings(timing))
+    gateways.maps.append(gateways.maps[-1].with_settings(timing))
     wait = "The gateways accept bob within 6 s. WireGuard retries every 5 s, so connecting can take up to 11 s."
     assert wait in gateways.run("wireguard", "add", "bob").stderr
 
@@ -382,7 +382,6 @@ def test_add_says_how_long_a_client_may_wait_if_the_logged_lease_is_long(gateway
 def test_a_site_gets_everything_it_needs(gateways, addresses):
     edit_table(gateways, 'endpoint = "gateway.example"\ndns = ["10.0.0.9", "corp.example"]\nmtu = 1380')
     edit_table(gateways, 'tunnel_addresses = ["10.0.0.9"]')
-    use_level(gateways, 2)
     gateways.run("wireguard", "add", "north", "--network", "192.168.1.0/24")
     options = "--preshared-key --network 192.168.2.1/24,192.168.3.0/24 --endpoint south.example.org:4500 --keepalive 20"
     text = gateways.run("wireguard", "add", "south", "--label", "Süd, 2nd floor", *options.split()).stdout
@@ -408,7 +407,6 @@ def test_a_site_gets_everything_it_needs(gateways, addresses):
 
 
 def test_a_preshared_key_comes_from_a_file_or_from_stdin(gateways, tmp_path):
-    use_level(gateways, 2)
     secret, file = new_preshared_key(), tmp_path / "alice.psk"
     file.write_bytes(f"\ufeff{secret}\r\n".encode())
     assert secret in gateways.run("wireguard", "add", "alice", "--preshared-key-file", str(file)).stdout
@@ -420,7 +418,6 @@ def test_a_preshared_key_comes_from_a_file_or_from_stdin(gateways, tmp_path):
 
 
 def test_show_needs_the_gateway_key_only_for_a_preshared_key(gateways, tmp_path):
-    use_level(gateways, 2)
     gateways.run("wireguard", "add", "alice", "--preshared-key")
     gateways.run("wireguard", "add", "bob")
     (tmp_path / "server.key").write_text(new_key())
@@ -432,10 +429,12 @@ def test_show_needs_the_gateway_key_only_for_a_preshared_key(gateways, tmp_path)
 
 
 @pytest.mark.parametrize("option", ["--preshared-key", "--network=172.16.0.0/24", "--endpoint=a:1", "--keepalive=9"])
-def test_what_an_older_gateway_would_misread_is_refused_at_level_1(gateways, option):
-    use_level(gateways, 1)
-    assert "config set level 2" in gateways.run("wireguard", "add", "alice", option).stderr
-    assert gateways.run("wireguard", "add", "alice", "--label", "Alice").exit_code == 0
+def test_a_client_is_added_whole_before_the_level_has_risen(gateways, option):
+    """The nodes of the last release serve such a cluster, and their gateways read every field at any level."""
+    gateways.maps.append(gateways.maps[-1]._replace(level=1))
+    assert gateways.run("wireguard", "add", "alice", option).exit_code == 0
+    alice = entries(gateways)["alice"]
+    assert alice.sealed_key or alice.networks or alice.endpoint or alice.keepalive
 
 
 def test_a_disabled_client_keeps_its_place(gateways):
@@ -465,7 +464,7 @@ def test_a_disabled_client_keeps_its_place(gateways):
 
 
 def test_a_client_stays_disabled_if_its_address_is_gone(gateways):
-    """The command of an earlier release does not know about disabled clients, so it may reassign their addresses."""
+    """A stored table may have given the address of a disabled client to another one."""
     alice, bob = (ClientEntry(new_key(), ("10.0.0.9",), SERVER).pack() for _ in range(2))
     gateways.on_loop(gateways.nodes["vpn-1"].change_table(0, {DISABLED + "alice": alice, CLIENTS + "bob": bob}))
     assert "alice stays disabled: 10.0.0.9 is taken by bob" in gateways.run("wireguard", "enable", "alice").stderr
@@ -474,7 +473,6 @@ def test_a_client_stays_disabled_if_its_address_is_gone(gateways):
 
 @pytest.mark.parametrize("width", [80, 100, 120])
 def test_the_list_fits_a_terminal_without_wrapping_an_address(gateways, monkeypatch, width):
-    use_level(gateways, 2)
     label = "Zoë's \x1b[2Jlaptop in the [red]north office, second floor"
     gateways.run("wireguard", "add", "alice-laptop", "--label", label, "--network", "192.168.100.0/24")
     gateways.run("wireguard", "add", "bob")
@@ -494,7 +492,6 @@ def test_the_list_fits_a_terminal_without_wrapping_an_address(gateways, monkeypa
 
 @pytest.mark.parametrize("name", ["accounting-laptop-2", "n" * 48])
 def test_the_list_never_folds_a_name_and_keeps_the_last_handshake(gateways, monkeypatch, name):
-    use_level(gateways, 3)
     gateways.run("wireguard", "add", name, "--label", "Accounting, second floor")
     gateways.run("wireguard", "add", "reception-phone", "--expires", "90d")
     serve(gateways, name)

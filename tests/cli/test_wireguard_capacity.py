@@ -6,6 +6,7 @@ import time
 import pytest
 
 from raftstore import Table
+from raftstore.members import LEVEL_MAX
 from raftstore.protocol import ops
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry
 from raftstore.wireguard.clients.expiry import Expiry, expiring, expiry_of, storing
@@ -25,14 +26,11 @@ class ClientCommands:
         self._count = 0
         self.use_range("10.8.0.0/16")
         (cluster.path.parent / "server.key").write_text(SERVER_KEY + "\n")
-        self.use_level(4)
+        cluster.maps.append(first_map()._replace(level=LEVEL_MAX))
 
     def use_range(self, clients):
         nodes = self._cluster.path.read_text().partition("[wireguard]")[0]
         self._cluster.path.write_text(f'{nodes}[wireguard]\naddress = "198.51.100.10"\nclients = ["{clients}"]\n')
-
-    def use_level(self, level):
-        self._cluster.maps.append(first_map()._replace(level=level))
 
     @property
     def entries(self):
@@ -98,8 +96,8 @@ def test_only_clients_that_a_gateway_and_this_machine_consider_expired_are_remov
     assert mixed.json("wireguard", "remove", "--expired") == {"removed_clients": []}
 
 
-def test_many_expired_clients_are_removed_in_several_operations(site):
-    site.use_level(1)
+def test_many_expired_clients_are_removed_in_several_operations(site, cluster):
+    cluster.maps.append(cluster.maps[-1].with_settings({"limits.entry_bytes_max": 4_096}))
     for number in range(50):
         site.add(f"guest{number}", PAST, expired=True)
     assert len(site.json("wireguard", "remove", "--expired")["removed_clients"]) == 50 and site.entries == {}
@@ -158,23 +156,6 @@ def test_a_table_over_its_limit_allows_updates_and_removals(mixed):
         assert result.exit_code == 0, result.output
 
 
-def test_below_level_4_clients_leave_room_for_the_entries_of_the_cluster(site):
-    site.use_level(3)
-    site.fill(ops.TABLE_ENTRIES_MAX - 128 - 1)
-    assert "is full" in site.run("wireguard", "add", "guest", "--expires", "1d").stderr
-    assert site.run("wireguard", "add", "last").exit_code == 0
-    assert "is full" in site.run("wireguard", "add", "more").stderr
-    assert site.run("wireguard", "rotate-key", "--yes").exit_code == 0
-
-
-def test_below_level_4_a_rotation_does_not_start_on_a_completely_full_table(mixed, cluster):
-    mixed.use_level(3)
-    mixed.fill()
-    refused = mixed.run("wireguard", "rotate-key", "--yes")
-    assert refused.exit_code == 1 and ADVICE in refused.stderr and "config set level 4" in refused.stderr
-    assert not cluster.path.with_name("server.key.new").exists()
-
-
 def wg_easy(**clients):
     described = {
         name: {"name": name, "address": f"10.8.0.{number}", "publicKey": public_key(new_key()), "enabled": True} | more
@@ -197,7 +178,7 @@ def test_the_dates_of_wg_easy_are_imported(site):
     }
     assert "5 already present" in site.import_(text).stdout
 
-    site.run("wireguard", "set", "guest", "--expires", "never")  # as after an import by an earlier release
+    site.run("wireguard", "set", "guest", "--expires", "never")
     again = site.import_(text)
     assert again.exit_code == 6 and "raftstore wireguard set guest --expires 2099-01-01T00:00:00Z" in again.stderr
 
@@ -206,12 +187,6 @@ def test_the_dates_of_wg_easy_are_imported(site):
 def test_an_unreadable_wg_easy_date_grants_no_access(site, date):
     result = site.import_(wg_easy(guest={"expiredAt": date}))
     assert result.exit_code == 2 and "expiredAt" in result.stderr and site.entries == {}
-
-
-def test_no_date_is_imported_into_a_cluster_whose_gateways_may_ignore_it(site):
-    site.use_level(2)
-    result = site.import_(wg_easy(guest={"expiredAt": "2099-01-01T00:00:00.000Z"}))
-    assert "needs protocol level 3" in result.stderr and site.entries == {}
 
 
 def test_an_import_skips_a_client_whose_date_does_not_fit(site):

@@ -7,7 +7,7 @@ import pytest
 
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.clients.expiry import Expiry, expiring, expiry_of, storing
-from tests.cli.wireguard_rig import alice, change, table, use_level
+from tests.cli.wireguard_rig import alice, change, table
 
 DAY_S = 86_400
 LONG_AGO = 1_700_000_000
@@ -15,7 +15,6 @@ LONG_AGO = 1_700_000_000
 
 @pytest.fixture
 def guest(gateways):
-    use_level(gateways, 3)
     added = gateways.run("wireguard", "add", "alice", "--expires", "2099-01-01 00:00 UTC", "--preshared-key")
     assert "alice expires at 209" in added.stderr
 
@@ -85,11 +84,7 @@ def test_export_reports_a_lost_date_and_admits_no_expired_client(gateways, guest
     assert peer not in text and f"#[disabled] {peer.strip()}" in text
 
 
-@pytest.mark.parametrize(
-    ("level", "when", "said"),
-    [(2, "1d", "needs protocol level 3"), (3, "yesterday", "is in the past"), (3, "30", "is not a time")],
-)
-def test_a_refused_date_adds_no_client(gateways, level, when, said):
-    use_level(gateways, level)
+@pytest.mark.parametrize(("when", "said"), [("yesterday", "is in the past"), ("30", "is not a time")])
+def test_a_refused_date_adds_no_client(gateways, when, said):
     result = gateways.run("wireguard", "add", "alice", "--expires", when)
     assert result.exit_code != 0 and said in result.stderr and table(gateways) == {}

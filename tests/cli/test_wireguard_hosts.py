@@ -9,7 +9,7 @@ import pytest
 
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
-from tests.cli.wireguard_rig import SERVER, SERVER_KEY, edit_table, entries, use_level
+from tests.cli.wireguard_rig import SERVER, SERVER_KEY, edit_table, entries
 
 
 def name_a_node(cluster):
@@ -44,7 +44,6 @@ def import_peers(cluster, *allowed_ips):
 
 def test_no_client_gets_the_address_of_a_node_with_a_host_name(gateways, addresses):
     name_a_node(gateways)
-    use_level(gateways, 2)
     addresses.append("10.0.0.9")
     assert added(gateways, "alice") == ("10.0.0.10",)
     assert "the address of node vpn-3" in refusal(gateways, "wireguard", "add", "bob", "--address", "10.0.0.9")
@@ -63,7 +62,6 @@ def test_a_failing_name_server_does_not_block_add(gateways, addresses):
 
 
 def test_no_client_gets_the_address_of_a_router_unless_it_is_that_site(gateways, monkeypatch):
-    use_level(gateways, 2)
     tell_of_routers(gateways, monkeypatch, {"10.0.0.9": ["0.0.0.0/0"], "10.0.0.10": ["172.16.7.0/24"]})
     assert added(gateways, "alice") == ("10.0.0.11",)
     site = ("--network", "172.16.7.0/24")
@@ -75,7 +73,6 @@ def test_no_client_gets_the_address_of_a_router_unless_it_is_that_site(gateways,
 @pytest.mark.parametrize("command", [("add", "vpn-4"), ("update", "vpn-3", "--address"), ("replace", "vpn-3", "vpn-4")])
 @pytest.mark.parametrize(("host", "resolved"), [("192.168.7.9", "192.168.7.9"), ("gateway.example", "10.0.0.9")])
 def test_no_node_gets_an_address_that_a_client_covers(gateways, addresses, command, host, resolved):
-    use_level(gateways, 2)
     added(gateways, "north", "--network", "192.168.7.0/24")
     addresses.append(resolved)
     before = gateways.maps[-1], gateways.path.read_text()
@@ -85,13 +82,11 @@ def test_no_node_gets_an_address_that_a_client_covers(gateways, addresses, comma
 
 
 def test_add_avoids_a_peer_written_with_the_prefix_length_of_the_range(gateways):
-    use_level(gateways, 2)
     assert import_peers(gateways, "10.0.0.9/29").exit_code == 0
     assert added(gateways, "alice") == ("10.0.0.10",)
 
 
 def test_the_address_written_for_an_imported_peer_is_reserved(gateways):
-    use_level(gateways, 2)
     peers = ("10.0.0.9/29", "10.0.0.10/29, 192.168.7.1/24", "10.0.0.13/30", "10.0.0.13/32")
     for _ in range(2):  # The second import finds them all present.
         assert import_peers(gateways, *peers).exit_code == 0

@@ -15,7 +15,7 @@ from raftstore.manage.wireguard.login import client_at, login_address
 from raftstore.types import OpId, Reason, Table
 from raftstore.wireguard.clients.entry import CLIENTS
 from raftstore.wireguard.clients.keys import public_key
-from tests.cli.wireguard_rig import OTHER_KEY, alice, change, table, use_level, value
+from tests.cli.wireguard_rig import OTHER_KEY, alice, change, table, value
 
 QUESTION = "You are logged in through alice."
 CUTS = [
@@ -34,7 +34,6 @@ CUTS = [
 @pytest.fixture
 def at_home(gateways, monkeypatch):
     """The operator is logged in through alice, which has a network behind it."""
-    use_level(gateways, 3)
     options = ("--network", "192.168.7.0/24", "--preshared-key", "--expires", "30d")
     assert gateways.run("wireguard", "add", "alice", *options).exit_code == 0
     assert gateways.run("wireguard", "add", "bob").exit_code == 0

@@ -33,7 +33,7 @@ class Office:
         self.cluster = cluster
         self.node = cluster.nodes["vpn-1"]
         self.key_file = cluster.path.with_name("server.key")
-        cluster.maps.append(cluster.maps[-1]._replace(level=2).with_settings({"limits.entry_bytes_max": 4_096}))
+        cluster.maps.append(cluster.maps[-1].with_settings({"limits.entry_bytes_max": 4_096}))
         authority = create_ca("test")
         authority.write(cluster.path.with_name("ca.pem"), cluster.path.with_name("ca.key"))
         for name in cluster.nodes:

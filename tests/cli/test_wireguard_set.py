@@ -6,14 +6,13 @@ import pytest
 
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS
 from raftstore.wireguard.clients.keys import public_key
-from tests.cli.wireguard_rig import OTHER_KEY, alice, change, table, use_level, value
+from tests.cli.wireguard_rig import OTHER_KEY, alice, change, table, value
 
 SITE = ("--network", "192.168.7.0/24", "--endpoint", "198.51.100.77:51820", "--keepalive", "25")
 
 
 @pytest.fixture
 def first_file(gateways):
-    use_level(gateways, 2)
     text = gateways.run("wireguard", "add", "alice", "--label", "old", "--preshared-key", *SITE).stdout
     assert gateways.run("wireguard", "add", "bob", "--public-key", OTHER_KEY).exit_code == 0
     return text

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftstore.members import LEVEL_MAX
 from raftstore.wireguard.clients.entry import ClientEntry, all_clients_in, clients_in
 from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.support.fake_node import first_map
@@ -26,7 +27,7 @@ def gateways(cluster: FakeCluster) -> FakeCluster:
     table = '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.8/29"]\nnetworks = ["10.0.0.0/24"]\n'
     cluster.path.write_text(cluster.path.read_text() + table)
     (cluster.path.parent / "server.key").write_text(SERVER_KEY + "\n")
-    cluster.maps.append(first_map())
+    cluster.maps.append(first_map()._replace(level=LEVEL_MAX))
     return cluster
 
 
@@ -36,10 +37,6 @@ def entries(cluster: FakeCluster) -> dict[str, ClientEntry]:
 
 def edit_table(cluster, more):
     cluster.path.write_text(cluster.path.read_text() + more + "\n")
-
-
-def use_level(cluster, level):
-    cluster.maps.append(cluster.maps[-1]._replace(level=level))
 
 
 def table(gateways):

@@ -246,14 +246,3 @@ async def test_a_gateway_without_a_gate_stops_even_if_its_vote_is_needed():
         path.kernel["peer x"] = None
         assert "peer x" in await path.wait_failed()
         assert path.has_given_up
-
-
-async def test_a_report_has_its_released_form_before_protocol_level_3(monkeypatch):
-    monkeypatch.setattr(gateway_api, "FITNESS_LEVEL", 100)
-    async with gateways(3, takeover="auto") as paths:
-        name, _ = await client_at_first(paths)
-        paths[0].trouble = Fault("the router does not answer")
-        await until(lambda: carrier(paths, name) in paths[1:])
-        for path in paths:
-            report = report_of(path)
-            assert (report.rank, report.ill_since_ms, report.checked_ms) == (0, 0, 0)

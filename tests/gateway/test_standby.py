@@ -5,9 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftstore import SessionState
-from raftstore.gateway import standby
 from raftstore.gateway.standby import StandbyStage
-from raftstore.members import LEVEL_MAX
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
@@ -117,10 +115,8 @@ async def test_a_stream_of_removals_does_not_starve_a_new_warm_client():
         assert remaining, "it has waited until nobody was left to remove"
 
 
-@pytest.mark.parametrize("lacks", ["a gate", "the level"])
-async def test_there_is_no_warm_standby_without(lacks, monkeypatch):
-    monkeypatch.setattr(standby, "WARM_LEVEL", LEVEL_MAX + (lacks == "the level"))
-    async with site(has_gate=lacks != "a gate") as (cloud, paths):
+async def test_there_is_no_warm_standby_without_a_gate():
+    async with site(has_gate=False) as (cloud, paths):
         first, second, third = paths
         await move_address(first, second)
         await until(lambda: holder(cloud, paths) is second)

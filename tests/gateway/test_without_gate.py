@@ -1,4 +1,4 @@
-"""No caller gets a client that a gateway without a gate may still serve, at either protocol level."""
+"""No caller gets a client that a gateway without a gate may still serve."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -41,7 +41,6 @@ async def outlive_fence(node: Node, session_id: str) -> None:
     await until(lambda: node._runtime.machine.clock_ms - node._runtime.machine.jumped_ms > fence_ms)
 
 
-@pytest.mark.usefixtures("level")
 async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_path: Path) -> None:
     """An operator has ended bob's session, and the gateway is lost before it releases him."""
     async with ungated(tmp_path) as (vpn, other):
@@ -76,7 +75,6 @@ async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_pa
             assert (await other.attach(name, binding=PHONE)).owner == other.node_id
 
 
-@pytest.mark.usefixtures("level")
 async def test_no_message_suggests_the_order_without_saying_that_the_vpn_must_stop_first(tmp_path: Path) -> None:
     """The order is taken on trust. An operator who follows a bare hint makes two gateways serve one client."""
     async with ungated(tmp_path) as (vpn, other):

@@ -8,7 +8,7 @@ from raftstore.cli.target import Target
 from raftstore.page.changes import Changes
 from raftstore.page.server import application
 from raftstore.page.watch import ClusterWatch
-from tests.cli.wireguard_rig import gateways, use_level  # noqa: F401
+from tests.cli.wireguard_rig import gateways  # noqa: F401
 from tests.page.rig import TOKEN
 from tests.support import browser as browsers
 from tests.support.fake_cluster import cluster  # noqa: F401
@@ -42,7 +42,6 @@ def address(serve):
 @pytest.fixture
 def managed(gateways, serve):  # noqa: F811
     """The address of a page that may change the clients."""
-    use_level(gateways, 3)
     return serve(manage=True)
 
 

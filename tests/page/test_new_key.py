@@ -11,7 +11,7 @@ import pytest
 
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import public_key
-from tests.cli.wireguard_rig import OTHER_KEY, alice, table, use_level, value
+from tests.cli.wireguard_rig import OTHER_KEY, alice, table, value
 from tests.page.rig import change, listed, post
 
 OWN = "You are logged in through"
@@ -33,7 +33,6 @@ DROP_ANSWERS = """{
 @pytest.fixture
 def at_home(gateways, serve):
     """The address of a page whose operator is logged in through alice."""
-    use_level(gateways, 3)
     gateways.run("wireguard", "add", "alice", "--preshared-key")
     return serve(manage=True, login=ip_address(alice(gateways).addresses[0]))
 

@@ -275,8 +275,7 @@ def list_(target: Target, expired: bool) -> None:
     """
     found = asyncio.run(list_wireguard_clients(target, expired=expired))
     parts = [] if target.output == "json" else client_table(found, console().width)
-    rows = [client._asdict() | {"expires_at": client.expires_at} for client in found]
-    show(target.output, {"clients": rows}, *parts)
+    show(target.output, {"clients": [client._asdict() for client in found]}, *parts)
 
 
 @wireguard.command("show")

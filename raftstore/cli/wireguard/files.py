@@ -54,7 +54,6 @@ def import_(target: Target, file: str, dry_run: bool) -> None:
         for reason in reasons:
             print_progress(f"a part of {name} {'would be' if dry_run else 'is'} left out: {reason}")
     data = result._asdict() | {"peers": [peer._asdict() for peer in result.peers]}
-    data["parts_left_out"] = result.parts_left_out
     show(target.output, data, *parts, _summary(result, dry_run))
     if (result.left_out or result.parts_left_out) and not dry_run:
         raise click.exceptions.Exit(DEGRADED)

@@ -105,7 +105,7 @@ class Balanced(FetchingMode):
         self._context.repeat(LISTENING, self._listen, LISTEN_S)
 
     def _takes_clients(self) -> bool:
-        return self._context.takes_clients() and not self._context.is_leaving() and self.why_forbidden() is None
+        return self._context.takes_clients() and not self._context.is_leaving()
 
     async def _listen(self) -> None:
         heard = await self._listener.listen()

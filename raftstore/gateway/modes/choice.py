@@ -27,7 +27,6 @@ from typing import NamedTuple
 
 import orjson
 
-CHOICE_LEVEL = 4  # A gateway of an earlier release would neither keep the memory nor return the address.
 SEVERAL_CLIENTS = 2  # This many waiting clients start a trial while a probe step is closed or unknown.
 # This many waiting clients start a trial although every probe step passes.
 MANY_CLIENTS = 10  # A few users may go home together, or send one-way traffic.
@@ -79,7 +78,7 @@ class Memory(NamedTuple):
     home_refused_ms: int = 0  # when the home last failed to announce the address, or 0
     rounds: MoveBackoff = MoveBackoff()
     returns: MoveBackoff = MoveBackoff()
-    guess: Guess = Guess()  # 0.4.0 drops it, which only allows another round.
+    guess: Guess = Guess()
 
     def encode(self) -> bytes:
         """Return the session's value. A later release may append fields."""

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Collection
 
 from raftstore.errors import RaftstoreError
-from raftstore.gateway.modes.choice import CHOICE_LEVEL, Memory, Situation, choose
+from raftstore.gateway.modes.choice import Memory, Situation, choose
 from raftstore.gateway.modes.mode import HealthSummary, ModeContext
 from raftstore.types import Session
 
@@ -25,32 +25,25 @@ class Chooser:
         self._context = context
         self._moves_break_connections = moves_break_connections
         self._nobody_asked_ns = 0  # the last reading of the counters at which no client was waiting for a reply
-        self.memory: Memory | None = None  # as it was last read, or None below `CHOICE_LEVEL`. Any thread may read it.
-
-    def is_available(self) -> bool:
-        """Return whether the cluster's protocol level allows the memory."""
-        cluster_map = self._context.cluster_map()
-        return cluster_map is not None and cluster_map.level >= CHOICE_LEVEL
+        self.memory = Memory()  # as it was last read. Any thread may read it.
 
     def read(self, session: Session) -> None:
         """Bring `memory` up to date."""
-        self.memory = Memory.decode(session.value) if self.is_available() else None
+        self.memory = Memory.decode(session.value)
 
     def announcer(self) -> str:
         """Return the last gateway whose announcement has succeeded, or "" if that is not known."""
-        return "" if self.memory is None else self.memory.announcer
+        return self.memory.announcer
 
     async def note_refusals(self, session: Session, refusers: Collection[str]) -> Session:
         """Remember if the home is among these gateways, which have failed to announce the address."""
         memory = self.memory
-        if memory is None or memory.home not in refusers:
+        if memory.home not in refusers:
             return session
         return await self._store(session, memory._replace(home_refused_ms=self._context.cluster_time_ms()))
 
     async def note_order(self, session: Session) -> None:
         """Forget the home, because an operator is moving the address. The move proceeds even if this fails."""
-        if not self.is_available():
-            return
         try:
             async with asyncio.timeout(ORDER_NOTED_S):
                 await self._store(session, Memory.decode(session.value).after_order())
@@ -67,8 +60,6 @@ class Chooser:
         in `without`.
         """
         context, previous = self._context, self.memory
-        if previous is None:
-            return
         situation = self._situation(context.standing(), announced_ns, reached_ns, without)
         if situation is None:  # Without measurements, the address's current location is its home.
             await self._store(session, Memory(home=context.node_id, announcer=context.node_id))

@@ -19,8 +19,6 @@
 7. **Client traffic has the final say** on which gateway holds the address (`choice.py`). A cloud may confirm a move
    before it takes effect, so silence counts only once a client has been heard, or the schedule's lag has passed.
 
-The last two need protocol level 4.
-
 **Why two gateways never announce the address.** It is announced only while `owns(ADDRESS)` is true, which ends before
 another node can get the session. Anything sent earlier may arrive late, as may a request from the program of a hung
 node. Packets then go to a gateway that serves no clients, until rule 4 brings them back.
@@ -205,7 +203,7 @@ class Floating(FetchingMode):
     # --- the clients --------------------------------------------------------------------------------------------------
     def may_install(self, session_id: str) -> bool:
         """Allow only the holder to start serving clients."""
-        return self.why_forbidden() is None if session_id == ADDRESS else self.may_serve()
+        return session_id == ADDRESS or self.may_serve()
 
     def may_serve(self) -> bool:
         """Wait for the announcement, unless waiting cannot help."""
@@ -213,7 +211,7 @@ class Floating(FetchingMode):
 
     def tries_others(self) -> bool:
         """Return True if the data path measures its traffic, because `choice.py` then runs trials."""
-        return self._chooser.is_available() and self._context.standing().traffic is not None
+        return self._context.standing().traffic is not None
 
     def expects_answers(self) -> bool:
         """Return whether clients' answers can reach this gateway. Only the holder hears clients."""
@@ -241,7 +239,7 @@ class Floating(FetchingMode):
         """Report an address that this gateway holds but that is not routed here."""
         announcement = self._current_announcement()
         if announcement is None or self.expects_answers() or announcement.problem is None:
-            return super().why_not_serving()
+            return None
         return f"it holds the virtual IP, and cannot announce it: {announcement.problem}"
 
     def warnings(self) -> Sequence[str]:
@@ -257,8 +255,8 @@ class Floating(FetchingMode):
         if announcement is None:
             return super().status()
         address = announcement.status()
-        if (memory := self._chooser.memory) is not None:
-            address["home"] = memory.home or None
-            address["tried"] = list(memory.tried[:-1] if memory.is_trial else memory.tried)
-            address["held_ms"] = (SystemClock.now_ns() - announcement.begun_ns) // 10**6
+        memory = self._chooser.memory
+        address["home"] = memory.home or None
+        address["tried"] = list(memory.tried[:-1] if memory.is_trial else memory.tried)
+        address["held_ms"] = (SystemClock.now_ns() - announcement.begun_ns) // 10**6
         return {**super().status(), "address": address}

@@ -24,13 +24,11 @@ from typing import ClassVar, NamedTuple
 from raftstore.config.tables import SHARED
 from raftstore.gateway.loops import Work
 from raftstore.gateway.traffic import Traffic
-from raftstore.members import ClusterMap, why_level_too_low
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import Steering
 from raftstore.types import Binding, Session
 
-MODES_LEVEL = 2  # A level 1 gateway would terminate a mode's own sessions, and refuse to hand over clients.
 # How long a drain waits for clients to be fetched. In `balanced` it then hands the rest over. In `floating` it fails,
 # and they stay.
 NETWORK_LEAVES_S = 30.0
@@ -60,7 +58,6 @@ class ModeContext:
     owned_epoch: Callable[[str], int | None]  # as `Node.owned_epoch`
     owner_of: Callable[[str], str | None]
     get: Callable[[str], Awaitable[Session | None]]
-    cluster_map: Callable[[], ClusterMap | None]
     cluster_time_ms: Callable[[], int]
     healthy_others: Callable[[], Sequence[str]]  # as `GatewayApi.healthy_others`
     lease_ns: Callable[[], int]  # how long the longest lease lasts
@@ -179,13 +176,9 @@ class Mode:
         """Return why this gateway is doubtful in this mode, or None."""
         return None
 
-    def why_forbidden(self) -> str | None:
-        """Return why no gateway of this cluster may use the mode, or None."""
-        return None
-
     def why_not_serving(self) -> str | None:
         """Return why clients do not reach this gateway although they should, or None. This does not move clients."""
-        return self.why_forbidden()
+        return None
 
     def warnings(self) -> Sequence[str]:
         """Return messages about problems that an operator should fix."""
@@ -210,11 +203,3 @@ class FetchingMode(Mode):
     """
 
     reaches_all = False
-
-    def why_forbidden(self) -> str | None:
-        """Refuse a cluster in which a gateway of an earlier release may still run."""
-        cluster_map = self._context.cluster_map()
-        if cluster_map is None:
-            return None  # The node has no lease either.
-        refusal = why_level_too_low(cluster_map, MODES_LEVEL, f'the mode "{self.name}"')
-        return None if refusal is None else refusal.detail

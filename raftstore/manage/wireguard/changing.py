@@ -40,7 +40,7 @@ from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, pack_label
 from raftstore.wireguard.clients.expiry import Expiry, expiry_of, storing
 from raftstore.wireguard.clients.file_settings import for_files
-from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint, check_level, in_usual_form
+from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint, in_usual_form
 from raftstore.wireguard.resolver import addresses_of
 
 
@@ -227,7 +227,7 @@ class _ClientEdit:
         gateways = self._gateways
         keeps_file = self._change.keeps_file
         self.applied = await client.cluster_map()
-        check_expiry(self.applied, self._change.expires_at)
+        check_expiry(self._change.expires_at)
         statuses = await statuses_in_reach(self._cluster)
         table = await client.read_table()
         if self._secret is not None:
@@ -259,8 +259,6 @@ class _ClientEdit:
         if entry._replace(label=previous.label) == previous and not is_revived:
             return dated | ({} if entry == previous else {LABELS + name: pack_label(entry)})
         place = (CLIENTS if CLIENTS + name in entries or is_revived else DISABLED) + name
-        if place == CLIENTS + name:
-            check_level(self.applied, name, entry)
         own = (CLIENTS + name, DISABLED + name, LABELS + name)
         others = {each: value for each, value in entries.items() if each not in own}
         _admit(Roster(others, self._cluster.config, self._hosts), name, entry)

@@ -19,7 +19,7 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
-from raftstore.members import SHORT_LEASE, ClusterMap, why_level_too_low
+from raftstore.members import SHORT_LEASE
 from raftstore.store.ownership.table_room import room_left, room_needed
 from raftstore.system.reprs import repr_without
 from raftstore.system.shell import shell_command
@@ -29,9 +29,9 @@ from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, clients_in
-from raftstore.wireguard.clients.expiry import EXPIRY_LEVEL, EXPIRY_MAX_S, Expiry, expiry_of, storing, with_expired
+from raftstore.wireguard.clients.expiry import EXPIRY_MAX_S, Expiry, expiry_of, storing, with_expired
 from raftstore.wireguard.clients.file_settings import for_files
-from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint, check_level
+from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint
 from raftstore.wireguard.resolver import addresses_of
 
 # An attempt fails if the table was changed concurrently, or if there was an election. After this many attempts the
@@ -80,8 +80,8 @@ async def add_wireguard_client(
 
     Without `public_key` this generates a key pair, and without `addresses` it assigns the next free ones.
     `preshared_key` is a key, or True to generate one. `networks` are behind the client. Its gateway connects to
-    `endpoint` ("host:port"), and sends a keepalive every `keepalive` seconds. These four need protocol level 2. The
-    client is disabled at the Unix time `expires_at`, in seconds, which needs level 3.
+    `endpoint` ("host:port"), and sends a keepalive every `keepalive` seconds. The client is disabled at the Unix time
+    `expires_at`, in seconds.
 
     The gateways serve the client within one logged lease. `progress` is notified if that wait is noticeable.
 
@@ -95,6 +95,7 @@ async def add_wireguard_client(
     gateways = gateways_of(cluster)
     clients.check_name(name)
     refuse_empty(public_key=public_key, endpoint=endpoint, keepalive=keepalive, expires_at=expires_at)
+    check_expiry(expires_at)
     private_key = None if public_key else keys.new_key()
     key = keys.pasted_key(public_key, "public") if public_key else keys.public_key(str(private_key))
     gateways_key = keys.read_key(gateways.key)
@@ -130,8 +131,6 @@ async def add_wireguard_client(
 
     async with cluster.connect() as client:
         applied = await client.cluster_map()
-        check_level(applied, name, wanted)
-        check_expiry(applied, expires_at)
         statuses = await statuses_in_reach(cluster)
         table = await client.read_table()
         check_server_key(gateways, wanted.server_key, statuses, table)
@@ -209,18 +208,15 @@ async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
                 remedy = f"`{command}` gives it more time"
                 raise RefusedError(f"{name} expired at {format_time(expiry.at_s * 1_000)}. {remedy}.")
             others = {place: value for place, value in entries.items() if place != DISABLED + name}
-            return enabling(entries, name, Roster(others, cluster.config, hosts), applied)
+            return enabling(entries, name, Roster(others, cluster.config, hosts))
 
         await change_table(client, edit)
 
 
-def enabling(
-    entries: Mapping[str, bytes], name: str, others: Roster, applied: ClusterMap | None
-) -> dict[str, bytes | None]:
+def enabling(entries: Mapping[str, bytes], name: str, others: Roster) -> dict[str, bytes | None]:
     """Return the changes that enable a disabled client. Raises RefusedError unless `others` admits it."""
     value = entries[DISABLED + name]
     entry = clients_in({DISABLED + name: value}, DISABLED)[name]
-    check_level(applied, name, entry)
     try:
         others.admit(name, entry)
     except InvalidArgument as refusal:
@@ -266,7 +262,7 @@ def _keeping_date(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | 
     return storing(entries, name, expiry and expiry._replace(has_disabled=False))
 
 
-def check_expiry(applied: ClusterMap | None, expires_at: int | None) -> None:
+def check_expiry(expires_at: int | None) -> None:
     """Raise unless a client can get this expiry date. None and 0 mean no expiry."""
     if not expires_at:
         return
@@ -274,8 +270,6 @@ def check_expiry(applied: ClusterMap | None, expires_at: int | None) -> None:
         raise InvalidArgument("expires_at", "use a Unix time in whole seconds, before the year 9999")
     if expires_at <= time.time():
         raise InvalidArgument("expires_at", f"{format_time(expires_at * 1_000)} has passed; disable the client instead")
-    if refusal := why_level_too_low(applied, EXPIRY_LEVEL, "an expiry date"):
-        raise refusal
 
 
 def about_expiry(name: str, expires_at: int) -> str:
@@ -297,8 +291,7 @@ async def change_table(client: Client, edit: Edit) -> dict[str, bytes]:
     for left in reversed(range(CHANGE_ATTEMPTS_MAX)):
         table = await client.read_table()
         changes = edit(table.entries)
-        needed = room_needed(table.entries, changes)
-        if needed > 0 and needed > room_left(table.entries, await client.cluster_map()):
+        if room_needed(table.entries, changes) > room_left(table.entries):
             raise InvalidArgument("clients", about_full_table(table.entries))
         try:
             if changes:

@@ -65,7 +65,7 @@ async def enable_wireguard_clients_expired_early(cluster: Cluster) -> list[str]:
         roster = Roster(others, cluster.config, hosts)
         for name in early:
             try:
-                yield name, enabling(entries, name, roster, applied)
+                yield name, enabling(entries, name, roster)
             except RefusedError as refusal:
                 refusals.append(refusal)
 

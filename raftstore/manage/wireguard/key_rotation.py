@@ -27,15 +27,13 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.wireguard.batches import batch_bounds
-from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_full_table, gateways_of
+from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, gateways_of
 from raftstore.manage.wireguard.hosts import statuses_in_reach
 from raftstore.manage.wireguard.key_files import KeyFiles
 from raftstore.manage.wireguard.server_key import check_server_key, key_digests, rotated_key
-from raftstore.members import WITNESS, ClusterMap
+from raftstore.members import WITNESS
 from raftstore.protocol.gateway_names import ROTATED_KEY
-from raftstore.protocol.ops import TABLE_ENTRIES_MAX
 from raftstore.status import Status
-from raftstore.store.ownership.table_room import RESERVE_LEVEL, has_reserve
 from raftstore.system.foreign_links import copying
 from raftstore.system.programs import CommandError
 from raftstore.system.text_files import expanded
@@ -87,7 +85,6 @@ async def rotate_wireguard_key(
     with files.locked():
         async with cluster.connect() as client:
             table = await client.read_table()
-            _check_room(table, await client.cluster_map())
         rotation = _KeyRotation(cluster, files, await statuses_in_reach(cluster))
         unfinished = rotation.unfinished_key(table)
         key = unfinished or new_key()
@@ -110,16 +107,6 @@ async def rotate_wireguard_key(
                 problem.add_note("The completed steps are kept")
             raise
     return RotatedWireguardKey(public_key(key), len(all_clients_in(table.entries)), lagging)
-
-
-def _check_room(table: Table, cluster_map: ClusterMap | None) -> None:
-    """Refuse a rotation for which the shared table has no room.
-
-    An earlier release may have filled the table to its last entry.
-    """
-    if ROTATED_KEY not in table.entries and len(table.entries) >= TABLE_ENTRIES_MAX and not has_reserve(cluster_map):
-        other_way = f"After `raftstore config set level {RESERVE_LEVEL}` the key fits as it is"
-        raise RefusedError(f"{about_full_table(table.entries)}. {other_way}. Nothing was changed.")
 
 
 class _KeyRotation:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from raftstore.client import Client
 from raftstore.manage.cluster import Cluster
@@ -65,30 +65,8 @@ class WireguardClient(NamedTuple):
     """The "host:port" that its gateway connects to."""
     keepalive: int | None
     """The interval of its gateway's keepalives, in seconds."""
-
-    @property
-    def expires_at(self) -> int | None:
-        """When it expires or expired, as Unix time in seconds. It is not a field, so `_asdict` omits it."""
-        return None
-
-
-class _ExpiringClient(WireguardClient):
-    """A client with an expiry date. It has no extra tuple field, because programs unpack it."""
-
-    _expires_at: int
-
-    @property
-    def expires_at(self) -> int:
-        return self._expires_at
-
-    def _replace(self, /, **changes: Any) -> WireguardClient:  # type: ignore[override]
-        return _expiring(WireguardClient(*self)._replace(**changes), self._expires_at)
-
-
-def _expiring(client: WireguardClient, expires_at: int) -> WireguardClient:
-    carrier = _ExpiringClient(*client)
-    carrier._expires_at = expires_at
-    return carrier
+    expires_at: int | None = None
+    """When it expires or expired, as Unix time in seconds."""
 
 
 async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> list[WireguardClient]:
@@ -127,7 +105,7 @@ def _described(
     seen = reported or ClientStatus()
     expiry = expiry_of(entries, name)
     withdrawn: ClientState = "expired" if expiry and expiry.has_disabled else "disabled"
-    client = WireguardClient(
+    return WireguardClient(
         client=name,
         addresses=entry.addresses,
         public_key=entry.key,
@@ -146,8 +124,8 @@ def _described(
         has_preshared_key=entry.sealed_key is not None,
         dialled_endpoint=entry.endpoint,
         keepalive=entry.keepalive,
+        expires_at=None if expiry is None else expiry.at_s,
     )
-    return client if expiry is None else _expiring(client, expiry.at_s)
 
 
 def _state(session: Session | None, reported: ClientStatus | None) -> ClientState:

@@ -24,7 +24,6 @@ from raftstore.manage.wireguard.batches import batch_bounds
 from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_expiry, about_full_table, gateways_of
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
-from raftstore.members import why_level_too_low
 from raftstore.protocol.ops import TABLE_ENTRIES_MAX, TableChanges
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.store.ownership.table_room import room_left
@@ -34,11 +33,11 @@ from raftstore.types import Reason
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients.batches import Changes, batches
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, Network, clients_in
-from raftstore.wireguard.clients.expiry import EXPIRY_LEVEL, Expiry, expiry_of, storing
+from raftstore.wireguard.clients.expiry import Expiry, expiry_of, storing
 from raftstore.wireguard.clients.file_settings import for_files
 from raftstore.wireguard.clients.hosts import HostsInUse
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
-from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_endpoint, check_level, in_usual_form
+from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_endpoint, in_usual_form
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.lan_interface import auto_keys, lan_interface, with_interface
 from raftstore.wireguard.server_files.dates import written_date
@@ -93,17 +92,8 @@ class WireguardImport(NamedTuple):
     """Why a peer cannot be served or clashes with a client, by its name."""
     warnings: tuple[str, ...]
     """What was not imported, and how duplicates were resolved."""
-
-    @property
-    def parts_left_out(self) -> Mapping[str, tuple[str, ...]]:
-        """Which AllowedIPs, endpoint or keepalive a peer in `added` or `present` lacks and why, by its name."""
-        return {}
-
-
-class _ImportWithParts(WireguardImport):
-    """`parts_left_out` is not a tuple field, because programs unpack the tuple."""
-
     parts_left_out: Mapping[str, tuple[str, ...]] = MappingProxyType({})
+    """Which AllowedIPs, endpoint or keepalive a peer in `added` or `present` lacks and why, by its name."""
 
 
 def preview_wireguard_import(file: Path | IO[bytes]) -> WireguardImport:
@@ -125,8 +115,8 @@ async def import_wireguard_clients(
     Expiry dates of wg-easy and of `export_wireguard_server` are kept. A peer whose date has passed is added as expired.
 
     Existing clients are never changed, so a second call adds only what an interrupted one missed. The gateways' key
-    file must be on this machine. Nothing is changed if the file is invalid (ConfigError), if its key or the key file
-    differs from the gateways' key (RefusedError), or if the protocol level is too low for a peer (Unavailable).
+    file must be on this machine. Nothing is changed if the file is invalid (ConfigError), or if its key or the key
+    file differs from the gateways' key (RefusedError).
     """
     server = read_server_file(file)
     gateways = gateways_of(cluster)
@@ -353,10 +343,7 @@ class _Planner:
 
 
 def _about_other_date(name: str, at_s: int) -> str:
-    """Return the remark for a client whose expiry date differs in the cluster.
-
-    An earlier release imported a client without its date.
-    """
+    """Return the remark for a client whose expiry date differs in the cluster."""
     problem = f"the client {name} does not have this expiry date in the cluster, and was not changed"
     if at_s <= time.time():
         return problem
@@ -413,12 +400,7 @@ class _Writer:
         cluster_map = await self._client.cluster_map()
         if self._plan is None or not self._fits_plan(table.entries):
             roster = Roster(table.entries, config, self._hosts)
-            plan = _Planner(roster, private_key, table.entries, room_left(table.entries, cluster_map)).plan(server)
-            for new in plan.new.values():
-                if not new.is_disabled:
-                    check_level(cluster_map, new.name, new.entry)
-                if new.expiry and (refusal := why_level_too_low(cluster_map, EXPIRY_LEVEL, f"the date of {new.name}")):
-                    raise refusal
+            plan = _Planner(roster, private_key, table.entries, room_left(table.entries)).plan(server)
             self._plan = plan
             self._expected = dict(table.entries)
             self._total = len(self.added) + len(plan.new)
@@ -504,15 +486,14 @@ def _result(server: Server, plan: _ImportPlan, added: list[str], warnings: tuple
     ]
     remarks = (*server.notes, *changes_for_packets(server), *plan.guesses, *cut, *warnings)
     were_added = set(added)
-    result = _ImportWithParts(
+    return WireguardImport(
         peers=tuple(map(_described, server.peers)),
         added=tuple(added),
         present=tuple(name for name in plan.present if name not in were_added),
         left_out=plan.left_out,
         warnings=tuple(f"{server.source}: {text}" for text in remarks),
+        parts_left_out=plan.parts_left_out,
     )
-    result.parts_left_out = plan.parts_left_out
-    return result
 
 
 def _described(peer: ServerPeer) -> WireguardPeer:

@@ -38,20 +38,12 @@ from raftstore.store.node.node import Node
 from raftstore.store.node.runtime import Runtime
 from raftstore.store.node.serving.attached_gateway import Steering
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
-from raftstore.store.ownership.gateway_reports import (
-    FITNESS_LEVEL,
-    GATEWAYS,
-    Fitness,
-    GatewayReport,
-    entries_without_gate,
-)
+from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport, entries_without_gate
 from raftstore.store.ownership.records import ATTACHED, may_act_ms, to_session
-from raftstore.store.ownership.ungated import UNGATED_LEVEL
 from raftstore.store.table_limits import greatest_change
 from raftstore.types import Binding, Session
 
 __all__ = [
-    "FITNESS_LEVEL",
     "GATEWAYS",
     "HAND_OVERS_MAX",
     "LEASE_LAPSED",
@@ -319,10 +311,7 @@ class GatewayApi:
 
     # --- the other gateways -------------------------------------------------------------------------------------------
     def fitter_others(self, than: Fitness, *, own: Fitness) -> Placement:
-        """Return the healthiest gateways above a rank that have checked themselves since this one reported `own`.
-
-        Below `FITNESS_LEVEL`, reports do not include the time of the check, so every healthy report counts.
-        """
+        """Return the healthiest gateways above a rank that have checked themselves since this one reported `own`."""
         if not self.report.is_asking(own):
             return Placement({})
         asked_ms = self.report.published().ill_since_ms
@@ -497,23 +486,16 @@ class Reporter:
         report = self.published()
         if not report.run or report.has_gate != has_gate:
             return False
-        return fitness is None or report.fitness == self._as_reported(fitness)
+        return fitness is None or report.fitness == fitness
 
     def is_asking(self, fitness: Fitness) -> bool:
         """Return whether the report shows a fault of this rank, and thereby asks the others to check their health."""
         report = self.published()
-        is_new = report.ill_since_ms > self._outdated_ms or not self._has_ranks()
-        return is_new and report.fitness == self._as_reported(fitness)
+        return report.ill_since_ms > self._outdated_ms and report.fitness == fitness
 
     def ask_again(self) -> None:
         """Make the next report ask the others for a new health check, even though this gateway's rank is unchanged."""
         self._outdated_ms = max(self._outdated_ms, self.published().ill_since_ms)
-
-    def _has_ranks(self) -> bool:
-        return self._node._runtime.machine.level >= FITNESS_LEVEL
-
-    def _as_reported(self, fitness: Fitness) -> Fitness:
-        return fitness if fitness is Fitness.HEALTHY or self._has_ranks() else Fitness.UNABLE
 
     def _report(
         self, fitness: Fitness, *, has_gate: bool, is_unhealthy: bool, checked_ms: int, info: DataPathInfo
@@ -522,8 +504,6 @@ class Reporter:
         if since_ms <= self._outdated_ms:
             since_ms = max(self._node._call(_read_leases).cluster_time_ms, self._outdated_ms + 1)
         report = GatewayReport(self._run, since_ms if fitness is Fitness.HEALTHY else 0, has_gate)
-        if not self._has_ranks():
-            return report
         if is_unhealthy:
             report = report._replace(rank=int(fitness), ill_since_ms=since_ms)
         return report._replace(checked_ms=checked_ms, addresses=info.addresses, terms=info.terms, probes=info.probes)
@@ -567,5 +547,4 @@ class Reporter:
 
 def _mark_now(runtime: Runtime) -> _Mark:
     machine = runtime.machine
-    steady_ms = machine.clock_ms - machine.jumped_ms if machine.level >= UNGATED_LEVEL else 0
-    return _Mark(runtime.owned.lease_until_ns, steady_ms)
+    return _Mark(runtime.owned.lease_until_ns, machine.clock_ms - machine.jumped_ms)

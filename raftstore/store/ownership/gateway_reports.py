@@ -25,7 +25,6 @@ _OF_FITNESS = ("rank", "ill_since_ms", "checked_ms")
 _TEXTS = ("addresses", "terms", "probes")
 _LATER = ("released_ms", *_OF_FITNESS, *_TEXTS)  # the fields that an entry has only if they are not 0 or empty
 PARSED_MAX = 256  # how many entries are kept in parsed form
-FITNESS_LEVEL = 3  # From this protocol level on, reports have the fields of `GatewayReport` from `rank` on.
 
 
 class Fitness(IntEnum):
@@ -44,7 +43,7 @@ class GatewayReport(NamedTuple):
     well_since_ms: int = 0  # in cluster time, or 0 if it is not healthy
     has_gate: bool = True  # whether its packets stop when its node has no lease
     clients: str = ""  # without a gate: a checksum of the entries of all clients with which its data path agrees
-    # Without a gate, from protocol level 2 on: it has released each of its ended sessions whose fence is before this.
+    # Without a gate: it has released each of its ended sessions whose fence is before this.
     released_ms: int = 0
     rank: int = 0  # its `Fitness` while it is not healthy
     ill_since_ms: int = 0  # when a fault gave it that rank. A new value asks the other gateways to check themselves.
@@ -55,7 +54,7 @@ class GatewayReport(NamedTuple):
 
     @property
     def fitness(self) -> Fitness:
-        """How fit the gateway is. Before `FITNESS_LEVEL` it is either healthy or unable."""
+        """How fit the gateway is. A report without a rank is either healthy or unable."""
         if self.well_since_ms > 0:
             return Fitness.HEALTHY
         return Fitness(self.rank) if Fitness.UNABLE < self.rank < Fitness.HEALTHY else Fitness.UNABLE
@@ -108,7 +107,7 @@ class GatewayReport(NamedTuple):
         return report
 
     def encode(self) -> bytes:
-        """Return the entry for the shared table. Without the later fields it has the form of protocol level 1."""
+        """Return the entry for the shared table."""
         return orjson.dumps({name: value for name, value in self._asdict().items() if value or name not in _LATER})
 
 

@@ -2,7 +2,6 @@
 
 A gateway that cannot report serves no clients, so users' entries must not crowd those out. From `RESERVE_LEVEL` on, the
 cluster's entries may exceed `TABLE_ENTRIES_MAX` by `TABLE_RESERVE`, which also helps a table that is already full.
-Below that level all replicas must refuse what earlier releases refuse, so the commands leave the reserve free instead.
 """
 
 from __future__ import annotations
@@ -11,10 +10,10 @@ from collections.abc import Mapping
 
 from raftstore.members import ClusterMap
 from raftstore.protocol.gateway_names import ROTATED_KEY
-from raftstore.protocol.ops import TABLE_ENTRIES_MAX, TABLE_RESERVE
+from raftstore.protocol.ops import TABLE_ENTRIES_MAX
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 
-RESERVE_LEVEL = 4  # the first protocol level at which a full table still accepts the cluster's own entries
+RESERVE_LEVEL = 4  # For replay only: below this level, a full table refused the cluster's own entries too.
 
 
 def room_needed(entries: Mapping[str, bytes], changes: Mapping[str, bytes | None]) -> int:
@@ -31,7 +30,6 @@ def has_reserve(cluster_map: ClusterMap | None) -> bool:
     return cluster_map is not None and cluster_map.level >= RESERVE_LEVEL
 
 
-def room_left(entries: Mapping[str, bytes], cluster_map: ClusterMap | None) -> int:
+def room_left(entries: Mapping[str, bytes]) -> int:
     """Return how many entries a command may still add for users."""
-    kept_free = 0 if has_reserve(cluster_map) else TABLE_RESERVE
-    return max(0, TABLE_ENTRIES_MAX - kept_free - len(entries))
+    return max(0, TABLE_ENTRIES_MAX - len(entries))

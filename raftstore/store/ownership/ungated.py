@@ -9,11 +9,11 @@ gateway declares this in its report before it serves any client. From then on no
 - **The node has left,** which it does only with an empty data path.
 - **An operator has ordered the takeover.** The order deletes the report, and asserts that the VPN has been stopped.
 
-While such a gateway is lost, no session is created either. The cluster may have forgotten one of its sessions, at
-protocol level 1 or by a restore, and then there is no way to know which ids it serves.
+While such a gateway is lost, no session is created either. The cluster may have forgotten one of its sessions, for
+example by a restore, and then there is no way to know which ids it serves.
 
-From protocol level 2 on, the machine applies these rules, so no time passes between a check and its effect. At level 1
-it must decide as earlier releases do. At that level, each node applies the rules to what it proposes.
+The machine applies these rules, so no time passes between a check and its effect. It replays entries of protocol level
+1 without them, because the nodes then checked what they proposed.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate, is_report
 from raftstore.store.ownership.nodes import FORMER_CLUSTER
 from raftstore.store.ownership.records import (
-    REATTACH_WINDOW,
     TERMINATED,
-    NodeRecord,
     SessionRecord,
     acts_until_ms,
     is_lost,
@@ -36,10 +34,7 @@ from raftstore.types import Reason, Table
 if TYPE_CHECKING:
     from raftstore.store.ownership.machine import StateMachine
 
-UNGATED_LEVEL = 2  # the first protocol level at which the machine applies these rules
-# At level 1 a gateway does not report its releases. But one that cannot release a session stops well within this time.
-# Then a session that others have ended may start at another node.
-RELEASE_TIMEOUT_MS = 30_000
+UNGATED_LEVEL = 2  # For replay only: below this level, the machine did not apply these rules.
 
 
 class Hold(NamedTuple):
@@ -115,13 +110,4 @@ def _is_released(machine: StateMachine, ended: SessionRecord) -> bool:
         # The process that had the session has never reported, so it is not a gateway. The report is from an earlier
         # one.
         return not is_lost(owner, machine.clock_ms)
-    return machine.level < UNGATED_LEVEL and _has_had_time(machine, owner, report, ended)
-
-
-def _has_had_time(machine: StateMachine, owner: NodeRecord, report: GatewayReport, ended: SessionRecord) -> bool:
-    """Return whether the gateway has been running without this session long enough to have released the client."""
-    if not report.is_from(owner.incarnation):
-        return False  # Its current process has not inspected the data path yet.
-    if ended.reason == REATTACH_WINDOW and not is_lost(owner, machine.clock_ms):
-        return True  # The session had no binding for that whole window.
-    return acts_until_ms(owner) - machine.jumped_ms >= ended.fence_until_ms + RELEASE_TIMEOUT_MS
+    return False

@@ -11,7 +11,6 @@ from typing import NamedTuple
 import orjson
 
 from raftstore.errors import InvalidArgument
-from raftstore.members import LEVEL_MIN
 from raftstore.protocol import gateway_names
 from raftstore.system.programs import CommandError
 from raftstore.system.shell import shell_command
@@ -19,7 +18,6 @@ from raftstore.system.shell import shell_command
 CLIENTS = gateway_names.CLIENTS  # key prefix of client entries in the shared table
 DISABLED = "wireguard-off/"  # A disabled client's entry moves under this prefix, which no gateway reads.
 LABELS = "wireguard-label/"  # A changed label is stored here, because changing the entry interrupts the tunnel.
-FULL_ENTRY_LEVEL = 2  # A gateway that speaks only protocol level 1 reads just the first three fields.
 
 KEEPALIVE_S_MAX = 65_535  # as in WireGuard
 
@@ -52,12 +50,6 @@ class ClientEntry(NamedTuple):
     networks: tuple[str, ...] = ()  # networks behind it, such as "192.168.7.0/24"
     endpoint: str | None = None  # "host:port" that the gateway dials
     keepalive: int | None = None  # the gateway's persistent keepalive interval, in seconds
-
-    @property
-    def level(self) -> int:
-        """The protocol level that a cluster needs for this entry, so that no gateway misreads it."""
-        is_full = self.sealed_key or self.networks or self.endpoint or self.keepalive
-        return FULL_ENTRY_LEVEL if is_full else LEVEL_MIN
 
     @property
     def is_well_typed(self) -> bool:
@@ -97,7 +89,7 @@ def with_new_nonce(value: bytes) -> bytes:
 
 
 def pack_label(entry: ClientEntry) -> bytes:
-    """Return the value for `LABELS`. It includes the key, because an older release leaves it behind on removal."""
+    """Return the value for `LABELS`. It includes the key, because a stored label may have outlived its client."""
     return orjson.dumps({"key": entry.key, "label": entry.label})
 
 

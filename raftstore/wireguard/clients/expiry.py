@@ -13,14 +13,13 @@ from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 
 EXPIRES = "wireguard-until/"  # The longest client name leaves only 16 characters for the prefix.
 EXPIRED = "wireguard-ended/"  # The date moves here when it disables its client, so the audit event shows the cause.
-EXPIRY_LEVEL = 3  # A gateway that speaks only protocol level 2 does not expire clients.
 EXPIRY_MAX_S = 253_370_764_800  # the start of the year 9999
 
 
 class Expiry(NamedTuple):
     """The end of one client's access."""
 
-    key: str  # the client's, because an older release leaves this record behind when it removes the client
+    key: str  # the client's, because a stored record may have outlived an earlier client of the same name
     at_s: int  # Unix time
     has_disabled: bool = False  # whether expiry is the only reason that the client is disabled
 

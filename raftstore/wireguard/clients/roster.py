@@ -12,7 +12,6 @@ from raftstore.config.addresses import Address
 from raftstore.config.pasted_addresses import read_endpoint, read_network
 from raftstore.config.typed_values import reading
 from raftstore.errors import InvalidArgument
-from raftstore.members import ClusterMap, why_level_too_low
 from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.wireguard.clients.entry import (
     DISABLED,
@@ -88,8 +87,7 @@ class Roster:
         """Add the client, and return its entry with all values normalized.
 
         Raises InvalidArgument, and changes nothing, if the client is rejected. The error is a ClashError if the only
-        problem is a conflict with another owner. `check_level` checks the protocol level, and the writer checks for
-        space in the table.
+        problem is a conflict with another owner. The writer checks for space in the table.
         """
         check_name(name)
         entry = in_usual_form(entry)
@@ -193,19 +191,6 @@ class Roster:
         except (TypeError, ValueError):
             raise unreadable(name) from None
         self._names[name] = whose
-
-
-def check_level(applied: ClusterMap | None, name: str, entry: ClientEntry) -> None:
-    """Raise Unavailable if a gateway in this cluster might misread the entry. Gateways never read disabled entries."""
-    features = {
-        "a preshared key": entry.sealed_key,
-        "a network": entry.networks,
-        "an endpoint": entry.endpoint,
-        "a keepalive": entry.keepalive,
-    }
-    used = " and ".join(feature for feature, value in features.items() if value)
-    if refusal := why_level_too_low(applied, entry.level, f"the client {name} with {used}"):
-        raise refusal
 
 
 def in_usual_form(entry: ClientEntry) -> ClientEntry:

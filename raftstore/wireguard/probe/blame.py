@@ -55,7 +55,6 @@ class Survey:
     controlled: Collection[Probe] = ()  # These fail although their control datagram arrives.
     faulty: Collection[str] = ()  # the gateways that report a fault of their own
     admitted: Collection[tuple[str, ProbeCheck]] = ()  # those faults that were found by probes
-    earlier: Collection[str] = ()  # the gateways that run a release that predates controls
     holders: Collection[str] = ()
 
     @classmethod
@@ -74,7 +73,6 @@ class Survey:
             controlled,
             faulty={node_id for node_id, notice in notices.items() if notice.faults or notice.has_other_fault},
             admitted={(node_id, check) for node_id, notice in notices.items() for check in notice.faults},
-            earlier={node_id for node_id, notice in notices.items() if not notice.has_controls},
             holders={node_id for node_id, notice in notices.items() if notice.is_holder},
         )
 
@@ -119,8 +117,6 @@ def blame_for(probe: Probe, survey: Survey, failed: Collection[Probe], *, silenc
     """Return the blame for one failed probe, ignoring accusations from the gateways in `silenced`."""
     if survey.passes(probe.target, probe.check):
         return Blame.DISPUTED
-    if probe.prober in survey.earlier:
-        return _blame_by_earlier_release(probe, survey)
     if probe.prober in silenced:
         return Blame.DISPUTED
     if _has_own_control(probe, survey):
@@ -128,17 +124,6 @@ def blame_for(probe: Probe, survey: Survey, failed: Collection[Probe], *, silenc
     if _has_other_control(probe, survey, failed) or _is_seconded(probe, survey, failed, silenced):
         return Blame.LIKELY
     return Blame.DISPUTED
-
-
-def _blame_by_earlier_release(probe: Probe, survey: Survey) -> Blame:
-    """Apply that release's rule, which blames the target unless the prober cannot receive its own datagram.
-
-    A gateway of that release takes the blame for every failed probe against it. If the newer gateway did not do the
-    same, it would win every dispute.
-    """
-    if probe.check in FORWARDING and survey.fails(probe.prober, ProbeCheck.HANDSHAKE):
-        return Blame.DISPUTED
-    return _certain_unless_wavering(probe.prober, survey)
 
 
 def _certain_unless_wavering(prober: str, survey: Survey) -> Blame:

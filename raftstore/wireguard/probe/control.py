@@ -20,10 +20,7 @@ from raftstore.wireguard.probe.notice import Address
 
 
 def control_token(token: bytes) -> bytes:
-    """Return the control datagram's token for a probe's token, and vice versa.
-
-    The two must differ, or a prober of an older release would mistake the control for its own datagram.
-    """
+    """Return the control datagram's token for a probe's token, and vice versa. The prober tells them apart by it."""
     return bytes(byte ^ 0xFF for byte in token)
 
 

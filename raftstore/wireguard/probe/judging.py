@@ -217,7 +217,7 @@ def _next_dispute(probe: Probe, previous: FailureRecord | None, moment: Moment) 
 
 
 def _is_explained(probe: Probe, moment: Moment) -> bool:
-    """Return whether a failed probe is known to be one side's fault. An older release always takes the blame."""
+    """Return whether a failed probe is known to be one side's fault."""
     survey = moment.survey
     is_probers_fault = probe.prober in survey.faulty and survey.passes(probe.target, probe.check)
-    return moment.is_certain(probe) or is_probers_fault or probe.target in survey.earlier
+    return moment.is_certain(probe) or is_probers_fault

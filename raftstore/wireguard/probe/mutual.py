@@ -1,8 +1,8 @@
 """A gateway's role in the probes: it accepts probes, probes the others, and judges itself by what they report.
 
-Only processes that have a lease and a notice take part. So the result is unknown for a gateway that is down, starting
-or running an older release, and for one whose probers are. A gateway with a full conntrack table withdraws its notice,
-because it would drop probes in both directions, and accuse the others too.
+Only processes that have a lease and a notice take part. So the result is unknown for a gateway that is down or
+starting, and for one whose probers are. A gateway with a full conntrack table withdraws its notice, because it would
+drop probes in both directions, and accuse the others too.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftstore.config.tables import FLOATING
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import COMPARE_S
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import FITNESS_LEVEL, GatewayApi, GatewayReport
+from raftstore.store.node.gateway_api import GatewayApi, GatewayReport
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.data_path import KernelPath
 from raftstore.wireguard.kernel.firewall.model import Packet
@@ -133,7 +133,7 @@ class MutualProbes:
         """Sync everything with the cluster's reports and the results so far. This never blocks."""
         cluster_map = self._store.node.cluster_map()
         members = [] if cluster_map is None else [member.node_id for member in cluster_map.members if member.owns]
-        if cluster_map is None or cluster_map.level < FITNESS_LEVEL or self._node_id not in members:
+        if self._node_id not in members:
             members = [self._node_id]
         own_place = members.index(self._node_id)
         others = members[own_place + 1 :] + members[:own_place]

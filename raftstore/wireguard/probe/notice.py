@@ -79,16 +79,21 @@ class Notice:
     controlled: Mapping[str, frozenset[ProbeCheck]] = field(default_factory=dict)  # failed, but the control arrived
     faults: frozenset[ProbeCheck] = frozenset()  # the failed checks known to be its own fault
     has_other_fault: bool = False  # whether a check other than the probes fails there
-    has_controls: bool = True  # An older release sends no control datagrams, and lacks the three fields above.
 
     def encode(self) -> str:
         """Return the text for the report."""
         found = (f"{name}{_letters(results)}" for name, results in sorted(self.results.items()))
-        places = (str(self.outer), _words(self.inner), _words(self.probe_addresses))
-        fields = [*places, "holder" if self.is_holder else "", " ".join(found)]
-        if self.has_controls:
-            controlled = (f"{name}{_digits(checks)}" for name, checks in sorted(self.controlled.items()))
-            fields += [" ".join(controlled), _digits(self.faults), _FAULTY if self.has_other_fault else ""]
+        controlled = (f"{name}{_digits(checks)}" for name, checks in sorted(self.controlled.items()))
+        fields = (
+            str(self.outer),
+            _words(self.inner),
+            _words(self.probe_addresses),
+            "holder" if self.is_holder else "",
+            " ".join(found),
+            " ".join(controlled),
+            _digits(self.faults),
+            _FAULTY if self.has_other_fault else "",
+        )
         return ";".join(fields)
 
 
@@ -98,7 +103,7 @@ def read_notice(text: str) -> Notice | None:
     try:
         outer, inner, probe_addresses, role, found, *later = text.split(";")
         results = {word[:NAME_LENGTH]: _results(word[NAME_LENGTH:]) for word in found.split()}
-        controlled, faults, health, *_ = later or ("", "", "")
+        controlled, faults, health, *_ = later or ("", "", "")  # A stored report may end before these fields.
         return Notice(
             _address(outer),
             _addresses(inner),
@@ -108,7 +113,6 @@ def read_notice(text: str) -> Notice | None:
             controlled={word[:NAME_LENGTH]: _checks(word[NAME_LENGTH:]) for word in controlled.split()},
             faults=_checks(faults),
             has_other_fault=health == _FAULTY,
-            has_controls=bool(later),
         )
     except ValueError:
         return None

@@ -9,7 +9,6 @@ from itertools import islice
 
 import pytest
 
-from raftstore import local_cluster
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes import announcement, floating
 from raftstore.gateway.modes.choice import Memory
@@ -20,8 +19,6 @@ from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.waiting import until
 from tests.gateway.floating_rig import NAMES, Cloud, holder, move_address
 from tests.support.data_path import (
-    TIMING,
-    DataPath,
     carrier,
     change,
     cut_off,
@@ -224,16 +221,6 @@ async def test_an_unhealthy_holder_gives_the_address_away_and_a_client_that_it_r
         assert first.node.owned_epoch("late") == 1
         first.trouble = "outer has no link"
         await until(lambda: holder(cloud, paths) in others)
-
-
-async def test_the_mode_waits_for_protocol_level_2(monkeypatch):
-    monkeypatch.setattr("raftstore.gateway.modes.mode.MODES_LEVEL", 99)
-    cloud = Cloud()
-    async with local_cluster(1, timing=TIMING) as nodes, DataPath(nodes["vpn-1"], [], mode=cloud.mode) as path:
-        await until(lambda: 'the mode "floating" needs protocol level 99' in str(path.node.status()["not_ready"]))
-        await until(lambda: path.node.owns(ADDRESS))
-        assert path.next_step(ADDRESS, await path.node.get(ADDRESS)) is None
-        assert cloud.asked == []
 
 
 async def test_a_cluster_whose_gateways_differ_in_mode_does_not_count_as_serving():

@@ -7,10 +7,9 @@ import pytest
 from raftstore.members import Member
 from raftstore.protocol import ops
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
-from raftstore.store.ownership.records import REATTACH_WINDOW
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.ownership.sweep import DueIndex
-from raftstore.store.ownership.ungated import RELEASE_TIMEOUT_MS, is_held, ungated_nodes
+from raftstore.store.ownership.ungated import is_held, ungated_nodes
 from raftstore.types import Table
 from tests.support.machines import encode_map
 
@@ -66,7 +65,7 @@ def test_a_session_that_another_node_has_ended_stays_until_it_is_released(driver
     begin(driver)
     end_by_operator(driver)
     fence_ms = driver.machine.sessions["s"].fence_until_ms
-    driver.pass_ms(2 * RELEASE_TIMEOUT_MS, alive=alive)
+    driver.pass_ms(60_000, alive=alive)
     write(driver, "a", UNGATED._replace(released_ms=fence_ms).encode())
     assert revive(driver) == refusal and not is_forgotten(driver)
     assert DueIndex(driver.machine).due(driver.now_ms, 10) == []
@@ -124,36 +123,6 @@ def test_at_level_1_the_machine_decides_as_earlier_releases_do(driver):
     assert driver.machine.sessions["s"].fence_until_ms == driver.machine.nodes["a"].lease_until_ms
     assert revive(driver) == "OK"
     assert UNGATED.encode() == b'{"run":"0000000000000065","well_since_ms":0,"has_gate":false,"clients":""}'
-
-
-def test_at_level_1_a_gateway_that_stays_live_long_enough_has_released_the_session(driver):
-    begin(driver, level=1)
-    end_by_operator(driver)
-    driver.pass_ms(RELEASE_TIMEOUT_MS - 1, alive="ab")
-    assert is_held(driver.machine, driver.machine.sessions["s"])
-    driver.pass_ms(1, alive="ab")
-    assert not is_held(driver.machine, driver.machine.sessions["s"])
-
-
-def test_at_level_1_a_full_cluster_stop_does_not_count_as_time_to_release(driver):
-    """Cluster time jumps over the stop, but the gateway's node did not run then."""
-    begin(driver, level=1)
-    end_by_operator(driver)
-    driver.batch(jump=2 * RELEASE_TIMEOUT_MS)
-    driver.now_ms = driver.machine.clock_ms
-    driver.pass_ms(1, alive="ab")
-    assert driver.machine.jumped_ms and is_held(driver.machine, driver.machine.sessions["s"])
-
-
-@pytest.mark.parametrize(("alive", "stays_held"), [("ab", False), ("b", True)])
-def test_at_level_1_only_a_live_gateway_has_released_an_unbound_session(driver, alive, stays_held):
-    """A lost gateway may never have learned that the binding is gone."""
-    begin(driver, level=1)
-    driver.do("a", ops.detach, "s", 1, "DETACHED")
-    driver.pass_ms(driver.machine.sessions["s"].reattach_by_ms - driver.now_ms, alive=alive)
-    driver.do("b", ops.sweep, [("s", driver.version())])
-    ended = driver.machine.sessions["s"]
-    assert ended.reason == REATTACH_WINDOW and is_held(driver.machine, ended) is stays_held
 
 
 @pytest.mark.parametrize("entry", [b"", b"10.0.0.53", b"[]", b'"text"', b"null", b"\xff", b"[" * 500 + b"]" * 500])

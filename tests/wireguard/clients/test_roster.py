@@ -3,12 +3,11 @@
 import pytest
 
 from raftstore.config import ClusterConfig
-from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.errors import InvalidArgument
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, printable
 from raftstore.wireguard.clients.keys import new_key
-from raftstore.wireguard.clients.roster import Roster, check_level, free_addresses
-from tests.support.fake_node import first_map
+from raftstore.wireguard.clients.roster import Roster, free_addresses
 
 SERVER, ALICE, BOB, NEW = (new_key() for _ in range(4))
 TABLE = {
@@ -97,14 +96,6 @@ def test_a_single_address_outside_the_ranges_is_behind_the_client(roster):
 def test_a_damaged_entry_is_named():
     with pytest.raises(CommandError, match="wireguard remove bob"):
         Roster({DISABLED + "bob": CAROL._replace(addresses=("nowhere",)).pack()})
-
-
-def test_what_an_older_gateway_would_misread_needs_level_2():
-    old, site = first_map()._replace(level=1), CAROL._replace(keepalive=25)
-    check_level(old, "carol", CAROL._replace(label="An older gateway ignores this."))
-    check_level(old._replace(level=2), "carol", site)
-    with pytest.raises(Unavailable, match="carol with a keepalive needs protocol level 2"):
-        check_level(old, "carol", site)
 
 
 def test_a_label_cannot_control_a_terminal():

@@ -20,7 +20,6 @@ class Gateways:
         self.judges = {}
         self.holder = "a"
         self.faulty = ""  # gateways at which a check other than the probes fails
-        self.earlier = ""
         self.now_s = 0
         for node in nodes:
             self.restart(node)
@@ -51,7 +50,7 @@ class Gateways:
             name = word[0] * NAME_LENGTH
             notice.results[name] = {check: Result(letter.replace("c", "!")) for check, letter in letters.items()}
             notice.controlled[name] = {check for check, letter in letters.items() if letter == "c"}
-        return replace(notice, has_other_fault=node in self.faulty, has_controls=node not in self.earlier)
+        return replace(notice, has_other_fault=node in self.faulty)
 
     def steps(self, node):
         return {step: found for step, found in self.judges[node].steps().items() if found not in ("passes", "unknown")}
@@ -209,14 +208,6 @@ def test_a_cause_that_two_holders_share_ends_for_both(two):
     two.holder = "b"
     assert two.see(2 * REMEMBER_S, a="b++?+?+-", b="a++?+") == ({"a": "return_path"}, "ab")
     assert two.see(a="b++?+?++", b="a++?+") == CALM
-
-
-def test_a_prober_of_an_earlier_release_needs_no_control(two):
-    two.earlier = "b"
-    assert two.see(a="b++?+", b="a++?!")[0] == {"a": "forwarding"}
-    assert two.see(a="b++?+", b="a++?+") == CALM
-    assert two.see(a="b!", b="a++?!")[0] == {}, "Its port is closed, so its own datagram cannot reach it."
-    assert two.see(a="b!", b="a!")[0] == {"a": "handshake"}, "It blames itself too, so the two stay equal."
 
 
 def test_no_steady_results_make_the_verdicts_flap():

@@ -21,9 +21,9 @@ def test_a_notice_is_read_as_it_was_written():
     assert read_notice("") is None
 
 
-def test_a_notice_only_appends_fields_to_that_of_an_earlier_release():
+def test_a_stored_notice_without_the_last_fields_is_read():
     assert NOTICE.encode().startswith(OF_EARLIER_RELEASE + ";")
-    earlier = replace(NOTICE, controlled={}, faults=frozenset(), has_other_fault=False, has_controls=False)
+    earlier = replace(NOTICE, controlled={}, faults=frozenset(), has_other_fault=False)
     assert read_notice(OF_EARLIER_RELEASE) == earlier
 
 

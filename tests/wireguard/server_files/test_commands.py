@@ -14,7 +14,7 @@ from raftstore import Table
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
-from raftstore.protocol import ops
+from raftstore.members import LEVEL_MAX
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.types import Reason
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
@@ -44,7 +44,7 @@ class Gateways(FakeCluster):
         self.path.write_text(self.path.read_text() + TABLE)
         self.key_file = directory / "server.key"
         self.key_file.write_text(PRIVATE)
-        self.maps.append(first_map()._replace(level=2))
+        self.maps.append(first_map()._replace(level=LEVEL_MAX))
         self.node = self.nodes["vpn-1"]
 
     def import_(self, text, *options):
@@ -79,9 +79,9 @@ def plans(monkeypatch):
 
 
 @pytest.fixture
-def level_1(gateways):
+def small_batches(gateways):
     """Gateways whose table changes by a few clients at a time."""
-    gateways.maps.append(first_map()._replace(level=1))
+    gateways.maps.append(gateways.maps[-1].with_settings({"limits.entry_bytes_max": 4_096}))
 
 
 def many(count):
@@ -144,12 +144,10 @@ def test_no_line_of_the_file_is_run(gateways, tmp_path):
     [
         (INTERFACE + peer(2) + peer(3, "Colour = red"), 2, "wg0.conf: line 9: "),
         (INTERFACE.replace(PRIVATE, SECRET) + peer(2), 1, "has a different private key"),
-        (many(50) + peer(99, f"PresharedKey = {SECRET}"), 1, "level 2"),
     ],
-    ids=["error", "key", "level"],
+    ids=["error", "key"],
 )
 def test_everything_is_checked_before_anything_is_changed(gateways, text, status, problem):
-    gateways.maps.append(first_map())
     result = gateways.import_(text)
     assert (result.exit_code, problem in result.stderr) == (status, True), result.stderr
     assert gateways.node.shared_table.version == 0
@@ -221,7 +219,7 @@ def test_a_client_with_a_damaged_preshared_key_stops_no_other(gateways):
     assert (result.exit_code, len(gateways.clients())) == (6, 2) and "cannot be decrypted" in result.stderr
 
 
-@pytest.mark.usefixtures("level_1")
+@pytest.mark.usefixtures("small_batches")
 def test_an_interrupted_import_can_be_repeated(gateways, monkeypatch):
     change = gateways.node.change_table
 
@@ -241,7 +239,7 @@ def test_an_interrupted_import_can_be_repeated(gateways, monkeypatch):
     assert begun.items() < gateways.node.shared_table.entries.items() and len(gateways.clients()) == 60
 
 
-@pytest.mark.usefixtures("level_1")
+@pytest.mark.usefixtures("small_batches")
 def test_an_import_survives_an_election(gateways, monkeypatch, plans):
     change = gateways.node.change_table
     refusals = [Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.NODE_NOT_LIVE]
@@ -261,7 +259,7 @@ def test_an_import_survives_an_election(gateways, monkeypatch, plans):
     assert (len(gateways.clients()), len(plans)) == (60, 1)
 
 
-@pytest.mark.usefixtures("level_1")
+@pytest.mark.usefixtures("small_batches")
 def test_gateway_reports_do_not_make_an_import_plan_again(gateways, monkeypatch, plans):
     """A plan for 16,000 peers takes many seconds, during which a busy gateway may report again."""
     change = gateways.node.change_table
@@ -278,7 +276,7 @@ def test_gateway_reports_do_not_make_an_import_plan_again(gateways, monkeypatch,
     assert (len(gateways.clients()), len(plans)) == (60, 1)
 
 
-@pytest.mark.usefixtures("level_1")
+@pytest.mark.usefixtures("small_batches")
 def test_space_that_is_used_up_meanwhile_leaves_peers_out(gateways, monkeypatch):
     change = gateways.node.change_table
 
@@ -288,7 +286,7 @@ def test_space_that_is_used_up_meanwhile_leaves_peers_out(gateways, monkeypatch)
         return await change(version, changes)
 
     monkeypatch.setattr(gateways.node, "change_table", overtaken)
-    monkeypatch.setattr("raftstore.store.ownership.table_room.TABLE_ENTRIES_MAX", 30 + ops.TABLE_RESERVE)
+    monkeypatch.setattr("raftstore.store.ownership.table_room.TABLE_ENTRIES_MAX", 30)
     result = gateways.import_(many(30))
     assert (result.exit_code, result.stdout) == (6, "30 peers: 29 added, 0 already present, 1 left out.\n")
     assert "the shared table is full" in result.stderr
@@ -301,7 +299,7 @@ def test_a_long_import_shows_progress_and_plans_once(gateways, plans):
     assert gateways.node.shared_table.version < 10
 
 
-@pytest.mark.usefixtures("level_1")
+@pytest.mark.usefixtures("small_batches")
 def test_an_address_that_is_assigned_meanwhile_is_not_assigned_twice(gateways, monkeypatch):
     change = gateways.node.change_table
 

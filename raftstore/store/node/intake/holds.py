@@ -1,8 +1,7 @@
 """Refuses to take a client that a gateway without a gate may still be serving, and tells the operator what to do.
 
-`raftstore/store/ownership/ungated.py` defines the rules. At protocol level 1 the machine does not enforce them, so
-every caller's request passes through here before it is proposed. From level 2 on the machine decides, and this module
-adds the advice.
+The machine enforces the rules of `raftstore/store/ownership/ungated.py`, but its refusal has only a reason. So a node
+that can foresee the refusal gives it first, with the advice.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.ownership import TERMINATED
+from raftstore.store.ownership.records import SessionRecord
 from raftstore.store.ownership.ungated import Hold, hold_of, ungated_nodes
 from raftstore.types import Reason
 
@@ -25,18 +25,18 @@ def why_held(node: Admission, request: Request) -> Answer | None:
         return None
     assert request.session_id is not None
     record = machine.sessions.get(request.session_id)
-    if request.op.creates:
-        if record is not None:
-            return None  # The machine will reject it.
-    else:
-        version = request.field("expected_version")
-        if record is None or record.state_version < version:
-            reason = Reason.SESSION_NOT_FOUND if record is None else Reason.VERSION_MISMATCH
-            return Answer(True, reason, record, detail=f"{node.node_id} has not seen version {version} of the session")
-        if record.state_version > version or (record.state == TERMINATED) != request.op.revives:
-            return None  # The machine will reject it.
+    if not _fits(request, record):
+        return None  # The machine will reject it, unless this node is behind.
     hold = hold_of(machine, node.node_id, record, node.core.cluster_clock.now_ms())
     return None if hold is None else Answer(True, hold.reason, record, detail=advice(hold), owner=hold.node_id)
+
+
+def _fits(request: Request, record: SessionRecord | None) -> bool:
+    """Return whether the request is meant for the session as this node knows it."""
+    if record is None or request.op.creates:
+        return record is None and request.op.creates
+    is_current: bool = record.state_version == request.field("expected_version")
+    return is_current and (record.state == TERMINATED) == request.op.revives
 
 
 def advice(hold: Hold) -> str:
