@@ -9,7 +9,7 @@ The *claimant* has dialed a peer, and that peer's probes have found only a *riva
 | the claimant has data, and a map that is older than the peer's | stops | is marked |
 | the claimant has never joined, but has the store id of a rival that has | stops | is marked |
 | the claimant answers at the member's other known address | stops | stays unmarked |
-| nothing more, which is all that an older release reports | stops | is marked, with the two exceptions below |
+| nothing more | stops | is marked, with the two exceptions below |
 
 A mark is permanent, and may hit the real node, so it needs a reason: a seat whose votes may be forgotten. A directory
 that has never joined has no seat, unless it was copied before its original joined. A process that was a member first
@@ -24,7 +24,7 @@ from enum import IntEnum
 class Evidence(IntEnum):
     """What a peer knows about a process that it refuses as a duplicate. This is the refusal's `number`."""
 
-    ADDRESS = 0  # Only the rival answers. Releases before 0.8.0 always send this.
+    ADDRESS = 0  # Only the rival answers.
     TWO_ADDRESSES = 1  # Each of the two answers at one of the member's known addresses.
     STALE = 2  # The claimant's directory lacks something that the member has stored.
 

@@ -41,7 +41,7 @@ TOKENS_MAX: Final = 128
 TOKEN_DIGEST_BYTES: Final = 8  # A collision makes a fresh token look spent, and never a spent one fresh.
 SWEEP_MAX: Final = 512  # how many sessions one `sweep`, `failover_in_bulk` or `move_in_bulk` may name
 CANDIDATE_BYTES_MAX: Final = 96  # the most bytes that one such session takes in a log entry
-# Entries in one change of the table at protocol level 1, or if log entries are too small for a bulk change.
+# Entries in one change of the table if log entries are too small for a bulk change.
 TABLE_CHANGES_MAX: Final = 32
 TABLE_VALUE_BYTES_MAX: Final = 1_024  # One value in the shared table. A longer one raises InvalidArgument.
 # The next two are not `Final`, so that tests can lower them in compiled modules.

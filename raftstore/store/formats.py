@@ -6,9 +6,8 @@ read.
 
 The *data format* is the version of a whole data directory. It is recorded in the file `identity` and in each snapshot.
 Data format 4 adds session values and leases that can end early to format 3. Data format 5 adds spent tokens to sessions
-and a recorded loss to nodes, and stores sessions packed, as they are in memory. From protocol level 4 on, a node's own
-snapshots use format 5. Below that level, and in a backup, a snapshot uses the lowest format that can hold its state.
-docs/reference/formats.md lists the other versions.
+and a recorded loss to nodes, and stores sessions packed, as they are in memory. Snapshots and backups are written in
+format 5, and read in all three. docs/reference/formats.md lists the other versions.
 """
 
 from __future__ import annotations

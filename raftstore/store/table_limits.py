@@ -1,4 +1,4 @@
-"""The size limits for one change to the shared table, which depend on the protocol level and the log entry size."""
+"""The size limits for one change to the shared table, which depend on the size of a log entry."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftstore.protocol import ops
 
 def greatest_change(cluster_map: ClusterMap | None) -> ops.TableChanges:
     """Return the limits for one table change in a cluster with this map."""
-    if cluster_map is None or cluster_map.level < ops.change_table_in_bulk.level:
+    if cluster_map is None:
         return ops.FEW_CHANGES
     has_room = int(dict(cluster_map.settings)["limits.entry_bytes_max"]) >= ops.BULK_ENTRY_BYTES_MIN
     return ops.MANY_CHANGES if has_room else ops.FEW_CHANGES

@@ -217,26 +217,15 @@ HOST_MUTANTS: dict[str, Defect] = {
         "races",
         edit(Reconnect._check, "self._rivals.reconnects != self._rivals_before", "False"),
     ),
-    "race-loser-names-its-own-counter": Defect(
-        "A request with a counter names only its own, so a loser with a higher one evicts the winner.",
+    "race-winner-trusts-a-counter": Defect(
+        "A node that has just won a race hands the session over for a loser's higher counter.",
         "races",
-        several(
-            edit(Reconnect._check, "record.nonce + 1", "self._nonce"),
-            edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is not None and {_COMPARES_PROOFS}"),
-        ),
+        edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is not None and {_COMPARES_PROOFS}"),
     ),
     "race-winner-trusts-a-token": Defect(
         "A node that has just won a race hands the session over for a loser's token.",
         "races",
         edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is None and {_COMPARES_PROOFS}"),
-    ),
-    "second-loser-skips-the-read": Defect(
-        "A call does not read again after another one's request, and the owner ignores which proofs it saw.",
-        "races",
-        several(
-            edit(Reconnect._step, "self._rivals.requests != self._requests_before", "False"),
-            edit(hand_over._why_kept, _COMPARES_PROOFS, "False"),
-        ),
     ),
     "move-taken-for-a-rival": Defect(
         "A reconnect gets OWNERSHIP_CONFLICT because another node has saved or moved the session.",

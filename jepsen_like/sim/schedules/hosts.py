@@ -120,7 +120,7 @@ TAKEOVERS = replace(HOSTS, takeover="auto")
 ARRIVALS = replace(HOSTS, host=HostSettings(has_on_arrival=True))
 HOST_SCHEDULES: dict[str, Schedule] = {
     "race-loser-binds": Schedule(HOSTS, races_with_counters),
-    "race-loser-names-its-own-counter": Schedule(HOSTS, races_with_counters),
+    "race-winner-trusts-a-counter": Schedule(HOSTS, races_with_counters),
     "race-winner-trusts-a-token": Schedule(HOSTS, races_with_tokens),
     "takeover-forgotten": Schedule(TAKEOVERS, takeover_without_a_client),
     "closed-binding-comes-back": Schedule(ARRIVALS, close_at_the_start_of_an_outage),

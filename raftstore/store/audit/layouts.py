@@ -2,11 +2,10 @@
 
     layout         version in the header
     DATA_FORMAT_1  2    It lacks `asked_by` and `remote`, and some kinds and operations have other names.
-    LEVEL_1        2    It lacks `remote`. A cluster writes this for as long as it uses protocol level 1.
-    LEVEL_2        3
-    LEVEL_3        4    It has the same columns, and the kinds and operations of protocol level 3. A reader of version 3
-                        would call those damaged. A node writes this from its first such event on.
-    LEVEL_4        5    The same for the operations of protocol level 4.
+    LEVEL_1        2    It lacks `remote`. A node writes this when it replays entries of protocol level 1.
+    LEVEL_2        3    Only stored files have this and the next one.
+    LEVEL_3        4
+    LEVEL_4        5    Versions 3 to 5 have the same columns. Each allows the kinds and operations of one more level.
 
 The hash chain covers an event exactly as it was written. Older events therefore never change, and a single chain leads
 from them to the current ones. All events in a file have the same layout. An event with a different layout starts a new
@@ -19,15 +18,11 @@ from collections.abc import Mapping, Sequence
 from types import NoneType
 from typing import Any
 
-from raftstore.protocol.ops import BY_NUMBER, OP_NAMES
-from raftstore.store.ownership.events import EVENT_CODES, EVENT_NAMES, FIELDS, REMOTE_AT, Event, time_of
+from raftstore.protocol.ops import OP_NAMES
+from raftstore.store.ownership.events import EVENT_NAMES, FIELDS, REMOTE_AT, Event, time_of
 from raftstore.store.ownership.records import STATE_NAMES
 
 _STATE_CODES = {name: code for code, name in enumerate(STATE_NAMES)}
-_KIND_AT = FIELDS.index("event")
-_OP_AT = FIELDS.index("op")
-_LAST_KIND_OF_LEVEL_2 = EVENT_CODES["TableChanged"]
-_LEVELS = {number: op.level for number, op in BY_NUMBER.items()}
 
 
 class Layout:
@@ -100,27 +95,12 @@ DATA_FORMAT_1 = Layout(
 
 LAYOUTS = (LEVEL_4, LEVEL_3, LEVEL_2, LEVEL_1, DATA_FORMAT_1)
 VERSIONS = sorted({layout.version for layout in LAYOUTS})
-BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}  # the oldest layout with that many fields
+BY_FIELD_COUNT = {len(layout.fields): layout for layout in (LEVEL_4, LEVEL_1, DATA_FORMAT_1)}
 
 
 def layout_of_batch(events: Sequence[Event], current: Layout) -> Layout:
-    """Return the layout of the file for a batch, given that the newest file has the layout `current`.
-
-    From protocol level 2 on, all events have the same fields, so a later layout starts only with the first event that
-    needs it. It is then kept, because otherwise every switch between two layouts would start a new file.
-    """
-    layout = BY_FIELD_COUNT.get(len(events[0]), current)
-    if layout is not LEVEL_2:
-        return layout
-    level = max(map(_level_of, events))
-    if current is LEVEL_4 or level >= 4:
-        return LEVEL_4
-    return LEVEL_3 if current is LEVEL_3 or level == 3 else LEVEL_2
-
-
-def _level_of(event: Event) -> int:
-    """Return the first protocol level that has the kind and the operation of this event."""
-    return max(_LEVELS.get(event[_OP_AT], 1), 3 if event[_KIND_AT] > _LAST_KIND_OF_LEVEL_2 else 1)
+    """Return the layout of the file for a batch, given that the newest file has the layout `current`."""
+    return BY_FIELD_COUNT.get(len(events[0]), current)
 
 
 def layout_of_shown(shown: Mapping[str, Any]) -> Layout:

@@ -25,7 +25,7 @@ lease the leader cannot tell a dead holder from a broken link. If the link then 
 the standby takes over.
 
 These rules only start ordinary leadership transfers, and Raft is safe under any leader. They neither grant nor end a
-lease, so they cannot create two owners. They add no messages, so they work alongside earlier releases.
+lease, so they cannot create two owners.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ giving up on it is always safe.
 
 **Handover requests.** When a client arrives at a node, that node asks the owner of the client's session to hand it
 over. The owner both decides and performs the handover, so a late or duplicate message cannot create a second owner.
-From protocol level 2 on, the request has a deadline, after which it has no effect at all. From level 3 on, it applies
-to one epoch of the session.
+The request has a deadline, after which it has no effect at all, and it applies to one epoch of the session.
 
 **Checksums.** All nodes exchange checksums of their states, to detect a diverged replica (agreement.py).
 
@@ -38,8 +37,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftstore.node")
 
-HAND_OVER_DEADLINE_LEVEL = 2
-HAND_OVER_EPOCH_LEVEL = 3
 SPENT_PROOFS_MIN = 2  # Lower values of `is_certain` are a flag.
 
 _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/store/codec.py explains.
@@ -54,15 +51,14 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/sto
     "bootstrap": (37, "asked_by"),  # An operator wants to bootstrap the cluster.
     "map_request": (38, "number entry"),  # A node asks its leader for a new cluster map.
     "map_response": (39, "number refusal"),  # An empty refusal means that it was proposed.
-    # Hand this session over to me. The nonce is one greater than the client's, and 0 if there is none.
-    "hand_over": (40, "number session_id nonce"),
-    # The deadline is in cluster time, and 0 if there is none. `is_certain` is 1 or 0.
-    ("hand_over", HAND_OVER_DEADLINE_LEVEL): (43, "number session_id nonce deadline_ms is_certain"),
-    # The epoch is 0 if any epoch will do.
-    ("hand_over", HAND_OVER_EPOCH_LEVEL): (44, "number session_id nonce deadline_ms is_certain epoch"),
-    # The token is a digest, or empty. Beside a proof, `is_certain` may instead be SPENT_PROOFS_MIN plus the spent
-    # proofs that the requester saw. Owners before 0.9.0 read that as true, which a proof implies anyway.
+    # Hand this session over to me. The nonce is one greater than the client's, and 0 if there is none. The deadline is
+    # in cluster time, and the token is a digest, or empty. `is_certain` is 1 or 0. Beside a proof, it may instead be
+    # SPENT_PROOFS_MIN plus the spent proofs that the requester saw.
     ("hand_over", HANDLES_LEVEL): (48, "number session_id nonce deadline_ms is_certain epoch token"),
+    # Release 0.10.0 sends these forms until the level has risen to 4, and an unknown one would drop the connection.
+    "hand_over": (40, "number session_id nonce"),
+    ("hand_over", 2): (43, "number session_id nonce deadline_ms is_certain"),
+    ("hand_over", 3): (44, "number session_id nonce deadline_ms is_certain epoch"),
     # An empty reason means that the session was handed over.
     "hand_over_response": (41, "number reason detail retry_after_ms"),
     # See short_lease.py. The response echoes the heartbeat, and `is_promised` is 1 or 0.

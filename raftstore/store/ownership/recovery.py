@@ -49,8 +49,6 @@ def begin_again(
     machine.index = previous.index
     machine.head = previous.head
     machine.event_seq = previous.event_seq
-    machine.sessions.had_values = previous.sessions.had_values
-    machine.sessions.had_tokens = previous.sessions.had_tokens
     # TTLs kept running while the cluster was down. The wall clock is trusted no further than after any other outage.
     stopped_ms = max(0, wall_ms - previous.last_wall_ms) if previous.last_wall_ms else 0
     machine.clock_ms = previous.clock_ms + min(stopped_ms, int(previous.params["clock_resume_max_ms"]))

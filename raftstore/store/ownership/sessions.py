@@ -112,8 +112,6 @@ class Sessions:
         "_readers",
         "_unmerged",
         "_unpacked",
-        "had_tokens",
-        "had_values",
         "order",
     )
 
@@ -124,8 +122,6 @@ class Sessions:
         self._added = 0  # how many more sessions there are than in `_packed`
         self._packed_sum = 0  # the checksum of all sessions that are not unpacked
         self._readers = 0  # the number of frozen states being read. `_packed` must not change while there are any.
-        self.had_values = False  # whether any session has ever carried a value. Remembered results may still hold it.
-        self.had_tokens = False  # the same for spent tokens
         self.order: IdOrder | None = None  # the sorted ids; None unless sessions are being listed
 
     def get(self, session_id: str) -> SessionRecord | None:
@@ -158,10 +154,6 @@ class Sessions:
                 self._packed_sum -= _term(session_id, body)
             else:
                 self._count(session_id, 1)
-        if record.value is not None:
-            self.had_values = True
-        if record.tokens is not None:
-            self.had_tokens = True
         unpacked[session_id] = record
 
     def __delitem__(self, session_id: str) -> None:
@@ -342,10 +334,6 @@ class FrozenSessions:
         found = self._newer.get(session_id, self._packed.get(session_id))
         return _opened(session_id, found) if found else None
 
-    def packed_rows(self) -> Iterator[bytes]:
-        """Yield each session as the msgpack array of all its fields, with the id. Raises what `bodies` does."""
-        return (_row(session_id, body) for session_id, body in self.bodies())
-
     def bodies(self) -> Iterator[tuple[str, bytes]]:
         """Yield the id and the packed fields of each session.
 
@@ -391,10 +379,6 @@ def _all(packed: dict[str, bytes], newer: Newer) -> Iterator[tuple[str, SessionR
 
 def _opened(session_id: str, found: SessionRecord | bytes) -> SessionRecord:
     return _record(session_id, found) if isinstance(found, bytes) else found
-
-
-def _row(session_id: str, body: bytes) -> bytes:
-    return _ARRAY_16 + bytes((body[_COUNT_AT] + 1,)) + _pack(session_id) + body[_STATE_AT:]
 
 
 class IdOrder:

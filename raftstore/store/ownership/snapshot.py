@@ -6,8 +6,9 @@ results and the table, and finally a trailer with the counts of the first two, t
 storage layer adds its own checksums. `restore` still rejects anything that no machine could have produced, such as a
 duplicate session.
 
-Up to data format 4, a slice of sessions is a list of rows. In format 5 it is a list of ids and a list of packed
-records, which go from memory to the file and back unchanged. The reader checks the fields of both in the same way.
+A slice of sessions is a list of ids and a list of packed records, which go from memory to the file and back unchanged.
+That is data format 5. In stored snapshots of formats 3 and 4 it is a list of rows. The reader checks the fields of both
+in the same way.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from raftstore.protocol.ops import (
     is_id,
     is_number,
 )
-from raftstore.store.formats import DATA_FORMAT, LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT, SNAPSHOT_FORMATS
+from raftstore.store.formats import LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT, SNAPSHOT_FORMATS
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import INCARNATION_MAX, unpack
 from raftstore.store.ownership.machine import StateMachine
@@ -54,7 +55,6 @@ FORMAT_NAME = "raftstore-ownership"
 # node that turn is several times as long. Smaller slices would therefore slow a snapshot down, and the changes that
 # cannot be merged until it finishes would take more memory.
 SLICE_RECORDS = 2_000
-PACKED_LEVEL = 4  # the first protocol level at which all nodes read packed sessions
 VERSION_MAX = 2**63  # Beyond this, an epoch or a version could outgrow what msgpack can hold.
 
 LEASE_INDEX_AT = NodeRecord._fields.index("lease_index")
@@ -81,8 +81,6 @@ class FrozenState:
     """
 
     def __init__(self, machine: StateMachine) -> None:
-        self._lowest_format = _lowest_format(machine)
-        self.data_format = LEVEL_4_DATA_FORMAT if machine.level >= PACKED_LEVEL else self._lowest_format
         self.index = machine.index
         self.clock_ms = machine.clock_ms
         self.last_wall_ms = machine.last_wall_ms
@@ -103,16 +101,11 @@ class FrozenState:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the state in chunks, with the sessions in creation order. `restore` accepts these chunks."""
-        return self._chunks(self.data_format)
-
-    def backup_chunks(self) -> Iterator[bytes]:
-        """Do the same in the lowest format that holds the state, because earlier releases check their backups."""
-        return self._chunks(self._lowest_format)
-
-    def _chunks(self, version: int) -> Iterator[bytes]:
         pack = msgpack.Packer().pack
-        yield pack((HEADER, FORMAT_NAME, version, *_header(self)))
-        yield from self._packed_slices() if version >= LEVEL_4_DATA_FORMAT else self._row_slices()
+        yield pack((HEADER, FORMAT_NAME, LEVEL_4_DATA_FORMAT, *_header(self)))
+        sessions = self.sessions.bodies()
+        while piece := dict(islice(sessions, SLICE_RECORDS)):
+            yield pack((PACKED_SESSIONS, list(piece), list(piece.values())))
         results = 0
         for node_id, memory in self.remembered.items():
             results += len(memory.results)
@@ -124,18 +117,6 @@ class FrozenState:
             yield pack((TABLE, some))
         yield pack((TRAILER, len(self.sessions), results, state_sum(self), self.origin))
 
-    def _packed_slices(self) -> Iterator[bytes]:
-        sessions = self.sessions.bodies()
-        while piece := dict(islice(sessions, SLICE_RECORDS)):
-            yield msgpack.packb((PACKED_SESSIONS, list(piece), list(piece.values())))
-
-    def _row_slices(self) -> Iterator[bytes]:
-        packer = msgpack.Packer()
-        begin = packer.pack_array_header(2) + packer.pack(SESSIONS)
-        rows = self.sessions.packed_rows()
-        while piece := list(islice(rows, SLICE_RECORDS)):
-            yield b"".join((begin, packer.pack_array_header(len(piece)), *piece))
-
     def _answer(self, reason: Reason | None, record: SessionRecord | None) -> tuple[int, Row | None]:
         """Return the stored form of a result. A dead node's results stay, but a value ends with its session."""
         if record is not None and record.value is not None:
@@ -143,14 +124,6 @@ class FrozenState:
             if now is None or now.state == r.TERMINATED or now.created_at_ms != record.created_at_ms:
                 record = record._replace(value=None)
         return CODES[reason], None if record is None else stored_fields(record)
-
-
-def _lowest_format(machine: StateMachine) -> int:
-    """Return the lowest data format that can hold the state."""
-    nodes = machine.nodes.values()
-    if machine.sessions.had_tokens or any(node.lost_index for node in nodes):
-        return LEVEL_4_DATA_FORMAT
-    return LEVEL_3_DATA_FORMAT if machine.sessions.had_values or any(map(_later_fields, nodes)) else DATA_FORMAT
 
 
 def _later_fields(node: NodeRecord) -> tuple[int, ...]:
@@ -269,8 +242,6 @@ class _Reader:
         if version >= LEVEL_3_DATA_FORMAT:
             self._field_counts.add(VALUE_AT + 1)
             self._node_field_counts.add(NODE_FIELDS + 2)
-        if version == LEVEL_3_DATA_FORMAT:  # Format 5 does not imply that, so there the rows decide.
-            self._machine.sessions.had_values = True
         _check(type(counters) is list and len(counters) == 7, "number of counters")
         _check(all(is_number(n, 0, NUMBER_MAX) for n in counters), "counter")
         _check(type(head) is bytes and len(head) == 32, "chain head")
@@ -334,9 +305,6 @@ class _Reader:
         counts = {begin + length for length in set(map(len, rows))} if are_arrays else set()
         if not are_arrays or not counts <= self._field_counts:
             raise ValueError("the snapshot holds a session with the wrong number of fields")
-        sessions = self._machine.sessions
-        sessions.had_values = sessions.had_values or VALUE_AT + 1 in counts
-        sessions.had_tokens = sessions.had_tokens or TOKENS_AT + 1 in counts
         value_at = VALUE_AT - begin
         if not all(_are_valid_extras(row[value_at:]) for row in rows if len(row) > value_at):
             raise ValueError("the snapshot holds a session whose value or tokens have the wrong type or length")

@@ -21,8 +21,7 @@ its connection, and the claimant's next attempt gets the result.
 about ownership depends on it. **Why it stops no sole process.** A process is refused only after a different one has
 authenticated as the same member, and has answered a probe that began after the first had said hello. Both were running.
 
-**What it cannot see** is the last row. A member of 0.5.0 or older does not know probes, and takes one for a surplus
-connection, so it answers only if it has no better connection to this node. Copies therefore stay forbidden.
+**What it cannot see** is the last row. Copies therefore stay forbidden.
 """
 
 from __future__ import annotations

@@ -32,10 +32,10 @@ class Backup:
     async def pieces(self) -> Iterator[bytes]:
         """Return the bytes of the file."""
         if not self._unapplied:
-            return encode_file(SnapshotHeader(self._index, self._term, self._cluster), self._frozen.backup_chunks())
+            return encode_file(SnapshotHeader(self._index, self._term, self._cluster), self._frozen.chunks())
         _, index, term = self._unapplied[-1]
         state = await in_thread("raftstore-backup", self._after_whole_log)
-        return encode_file(SnapshotHeader(index, term, self._cluster), state.backup_chunks())
+        return encode_file(SnapshotHeader(index, term, self._cluster), state.chunks())
 
     def _after_whole_log(self) -> FrozenState:
         check_entries("the log", self._unapplied)

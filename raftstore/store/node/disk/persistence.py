@@ -37,7 +37,7 @@ from raftstore.store.node.disk.snapshot_keeper import SnapshotKeeper
 from raftstore.store.node.environment import Environment
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.sessions import ReplicaDiverged
-from raftstore.store.ownership.snapshot import PACKED_LEVEL, FrozenState, restore
+from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.ownership.sweep import DueIndex
 from raftstore.store.raft.entries import check_entry_formats
 from raftstore.store.raft.hardened import HardenedSyncObj
@@ -69,7 +69,7 @@ AUDIT_WAIT_S = 10.0  # A snapshot is postponed if the audit files that it waits 
 SNAPSHOT_AGAIN_S = 30  # how long to wait after a failed snapshot, because the next one may fail too
 PUT_OFF_FACTOR = 8  # After this many snapshot intervals, a snapshot is no longer postponed, to bound memory use.
 
-# From PACKED_LEVEL on snapshots are cheap, so a node writes extra ones that shorten the replay at its next start.
+# Snapshots are cheap, so a node writes extra ones that shorten the replay at its next start.
 EXTRA_LOG_BYTES_MIN = 2 << 20  # A shorter log is replayed within a second, so it gets no extra snapshot.
 EARLY_DIVISOR = 4  # An early snapshot is due after a quarter of the configured interval.
 EARLY_SIZE_FACTOR = 8  # It may be this many times larger than the log it covers, which bounds the extra writes.
@@ -363,7 +363,7 @@ class Persistence:
         A node that has not joined yet may still be replaying its log, and a snapshot would slow that down.
         """
         node = self._node
-        if node.machine.level < PACKED_LEVEL or not node.core.replica.is_joined or self.disk is not DiskState.FINE:
+        if not node.core.replica.is_joined or self.disk is not DiskState.FINE:
             return False
         latest = self.keeper.latest()
         size_bytes = 0 if latest is None else latest.size_bytes

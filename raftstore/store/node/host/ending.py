@@ -27,7 +27,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
-from raftstore.members import why_level_too_low
 from raftstore.protocol import ops
 from raftstore.protocol.ending import FORCE, REASON
 from raftstore.protocol.gateway_names import ADDRESS, CLIENTS
@@ -135,11 +134,9 @@ class End(PatientCall[bool]):
             self._was_living = record is not None and not standing(self._runtime.machine, record, self._now_ms())
 
     def _check(self, record: SessionRecord | None) -> None:
-        machine = self._runtime.machine
-        if refusal := why_level_too_low(machine.cluster_map, ops.HANDLES_LEVEL, "end"):
-            raise refusal  # Below that level a request to an owner could move a later life.
         if self._has_read:
             return
+        machine = self._runtime.machine
         entries = machine.table.entries
         if CLIENTS + self._session_id in entries:
             command = f"raftstore wireguard disable {quoted(self._session_id)}"

@@ -101,8 +101,8 @@ class HandleHolder(ABC):
         runtime = self._runtime
         if not runtime.is_open or runtime.is_draining or runtime.clock.now_ns() >= runtime.owned.own_until_ns:
             return False
-        me, cluster_map = runtime.machine.nodes.get(runtime.node_id), runtime.machine.cluster_map
-        if me is None or me.draining or cluster_map is None or cluster_map.level < ops.HANDLES_LEVEL:
+        me = runtime.machine.nodes.get(runtime.node_id)
+        if me is None or me.draining:
             return False
         return not runtime.core.is_stopping and runtime.core.why_storage_refuses() is None
 

@@ -9,10 +9,6 @@ keep the path that has lost. A call loses if another node's reconnect binds the 
 its sender saw, so the winner refuses it, however late it comes. The caller then reads again, and sees its rival.
 
 **After an owner's death** the newest call should win, so older ones start a little later (`../host/binders.py`).
-
-**An owner before 0.9.0** ignores that number. So a request with a counter also names the next counter, which the winner
-has then spent. For tokens, 0.8.0 tells each caller once to read again. Two calls at one node can look alike to it, so a
-call also reads again after another one's request.
 """
 
 from __future__ import annotations
@@ -33,7 +29,6 @@ class Rivals:
     """What has happened to a session while it was being watched."""
 
     reconnects: int = 0  # by other nodes
-    requests: int = 0  # for a hand-over, by this node's reconnects
 
 
 class Races:

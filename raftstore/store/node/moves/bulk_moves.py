@@ -1,4 +1,4 @@
-"""Moves many sessions of a drain in one operation, `move_in_bulk`. Requires protocol level 4.
+"""Moves many sessions of a drain in one operation, `move_in_bulk`.
 
 **Why a session never has two owners.** This adds no new way to acquire a session. The machine applies an ordinary
 `freeze` and `transfer` to each session, with its own version check, rejection and audit events. The next owner may act
@@ -48,11 +48,6 @@ class BulkMoves:
         self._gathering: dict[str, list[_Waiting]] = {}  # for each target, the sessions of its next operation
         self._releases_begun = 0
         self._tasks = TaskSet()
-
-    @property
-    def is_possible(self) -> bool:
-        """Whether the cluster's protocol level supports the operation."""
-        return self._node.machine.level >= ops.move_in_bulk.level
 
     @property
     def sessions_max(self) -> int:

@@ -121,10 +121,6 @@ class Claim(ABC, Generic[T]):
         if lease_left_ms(self._runtime, session.owner):
             await self._ask_owner(session)
             return session._replace(state=SessionState.FROZEN)
-        if session.policy == "terminate":
-            # Below protocol level 4, the machine accepts a failover that arrives before the sweep.
-            detail = 'its owner is lost, and its policy is "terminate"'
-            raise Rejected(Reason.SESSION_EXPIRED, session, detail=detail)
         step = self._node.failover(
             self._session_id,
             expected_version=session.state_version,

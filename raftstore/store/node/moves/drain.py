@@ -7,7 +7,7 @@ no clients, so none would be left to accept them. Nodes without a gateway have n
 reason.
 
 A drain only chooses which ordinary migrations to start, so refusing, aborting or undoing it cannot give a session a
-second owner. From protocol level 4 on, many migrations share one operation (`bulk_moves.py`).
+second owner. Many migrations share one operation (`bulk_moves.py`).
 """
 
 from __future__ import annotations
@@ -271,7 +271,7 @@ class Drain(DrainBase):
         progress["remaining"] = len(mine)
         if node.gateway.steering.anchor is None:
             left = await self._await_fetches(progress, mine)
-            if self._bulk.is_possible and not node.server.needs_release():
+            if not node.server.needs_release():
                 left = await self._move_in_parts(progress, left)
             await for_each(left, partial(self._hand_over, progress))
         else:
@@ -397,7 +397,7 @@ class Drain(DrainBase):
             if target is None:
                 raise Rejected(Reason.NODE_NOT_LIVE, detail=NO_SUCCESSOR)
             try:
-                if tries_left < MOVE_TRIES - 1 or not self._bulk.is_possible:
+                if tries_left < MOVE_TRIES - 1:
                     await migrate(self._node, self._requests, session_id, record.state_version, target, "DRAIN", None)
                     return True
                 if await self._release_and_join(record, target):

@@ -14,8 +14,8 @@ may be hung, so every node takes what is left. This never makes two nodes act fo
   so the machine rejects the second.
 - **This node** acts only when its own replica has applied its failover while it holds its lease.
 
-If all sessions follow an anchor, one node gets them all. From protocol level 3 on, it takes hundreds in one operation
-(`failover_in_bulk`). The machine applies an ordinary failover to each, so the same argument holds.
+If all sessions follow an anchor, one node gets them all. It takes hundreds in one operation (`failover_in_bulk`). The
+machine applies an ordinary failover to each, so the same argument holds.
 """
 
 from __future__ import annotations
@@ -183,7 +183,7 @@ class Takeovers:
         found.sort(key=lambda session_id: session_id != anchor)  # All others wait for it.
         self.taking += 1
         try:
-            if anchor is None or self._node.machine.level < ops.failover_in_bulk.level:
+            if anchor is None:
                 await for_each(found, partial(self._take_one, gone, automatic))
             else:
                 await for_each(self._in_parts(found), partial(self._take_part, gone, automatic), BULKS_AT_ONCE)
