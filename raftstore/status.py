@@ -232,7 +232,6 @@ class Status(GatewayStatus):
     stopped: str | None  #: Why this node has permanently stopped serving, or None.
     timing: NotRequired[dict[str, int]]  #: The lease and Raft timings in effect. Not in older releases.
     strategy: str  #: "shared" or "sticky".
-    mapping: NotRequired[dict[str, object] | None]  #: Deprecated: the weights of a sticky cluster, for old routers.
 
 
 class BindingJson(TypedDict):

@@ -112,8 +112,6 @@ class Reason(StrEnum):
     CLUSTER_MISMATCH = "CLUSTER_MISMATCH"
     # This is the reason of an `OutcomeUnknown` after a timeout.
     DEADLINE_PASSED = "DEADLINE_PASSED"
-    # No longer used. Kept for programs that refer to it.
-    MAPPING_UNSETTLED = "MAPPING_UNSETTLED"
 
 
 class Binding(NamedTuple):

@@ -83,14 +83,6 @@ def test_a_constant_is_shown_in_the_unit_that_its_name_gives(name: str, number: 
     assert LISTS["with_unit"](name, number) == shown
 
 
-def test_the_list_of_deprecated_names_has_each_kind_of_warning() -> None:
-    """The site generates it from the calls that warn: in Python, in a command, in the log and about cluster.conf."""
-    advice = LISTS["deprecated_names"]()
-    assert advice["--cert"] == "Set RAFTSTORE_CERT."
-    kinds = {"raftstore.routing.Mapping", "Node.mapping()", "raftstore mapping show", "GET /v1/mapping"}
-    assert {*kinds, "limits.frame_bytes_max"} <= set(advice)
-
-
 def test_the_manual_names_every_logger() -> None:
     """The code spells each name out, so that moving a module breaks nobody's filter."""
     section = (ROOT / "docs/reference/reasons.md").read_text().partition("## Loggers")[2].partition("\n## ")[0]
@@ -114,7 +106,7 @@ def test_the_map_shows_each_part_in_the_layer_that_the_import_contract_gives_it(
     for text, floor in zip(drawn, floors, strict=True):
         paths = re.findall(r"\b[\w/]+(?:/|\.py)", text)
         assert [path for path in paths if not (ROOT / "raftstore" / path).exists()] == []
-        parts = {name for name in floor.split() if not name.startswith((":", "_", "compat."))}
+        parts = {name for name in floor.split() if not name.startswith((":", "_"))}
         assert {re.split(r"[/.]", path)[0] for path in paths} == parts
 
 

@@ -1,15 +1,13 @@
-"""Rules for `raftstore/compat` and `raftstore/gateway` that the import contracts in pyproject.toml cannot express.
+"""A rule for `raftstore/gateway` that the import contracts in pyproject.toml cannot express.
 
 tests/test_source.py looks for import cycles at run time in all of raftstore.
 """
 
 import re
-import tomllib
 from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-COMPAT = sorted(path.stem for path in (ROOT / "raftstore" / "compat").glob("[!_]*.py"))
 # Parsing the files would take ten times as long.
 IMPORT = re.compile(r"^ *(?:from (raftstore[\w.]*) import (\([^)]*\)|.*)|import (raftstore[\w.]*))", re.MULTILINE)
 
@@ -40,18 +38,6 @@ def cycle_through(start, imports_of=imports_of):
                 seen.add(module)
                 chains.append([*chain, module])
     return None
-
-
-def test_each_compat_module_belongs_to_a_layer():
-    """The layers contract is exhaustive only for the top-level names."""
-    floors = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"][0]["layers"]
-    listed = {name.strip() for floor in floors for name in floor.split(":")}
-    assert {f"compat.{name}" for name in COMPAT} - listed == set()
-
-
-def test_no_import_cycle_runs_through_compat():
-    """Today's code can then be read without the deprecated code, and that without the classes that it extends."""
-    assert [cycle for name in COMPAT if (cycle := cycle_through(f"raftstore.compat.{name}"))] == []
 
 
 def test_no_import_cycle_runs_through_the_gateway():

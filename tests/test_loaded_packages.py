@@ -84,7 +84,7 @@ OF_A_WORKER = {
     *("store", "store.node", "store.node.host", "store.node.intake", "store.node.serving", "store.node.workers"),
 }
 OF_AN_EMBEDDER = {
-    *("compat", "config", "members", "protocol", "system"),
+    *("config", "members", "protocol", "system"),
     *("store", "store.audit", "store.core", "store.ownership", "store.raft", "store.storage", "store.transport"),
     *("store.node", "store.node.disk", "store.node.host", "store.node.intake", "store.node.moves"),
     "store.node.serving",

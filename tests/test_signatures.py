@@ -22,7 +22,6 @@ def test_no_signature_is_typed_by_hand() -> None:
     ("name", "signature", "shown"),
     [
         ("raftstore.Gateway", "(node, *, gate=Gate.open, _mode=Mode)", "(node, *, gate=Gate.open)"),
-        ("raftstore.Node", "(config, *, surroundings=None, health_port=0)", "(config, *, health_port=0)"),
         ("raftstore.manage.load_backup", "(file, disk=DISK)", "(file)"),
         ("raftstore.other", "(file, disk=DISK)", "(file, disk=DISK)"),
     ],

@@ -74,7 +74,7 @@ class CommandReference(Generated):
             return
         for name in context.command.list_commands(context):
             command = context.command.get_command(context, name)
-            if command is not None and not command.hidden:
+            if command is not None:
                 command = command.load() if isinstance(command, LazyCommand) else command
                 yield from self.describe(click.Context(command, context, name, **command.context_settings), depth + 1)
 
@@ -206,7 +206,7 @@ class ReasonReference(Generated):
     required_arguments = 1
 
     def lines(self) -> Iterator[str]:
-        rejections = set(Reason) - BEFORE_PROPOSAL - {Reason.DEADLINE_PASSED, Reason.MAPPING_UNSETTLED}
+        rejections = set(Reason) - BEFORE_PROPOSAL - {Reason.DEADLINE_PASSED}
         reasons = {"Rejected": rejections, "Unavailable": BEFORE_PROPOSAL}[self.arguments[0]]
         comments = lists.codes("raftstore.types", "Reason")
         rows = [(f"`{reason}`", lists.with_links(comments[reason])) for reason in sorted(reasons)]
@@ -233,14 +233,6 @@ class ConnectionReference(Generated):
             comments[f"HELLO_REFUSED.{reason}"] = comment
         rows = [(f"`{event}`", comment) for event, comment in sorted(comments.items())]
         return markdown_table(("event", "meaning, and what to do"), rows)
-
-
-class DeprecatedReference(Generated):
-    """One row for each deprecated name."""
-
-    def lines(self) -> Iterator[str]:
-        rows = [(plain(name), plain(advice)) for name, advice in lists.deprecated_names().items()]
-        return table(("deprecated", "what to do"), rows)
 
 
 Json = dict[str, Any]
@@ -359,7 +351,7 @@ class HttpReference(Generated):
     def request(self, title: str, operation: Json, body: Json | None) -> Iterator[str]:
         name = operation["operationId"]
         yield from (f".. _http-{name}:", "", *heading(title, "~"))
-        yield from ("**Deprecated.** " * operation.get("deprecated", False) + f"{operation['summary']} (`{name}`).", "")
+        yield from (f"{operation['summary']} (`{name}`).", "")
         yield from (*operation["description"].splitlines(), "")
         rows = [
             row_of(one["name"], one["schema"], one["description"], f"({one['in']})")
@@ -390,7 +382,6 @@ def setup(app: Sphinx) -> None:
     app.add_directive("connection-reference", ConnectionReference)
     app.add_directive("constant-reference", ConstantReference)
     app.add_directive("defect-reference", DefectReference)
-    app.add_directive("deprecated-reference", DeprecatedReference)
     app.add_directive("event-reference", EventReference)
     app.add_directive("handle-rule-reference", HandleRuleReference)
     app.add_directive("http-reference", HttpReference)

@@ -1,4 +1,4 @@
-"""Finds constants, codes and deprecated names in the source, for generated.py. It needs no Sphinx, so tests use it."""
+"""Finds constants and codes in the source, for generated.py. It needs no Sphinx, so tests use it."""
 
 import ast
 import functools
@@ -10,8 +10,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
 
-from raftstore.compat import routing
-
 ROOT = Path(__file__).parents[2]
 
 LIMIT_NAME = re.compile(r"(?!_)([A-Z0-9]+_)*((MAX|MIN|AT_ONCE|TRIES|KEPT|RESERVE|ONE_IN)(_[A-Z0-9]+)*|S|MS|NS|CLIENTS)")
@@ -19,7 +17,6 @@ ASSIGNED = re.compile(r"^(\w+) *[:=]", re.MULTILINE)
 SECONDS_OF = {"S": 1, "MS": 1e-3, "NS": 1e-9}
 TIME_UNITS = {"days": 86_400, "s": 1, "ms": 1e-3}
 SIZE_UNITS = {"MiB": 2**20, "KiB": 2**10, "bytes": 1}
-NOTICES = {"warn", "print_once", "log_once", "Deprecated", "_old_option"}  # what raftstore/compat calls to warn
 
 
 class Constant(NamedTuple):
@@ -38,7 +35,7 @@ def constants() -> tuple[Constant, ...]:
 def find_constants() -> Iterator[Constant]:
     for path in sorted([*(ROOT / "raftstore").rglob("*.py"), *(ROOT / "jepsen_like" / "check").rglob("*.py")]):
         file = path.relative_to(ROOT)
-        if {"compat", "demo", "testing"} & set(file.parts):
+        if {"demo", "testing"} & set(file.parts):
             continue
         source = path.read_text()
         if not any(map(LIMIT_NAME.fullmatch, ASSIGNED.findall(source))):  # Most files need no parsing.
@@ -125,16 +122,3 @@ def with_unit(name: str, number: float) -> str:
         if count >= 1 and count == int(count):
             return "1 day" if (count, unit) == (1, "days") else f"{int(count):,} {unit}"
     return f"{number * 1000:g} ms" if units is TIME_UNITS else f"{number:,}"
-
-
-def deprecated_names() -> dict[str, str]:
-    """Return each deprecated name with the advice that its warning gives."""
-    found = {f"raftstore.routing.{name}": advice for name, advice in routing.SUCCESSORS.items()}
-    for path in sorted((ROOT / "raftstore" / "compat").glob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text())):
-            match node:
-                case ast.Call(ast.Name(function), [ast.Constant(name), *_, ast.Constant(advice)]) if (
-                    function in NOTICES
-                ):
-                    found[name] = advice
-    return found

@@ -1,4 +1,4 @@
-"""A Sphinx extension that leaves private and deprecated arguments out of the signatures that autodoc prints."""
+"""A Sphinx extension that leaves private arguments out of the signatures that autodoc prints."""
 
 import ast
 from typing import Any
@@ -6,10 +6,7 @@ from typing import Any
 from sphinx.application import Sphinx
 
 # Besides these, each argument whose name begins with an underscore is left out.
-HIDDEN = {
-    "raftstore.Node": {"surroundings"},  # deprecated
-    "raftstore.manage.load_backup": {"disk"},  # for the simulator
-}
+HIDDEN = {"raftstore.manage.load_backup": {"disk"}}  # for the simulator
 
 
 def without_hidden(name: str, signature: str) -> str:

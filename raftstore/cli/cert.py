@@ -14,7 +14,6 @@ from raftstore.cli.exits import USAGE, Failure
 from raftstore.cli.output import print_progress, print_step
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, file_or_stdin, node_option, timeout_option
-from raftstore.compat.options import ca_key_option
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
 from raftstore.manage.bundles.writing import offer_bundle, refresh_bundles
@@ -45,9 +44,8 @@ def cert() -> None:
 @cert.command("renew")
 @click.argument("names", metavar="[NODE]...", nargs=-1)
 @click.option("--all", "renew_all", is_flag=True, help="Renew all nodes in cluster.conf, and the operator.")
-@ca_key_option
 @common_options()
-def renew(target: Target, names: Sequence[str], renew_all: bool, ca_key: Path | None) -> None:
+def renew(target: Target, names: Sequence[str], renew_all: bool) -> None:
     """Replace the certificates and keys of these nodes with new ones.
 
     Then install each node's new bundle, or copy both files to it. The node uses them for new connections, without a
@@ -68,7 +66,7 @@ def renew(target: Target, names: Sequence[str], renew_all: bool, ca_key: Path | 
             raise Failure("all certificates are revoked, so none was renewed. Give the names to renew.")
     for name in names:
         _check_renewable(target.config, name)
-    ca = _issuer(target, names, ca_key)
+    ca = _issuer(target, names)
     for name in names:
         cert_path, key_path = certify(ca, target.config, name)
         whose = "everyone who uses them" if name == OPERATOR else f"node {name}"
@@ -97,9 +95,8 @@ def _refresh_bundles(target: Target) -> None:
 @click.argument("name")
 @click.argument("directory", metavar="[DIR]", type=TypedPath(path_type=Path, file_okay=False), default=Path())
 @click.option("--role", type=click.Choice(ROLES), default=READ, help="What its holder may do.")
-@ca_key_option
 @common_options(node_option("With --role gateway: the node whose sessions the holder controls."))
-def client(target: Target, name: str, directory: Path, role: str, ca_key: Path | None) -> None:
+def client(target: Target, name: str, directory: Path, role: str) -> None:
     """Issue a certificate for a person or a program that uses the API over TCP.
 
     NAME appears in the certificate, and in the audit trail next to every change that its holder makes. The two files
@@ -118,7 +115,7 @@ def client(target: Target, name: str, directory: Path, role: str, ca_key: Path |
         raise click.UsageError("Use --role gateway and --node together, or neither.")
     if target.node_id is not None:
         target.config.node(target.node_id)  # This raises ConfigError if there is no such node.
-    ca = _issuer(target, [name], ca_key)
+    ca = _issuer(target, [name])
     issued = issue_client(ca, target.config.cluster, name, role, target.node_id)
     directory.mkdir(parents=True, exist_ok=True)
     pem = directory / f"{name}.pem"
@@ -224,9 +221,9 @@ def forget(target: Target, names: tuple[str, ...]) -> None:
     click.echo(f"The cluster map does not revoke {', '.join(names)}. A line in the file `revoked` still applies.")
 
 
-def _issuer(target: Target, names: Sequence[str], ca_key: Path | None) -> Issued:
+def _issuer(target: Target, names: Sequence[str]) -> Issued:
     """Return the CA, set up so that no known revocation of these names applies to their new certificates."""
-    ca = read_ca(target.config, ca_key, progress=print_progress)
+    ca = read_ca(target.config, progress=print_progress)
     return after_revocations(ca, asyncio.run(revoked_for_issuing(target, names)))
 
 

@@ -20,8 +20,6 @@ from raftstore.cli.target import (
     output_option,
     slow_command,
 )
-from raftstore.compat.config import digest_of
-from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.clashes import clashes_in
 from raftstore.config.timings import SHORTHAND, expand_shorthand, timing_of
@@ -66,8 +64,8 @@ def check(target: Target, file: Path | None) -> None:
     now = asyncio.run(target.map_if_known())
     in_cluster = {} if now is None else now.revoked
     _show(found, certificates, revocations.shown_names(), shown_names(in_cluster), target.output)
-    for deprecated in found.deprecated:
-        print_once(*deprecated)
+    for notice in found.ignored_keys:
+        print_progress(f"raftstore: {notice}")
     for name, before in beyond(in_cluster, revocations.before).items():
         if name in found.node_ids:
             click.echo(
@@ -193,5 +191,5 @@ def _show(
         print_progress(f"raftstore: {config.source}: wireguard.mtu: {doubt}")
     for clash in clashes_in(config.wireguard, config.nodes):
         print_progress(f"raftstore: {config.source}: {clash}")
-    body = {**about, "digest": digest_of(config), "nodes": nodes, "revoked": revoked, "revoked_by_cluster": in_cluster}
+    body = {**about, "nodes": nodes, "revoked": revoked, "revoked_by_cluster": in_cluster}
     show(output, body, table_of_one(about.items()), table, *remarks)

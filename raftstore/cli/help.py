@@ -19,11 +19,10 @@ class TaskGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the sections. Commands that belong to no task come last, so that none is left out."""
-        visible = {name: command for name, command in self.commands.items() if not command.hidden}
         grouped = {name for names in self._tasks.values() for name in names}
-        width = max(map(len, visible))
-        for heading, names in {**self._tasks, "Other commands": sorted(visible.keys() - grouped)}.items():
-            rows = [(name.ljust(width), visible[name].get_short_help_str(SUMMARY_CHARS_MAX)) for name in names]
+        width = max(map(len, self.commands))
+        for heading, names in {**self._tasks, "Other commands": sorted(self.commands.keys() - grouped)}.items():
+            rows = [(name.ljust(width), self.commands[name].get_short_help_str(SUMMARY_CHARS_MAX)) for name in names]
             if rows:
                 with formatter.section(heading):
                     formatter.write_dl(rows)

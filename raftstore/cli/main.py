@@ -22,8 +22,8 @@ class LazyCommand(click.Command):
     its own imports.
     """
 
-    def __init__(self, name: str, module: str, summary: str, *, hidden: bool = False) -> None:
-        super().__init__(name, short_help=summary, hidden=hidden)
+    def __init__(self, name: str, module: str, summary: str) -> None:
+        super().__init__(name, short_help=summary)
         self._module = module
 
     def load(self) -> click.Command:
@@ -86,11 +86,7 @@ TASKS = {
         LazyCommand("upgrade", "raftstore.cli.upgrade", "Convert data written by the first release."),
     ),
 }
-COMMANDS = (
-    *chain.from_iterable(TASKS.values()),
-    LazyCommand("bench", "raftstore.compat.cli_bench", "Deprecated.", hidden=True),
-    LazyCommand("mapping", "raftstore.compat.cli_mapping", "Deprecated.", hidden=True),
-)
+COMMANDS = tuple(chain.from_iterable(TASKS.values()))
 
 EPILOG = """\
 \b

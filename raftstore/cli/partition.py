@@ -7,7 +7,6 @@ import click
 from raftstore.cli.output import show
 from raftstore.cli.target import Target, common_options, node_option, output_option, timeout_option
 from raftstore.client import Client
-from raftstore.compat.options import certificate_options
 from raftstore.errors import InvalidArgument
 from raftstore.manage.cluster import TIMEOUT_DEFAULT_S
 from raftstore.manage.errors import RefusedError
@@ -20,7 +19,6 @@ from raftstore.system.shell import shell_command
 @common_options(
     node_option("The node to cut off, or to heal.", required=True),
     output_option,
-    *certificate_options,
     timeout_option(TIMEOUT_DEFAULT_S),
 )
 def partition(target: Target, heal: bool) -> None:

@@ -8,24 +8,14 @@ import click
 
 from raftstore.cli.output import show, table_of
 from raftstore.cli.target import Target, common_options, output_option
-from raftstore.compat.cli_route import json_map, weights_at_node, with_old_keys
-from raftstore.compat.options import certificate_options, from_node_option
 from raftstore.protocol.ops import Word
 from raftstore.routing import FORMS, FORMULA, Placement
-
-_MAPS = {**FORMS, "json": json_map}
 
 
 @click.command()
 @click.argument("keys", nargs=-1, metavar="[KEY]...")
-@click.option(
-    "--map",
-    "form",
-    type=click.Choice(_MAPS),
-    metavar=f"[{'|'.join(FORMS)}]",
-    help="Print a map from ids to nodes for this load balancer.",
-)
-@common_options(output_option, from_node_option, *certificate_options)
+@click.option("--map", "form", type=click.Choice(FORMS), help="Print a map from ids to nodes for this load balancer.")
+@common_options(output_option)
 def route(target: Target, keys: tuple[str, ...], form: str | None) -> None:
     """Show which node to ask for each KEY.
 
@@ -47,17 +37,15 @@ def route(target: Target, keys: tuple[str, ...], form: str | None) -> None:
     placement = Placement(weights)
     click.echo(f"The nodes and weights are those of {source}.", err=True)
     if form is not None:
-        click.echo(_MAPS[form](placement), nl=False)
+        click.echo(FORMS[form](placement), nl=False)
         return
     routes = [(key, placement.preferred_node(key)) for key in keys]
     body = {"formula": FORMULA, "routes": [{"key": key, "node": node} for key, node in routes]}
-    show(target.output, with_old_keys(body, placement), table_of(("KEY", "NODE"), routes))
+    show(target.output, body, table_of(("KEY", "NODE"), routes))
 
 
 def _weights(target: Target) -> tuple[dict[str, int], str]:
     """Return the node weights, and where they came from."""
-    if target.node_id is not None:
-        return weights_at_node(target), target.node_id
     config = target.config
     now = None if config.is_sticky else asyncio.run(target.map_if_known())  # A sticky node is unaware of other nodes.
     if now is None:

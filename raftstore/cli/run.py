@@ -13,7 +13,6 @@ import uvloop
 from raftstore.cli.exits import TRY_AGAIN, Failure
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Option, Target, common_options, node_option
-from raftstore.compat.options import insecure_option
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.tables import SHARED
 from raftstore.gate import Gate
@@ -99,7 +98,6 @@ def gateway_options(command: Callable[..., None]) -> Callable[..., None]:
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
 @click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="The log level.")
 @click.option("--log-format", type=click.Choice(LOG_FORMATS), default="text", help="Log text or JSON objects.")
-@insecure_option
 @common_options(node_option("The node to run.", required=True))
 def run(
     target: Target,
@@ -113,7 +111,6 @@ def run(
     debug_faults: bool,
     log_level: str,
     log_format: str,
-    insecure: bool,
 ) -> None:
     """Run one node in the foreground.
 
@@ -154,7 +151,6 @@ def run(
         node.id,
         drain=drain,
         debug_faults=debug_faults,
-        insecure=insecure,
         gateway=gateway,
         devices=devices,
         health_port=health_port,

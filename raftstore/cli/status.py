@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -17,7 +16,6 @@ from rich.text import Text
 
 from raftstore.cli.output import console, show, table_of
 from raftstore.cli.target import Target, api_command
-from raftstore.compat.options import interval_option, rounds_option
 from raftstore.config.tables import FLOATING
 from raftstore.manage.causes import Condition
 from raftstore.manage.health import Health, check_health
@@ -36,10 +34,8 @@ HEAD_SHOWN = 12  # digits of the chain head, enough to compare nodes by eye
     "--watch", "-w", is_flag=True, help="Refresh the table until Ctrl-C. A pipe gets each one, JSON only one."
 )
 @click.option("--wide", is_flag=True, help="Add columns about the log, the connections and the audit chain.")
-@interval_option
-@rounds_option
 @api_command
-def status(target: Target, watch: bool, wide: bool, interval_s: float | None, rounds: int | None) -> None:
+def status(target: Target, watch: bool, wide: bool) -> None:
     """Show one row for each node, followed by any problems and how to fix them.
 
     SESSIONS counts the sessions that a node owns, even if the node is gone. It is unknown unless a node with a majority
@@ -68,7 +64,7 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
       1  No node answers, histories differ, or there are two clusters or two holders of the virtual IP.
     """
     if watch and target.output == "table":
-        _watch(target, wide, interval_s or WATCH_EVERY_S, rounds)
+        _watch(target, wide)
         return
     health = asyncio.run(check_health(target))
     nodes = [{**_as_json(view), "node": name} for name, view in health.views.items()]
@@ -81,13 +77,11 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
         raise click.exceptions.Exit(health.verdict.condition.value)
 
 
-def _watch(target: Target, wide: bool, interval_s: float, rounds: int | None) -> None:
+def _watch(target: Target, wide: bool) -> None:
     with suppress(KeyboardInterrupt), _showing_rounds() as show_round:
-        for shown in itertools.count(1):
+        while True:
             show_round(_render(asyncio.run(check_health(target)), wide))
-            if shown == rounds:
-                return
-            time.sleep(interval_s)
+            time.sleep(WATCH_EVERY_S)
 
 
 @contextmanager

@@ -16,10 +16,7 @@ from click.core import ParameterSource
 from raftstore.cli.exits import OUTPUT
 from raftstore.cli.operator_copy import reminding_of_copy
 from raftstore.cli.paths import LOCAL_CONFIG, SYSTEM_CONFIG, TypedPath, check_was_found, default_config
-from raftstore.compat.config import PLAIN_API, PLAIN_TCP
-from raftstore.compat.notices import print_once
-from raftstore.compat.options import certificate_options
-from raftstore.config import STRATEGIES, ClusterConfig, NodeConfig
+from raftstore.config import STRATEGIES, ClusterConfig
 from raftstore.manage.cluster import TIMEOUT_DEFAULT_S, Cluster
 from raftstore.system.text_files import expanded
 from raftstore.system.time_options import Duration
@@ -46,12 +43,6 @@ class Target(Cluster):
         """The parsed cluster.conf. Raises ConfigError if it is missing or invalid."""
         check_was_found(self.config_path)
         return ClusterConfig.load(self.config_path, on_unknown_key=self.on_unknown_key)
-
-    def client(self, node: NodeConfig, timeout_s: float | None = None) -> Client:
-        """A client for that node. Warns if its API is of a deprecated kind."""
-        if node.api.kind == PLAIN_TCP:
-            print_once(*PLAIN_API)
-        return super().client(node, timeout_s)
 
     def ask(self, work: Callable[[Client], Awaitable[T]]) -> T:
         """Connect as `connect` does, run `work` with the client, and return the result."""
@@ -131,6 +122,6 @@ def common_options(*options: Option) -> Callable[[Callable[..., None]], Callable
     return decorate
 
 
-_where = (node_option("Ask this node. [default: any that is ready]"), output_option, *certificate_options)
+_where = (node_option("Ask this node. [default: any that is ready]"), output_option)
 api_command = common_options(*_where, timeout_option(TIMEOUT_DEFAULT_S))
 slow_command = common_options(*_where, timeout_option(SLOW_TIMEOUT_S))

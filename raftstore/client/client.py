@@ -29,14 +29,8 @@ from raftstore.client.reading import (
     placed_from,
 )
 from raftstore.client.streams import BACKUP_SILENCE_S, Stream
-from raftstore.client.transport import ANSWER_BYTES_MAX as ANSWER_BYTES_MAX
-from raftstore.client.transport import ANSWER_MARGIN_S as ANSWER_MARGIN_S
-from raftstore.client.transport import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
-from raftstore.client.transport import CONNECT_TIMEOUT_S as CONNECT_TIMEOUT_S
-from raftstore.client.transport import HttpTransport, Query
-from raftstore.client.writing import QUERY_CHARS_MAX as QUERY_CHARS_MAX
+from raftstore.client.transport import ANSWER_BYTES_MAX, HttpTransport, Query
 from raftstore.client.writing import check_field
-from raftstore.compat import client as compat
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
@@ -481,11 +475,6 @@ class Client(SessionOps):
         async with self._transport.stream("/v1/snapshot", {"consistency": consistency}, BACKUP_SILENCE_S) as stream:
             while piece := await stream.piece():
                 yield piece
-
-    # ---- deprecated
-
-    mapping = compat.mapping
-    change_mapping = compat.change_mapping
 
 
 def _of(session_id: str | None, rest: str = "") -> str:

@@ -27,7 +27,6 @@ from raftstore.client.streams import STREAM_SILENCE_S, Stream
 from raftstore.client.tcp_connector import LOCAL_SHARE, LocalPort, NodeConnector, NodeResolver
 from raftstore.client.unix_connector import unix_connector
 from raftstore.client.writing import check_field, payload_of, query_parameter
-from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument
 from raftstore.protocol.ops import Number
 
@@ -60,8 +59,7 @@ class HttpTransport:
         self._tls = tls
         self._revoked = revoked
         self._timeout_s = timeout_s
-        self._is_plain = tls is None and accepts_plain(endpoint)
-        if not self._is_plain and not re.match(r"unix:." if tls is None else "https://", endpoint):
+        if not re.match(r"unix:." if tls is None else "https://", endpoint):
             raise InvalidArgument("endpoint", "must be unix:PATH, or https://HOST:PORT with a TLS context")
         if local_endpoint is not None and not (tls and node_id and local_endpoint.startswith("https://")):
             raise InvalidArgument("local_endpoint", "must be https://HOST:PORT, and needs a TLS context and node_id")
@@ -168,9 +166,7 @@ class HttpTransport:
     def _session_for_http(self) -> aiohttp.ClientSession:
         if self._http is None:
             connector: aiohttp.BaseConnector
-            if self._is_plain:
-                connector = aiohttp.TCPConnector(limit=0)
-            elif self._tls is None:
+            if self._tls is None:
                 connector = unix_connector(self._endpoint[5:])
             else:
                 connector = NodeConnector(

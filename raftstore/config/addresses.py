@@ -11,7 +11,6 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from raftstore.compat.config import PLAIN_TCP
 from raftstore.system.socket_paths import SOCKET_NAME_BYTES_MAX, UNIX_PATH_BYTES_MAX, is_long
 
 _HOST_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,252})\Z")
@@ -74,7 +73,6 @@ class ApiEndpoint(NamedTuple):
 
     - "unix" is a Unix socket at `path`.
     - "tcp" is TCP at `address`, for callers with a certificate of the cluster.
-    - "tcp-insecure" is deprecated. It is TCP without TLS at `address`, which is a loopback address.
     """
 
     kind: str
@@ -99,9 +97,8 @@ class ApiEndpoint(NamedTuple):
                     f"to {SOCKET_NAME_BYTES_MAX} bytes"
                 )
             return cls(kind, path, None)
-        if kind not in ("tcp", PLAIN_TCP):
+        if kind == "tcp-insecure":
+            raise ValueError("an API without TLS lets every user of the machine control sessions, and was removed")
+        if kind != "tcp":
             raise ValueError("its format is not recognized")
-        address = Address.parse(rest)
-        if kind == PLAIN_TCP and not address.is_loopback():
-            raise ValueError("TCP without TLS is for loopback addresses only")
-        return cls(kind, None, address)
+        return cls(kind, None, Address.parse(rest))

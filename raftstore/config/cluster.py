@@ -8,7 +8,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
-from raftstore.compat import config as compat
 from raftstore.config.file import ConfigFile
 from raftstore.config.reading import ConfigReader, NodeConfig
 from raftstore.config.tables import (
@@ -33,7 +32,6 @@ from raftstore.members import (
 from raftstore.system.text_files import expanded
 
 
-@compat.accepts_old_order
 @dataclass(frozen=True)
 class ClusterConfig(Tables):
     """The content of `cluster.conf`. Create it with `load`, which checks that all values are allowed and fit together.
@@ -50,15 +48,10 @@ class ClusterConfig(Tables):
     nodes: tuple[NodeConfig, ...] = ()
     base_dir: Path = Path()
     source: str = "<dict>"
-    deprecated: tuple[compat.Deprecated, ...] = field(
-        default=(), compare=False
-    )  # deprecated keys and values in the file
+    ignored_keys: tuple[str, ...] = field(default=(), compare=False)  # a message for each removed key in the file
     stall_limit_follows: bool = field(default=False, compare=False)  # whether the file leaves out `loop_stall_max_ms`
     worker_group: str = ""  # the Unix group whose members may be workers, or empty
     socket_dir: str = ""  # where the directories of the sockets are, relative to `base_dir`
-
-    digest = compat.digest
-    machine_params = compat.machine_params
 
     @classmethod
     def load(cls, path: str | Path, *, on_unknown_key: Callable[[str], None] | None = None) -> Self:
@@ -70,18 +63,12 @@ class ClusterConfig(Tables):
         """
         file = ConfigFile.read(path)
         reader = ConfigReader(str(path), expanded(path).parent.absolute(), file, on_unknown_key)
-        return cls._checked(file.values, reader)
+        return cls(**reader.read(file.values))
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object], *, base_dir: str | Path = ".", source: str = "<dict>") -> Self:
         """Do what `load` does, but with values that are already in memory. Relative paths start at `base_dir`."""
-        return cls._checked(data, ConfigReader(source, Path(base_dir).absolute()))
-
-    @classmethod
-    def _checked(cls, data: Mapping[str, object], reader: ConfigReader) -> Self:
-        data, deprecated = compat.modernize(data)
-        values = reader.read(data)
-        return cls(**values, deprecated=(*deprecated, *reader.deprecated))
+        return cls(**ConfigReader(source, Path(base_dir).absolute()).read(data))
 
     @property
     def node_ids(self) -> tuple[str, ...]:

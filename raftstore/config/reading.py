@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import difflib
 import hashlib
+import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
@@ -16,11 +17,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raftstore.compat import config as compat
 from raftstore.config.addresses import Address, ApiEndpoint
 from raftstore.config.file import ConfigFile
 from raftstore.config.pasted_addresses import read_public_address
 from raftstore.config.tables import (
+    REMOVED_KEYS,
     SHARED_CHOICES,
     SHORT_LEASE_MIN_MS,
     STRATEGIES,
@@ -110,7 +111,7 @@ class ConfigReader:
     ) -> None:
         self.source = source
         self.base_dir = base_dir
-        self.deprecated: list[compat.Deprecated] = []
+        self._ignored_keys: list[str] = []
         self._file = file
         self._on_unknown_key = on_unknown_key
 
@@ -155,6 +156,7 @@ class ConfigReader:
         values["wireguard"] = None
         if "wireguard" in data:
             values["wireguard"] = read_wireguard(self, data["wireguard"], values["strategy"], values["nodes"])
+        values["ignored_keys"] = tuple(self._ignored_keys)
         return values
 
     def known(self, where: str, data: Mapping[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
@@ -166,11 +168,14 @@ class ConfigReader:
             if name in keys:
                 continue
             key = f"{where}.{name}" if where else str(name)
-            if self._on_unknown_key is None:
+            if (where, name) in REMOVED_KEYS:
+                self._ignored_keys.append(self._message(key, "this key was removed, and is ignored. Delete it."))
+            elif self._on_unknown_key is None:
                 remedy = self._proper_place(where, name, keys) or _spelling_advice(str(name), keys)
                 raise self.fail(key, "this key is unknown here", remedy)
-            warning = "ignoring this unknown key. It is misspelled, misplaced, or belongs to a later release."
-            self._on_unknown_key(self._message(key, warning))
+            else:
+                warning = "ignoring this unknown key. It is misspelled, misplaced, or belongs to a later release."
+                self._on_unknown_key(self._message(key, warning))
         return {name: value for name, value in data.items() if name in keys}
 
     def _proper_place(self, where: str, name: str, keys: tuple[str, ...]) -> str | None:
@@ -199,9 +204,9 @@ class ConfigReader:
     def _with_home(self, key: str, path: str) -> str:
         if not path.startswith("~"):
             return path
-        if deprecation := compat.literal_tilde(key, self.base_dir / path):
-            self.deprecated.append(deprecation)
-            return path
+        if os.path.exists(literal := self.base_dir / path):  # A node may have kept its data there.
+            problem = f"{literal} exists, so {path!r} may mean either that or a path in a home directory"
+            raise self.fail(key, problem, 'Write "./" before the "~" to keep using it, or else write the full path.')
         if not (whole := expanded(path)).is_absolute():
             problem = f"this machine has no home directory for {path.partition('/')[0]!r}"
             raise self.fail(key, problem, "Write the full path.")

@@ -10,7 +10,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, get_type_hints
 
-from raftstore.compat import config as compat
 from raftstore.config.addresses import Address
 from raftstore.members import ADDRESS_CHOICES
 from raftstore.types import POLICIES
@@ -19,6 +18,9 @@ STRATEGIES = ("shared", "sticky")
 # Shared keys at the top of the file, each with the words that it allows. The first word is the default.
 SHARED_CHOICES = {"partition_policy": POLICIES, "takeover": ("manual", "auto")}
 WEIGHT_MAX = 1_000  # the greatest weight of a node
+# Keys that stored files may still have, as (table, key). They are ignored, and `config check` names them. List a key
+# only if a node is as safe without it, and finds the same data. Otherwise refuse it, with the upgrade step.
+REMOVED_KEYS = frozenset({("limits", "frame_bytes_max")})
 
 
 def _num(default: int, low: int, high: int, *, shared: bool = False) -> Any:
@@ -89,8 +91,6 @@ class LimitsTable:
     inflight_entries_max: int = _num(64, 1, 4_096)
     api_body_bytes_max: int = _num(65_536, 1_024, 1_048_576)
     api_connections_max: int = _num(1_024, 8, 65_536)
-
-    frame_bytes_max = property(compat.frame_bytes_max)
 
 
 @dataclass(frozen=True, slots=True)

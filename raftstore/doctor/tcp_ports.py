@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from http.client import HTTPException, HTTPResponse
 
-from raftstore.compat.config import PLAIN_TCP
 from raftstore.config import Address, ClusterConfig, NodeConfig
 from raftstore.doctor.certificates import check_certificate
 from raftstore.doctor.clock import check_offset
@@ -66,7 +65,7 @@ def check_port(cluster: str, port: Port, tls: ssl.SSLContext | None, timeout_s: 
         return
     with connection:
         connection.settimeout(timeout_s / 4)
-        if tls is None or (port.key == "api" and port.node.api.kind == PLAIN_TCP):
+        if tls is None:
             yield _anonymous(port)
         else:
             yield from _identify(cluster, port, connection, tls)

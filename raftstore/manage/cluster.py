@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from raftstore.client import CertificateEnded, Forbidden, Unreachable
 from raftstore.client.reading import NameUnresolved
-from raftstore.compat.config import PLAIN_TCP
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
@@ -189,8 +188,6 @@ class Cluster:
         api = node.api
         if api.path is not None:
             return Client(f"unix:{api.path}", timeout_s=timeout_s, node_id=node.id)
-        if api.kind == PLAIN_TCP:
-            return Client(f"http://{api.address}", timeout_s=timeout_s, node_id=node.id)
         from raftstore.store.transport.certs import read_revoked  # a Unix socket does not need this import
 
         revoked = read_revoked(self.config.ca_path)

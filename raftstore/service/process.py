@@ -52,7 +52,6 @@ async def serve(
     *,
     drain: bool = False,
     debug_faults: bool = False,
-    insecure: bool = False,
     beside: Callable[[Node], AbstractAsyncContextManager[object]] = nullcontext,
     gateway: Callable[[Node], Gateway | Hook] | None = None,
     devices: Sequence[str] = (),
@@ -84,13 +83,11 @@ async def serve(
     try:
         await probes.open()  # first, so that a port conflict aborts the start before anything is changed
         while True:
-            if not insecure:
-                await boot.wait_for_certificate(TlsFiles(config.ca_path, own.cert, own.key))
+            await boot.wait_for_certificate(TlsFiles(config.ca_path, own.cert, own.key))
             if stop.is_set():
                 return None
-            if not insecure or own.api.kind == "tcp":  # That API uses TLS even if the nodes do not.
-                check_certificates(config, own)
-            node = Node(config, node_id, insecure=insecure, own_thread=False, wait_for_address=True)
+            check_certificates(config, own)
+            node = Node(config, node_id, own_thread=False, wait_for_address=True)
             set_release_timeout(node, release_timeout_ms)
             try:
                 serving = await _start(node, gateway)
@@ -100,9 +97,7 @@ async def serve(
                 boot.end()
                 probes.node = signals.node = node
                 async with (
-                    nullcontext()
-                    if isinstance(serving, Node) or insecure
-                    else _with_doctor_findings(node, serving, devices)
+                    nullcontext() if isinstance(serving, Node) else _with_doctor_findings(node, serving, devices)
                 ):
                     return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
     except (RaftstoreError, OSError) as problem:

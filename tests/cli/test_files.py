@@ -57,7 +57,7 @@ def test_every_command_explains_itself(path: tuple[str, ...], command: click.Com
     assert result.stdout.startswith(f"Usage: {' '.join(['raftstore', *path])}")
     assert command.help
     for parameter in command.params:
-        if isinstance(parameter, click.Option) and not parameter.hidden:
+        if isinstance(parameter, click.Option):
             assert parameter.help, parameter.name
 
 

@@ -20,7 +20,7 @@ def sections_of(*words):
 def test_each_command_is_listed_once_under_a_task(words, group, first):
     sections = sections_of(*words)
     listed = [name for names in sections.values() for name in names]
-    assert sorted(listed) == sorted(name for name, command in group.commands.items() if not command.hidden)
+    assert sorted(listed) == sorted(group.commands)
     assert listed[0] == first
     assert len(sections) > 2 and "Other commands" not in sections
 

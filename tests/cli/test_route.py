@@ -38,7 +38,7 @@ def test_route_shows_the_node_of_each_key(conf: str) -> None:
 def test_route_includes_the_formula_in_json(conf: str) -> None:
     """The JSON names the formula, so that programs can tell whether two answers are comparable."""
     found = json.loads(cli("route", "alice", "-c", conf, "-o", "json").stdout)
-    assert found["routes"] == [{"key": "alice", "session_id": "alice", "node": EQUAL.preferred_node("alice")}]
+    assert found["routes"] == [{"key": "alice", "node": EQUAL.preferred_node("alice")}]
     assert found["formula"] == "raftstore-rendezvous-1"
 
 

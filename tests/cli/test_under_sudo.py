@@ -297,14 +297,6 @@ def test_a_node_of_root_starts_behind_the_link_of_another_user(data: Path) -> No
     assert {path.stat().st_uid for path in volume.rglob("*")} == {0}
 
 
-def test_the_ca_key_can_come_from_a_pipe(home: Path) -> None:
-    reading, writing = os.pipe()
-    with open(writing, "wb") as pipe:
-        pipe.write((home / "ca.key").read_bytes())
-    with open(reading):
-        succeed(*RENEW, "--ca-key", f"/dev/fd/{reading}")
-
-
 # --- advice
 
 

@@ -336,7 +336,7 @@ async def test_a_response_that_is_not_from_a_node_is_rejected(tmp_path: Path, an
             await client.create("s")
 
 
-@pytest.mark.parametrize("endpoint", ["", "unix:", "http://h:1", "/run/x.sock", "https://h:1"])
+@pytest.mark.parametrize("endpoint", ["", "unix:", "http://h:1", "http://127.0.0.1:1", "/run/x.sock", "https://h:1"])
 def test_bad_endpoints_are_refused(endpoint: str) -> None:
     """An endpoint has one of two forms, and https needs certificates."""
     with pytest.raises(InvalidArgument) as invalid:

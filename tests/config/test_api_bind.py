@@ -49,7 +49,6 @@ def test_the_value_may_be_written_like_that_of_api(value: str) -> None:
     ("changes", "expected"),
     [
         ({"api": None}, "it needs an api with TLS on a TCP port, but api is unix:"),
-        ({"api": "tcp-insecure:127.0.0.1:7500"}, "it needs an api with TLS on a TCP port, but api is tcp-insecure:"),
         ({"api_bind": "0.0.0.0"}, 'the host or the port is missing. Write "host:port"'),
         ({"api_bind": "tcp:0.0.0.0"}, "cannot be used"),
         ({"api_bind": "https://0.0.0.0:7500"}, "it is a URL"),

@@ -48,17 +48,10 @@ async def test_modes_with_wrong_wishes_never_serve_a_client_twice():
         await until(has_moved_twice)
 
 
-async def test_a_node_shows_its_gateway_under_the_released_names():
+async def test_a_node_takes_only_one_gateway():
     async with local_cluster(1, timing=TIMING) as nodes:
         node = nodes["vpn-1"]
-        assert (node.more_status(), node.why_not_serving(), node.may_say_goodbye) == ({}, None, True)
-        path = DataPath(node, [])
-        assert node.more_status()["mode"] == "shared"
-        assert node.why_not_serving() == path.why_not_serving() is not None
-        assert not node.asked_by("alice").may_say_goodbye
+        DataPath(node, [])
+        assert node.status()["mode"] == "shared"
         with pytest.raises(InvalidArgument, match="already has a gateway"):
             DataPath(node, [])
-        node.more_status = lambda: {"warnings": ["of the program"]}
-        node.why_not_serving = lambda: "the program says so"
-        assert node.status()["warnings"] == ["of the program"]
-        assert ("gateway", False, "the program says so") in node.ready()

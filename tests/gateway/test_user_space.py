@@ -74,10 +74,10 @@ async def test_a_graceful_shutdown_waits_for_a_packet_in_flight():
         stopping = asyncio.create_task(first.stop())
         await until(lambda: first.releasing or stopping.done())
         assert not first.passes("alice")
-        assert not first.node.may_say_goodbye
+        assert not first.node._runtime.gateway.may_announce_leave
         first.may_release.set()
         await stopping
-        assert first.node.may_say_goodbye
+        assert first.node._runtime.gateway.may_announce_leave
         assert not first.peers
 
 

@@ -34,7 +34,7 @@ ON_ANY_CLOCK = {
     "systemd": ["systemd/"],
 }
 ON_THE_REAL_CLOCK = {
-    "store-tests": ["client/", "compat/", "config/", "integration/", "members/", "routing/", "store/", "system/"],
+    "store-tests": ["client/", "config/", "integration/", "members/", "routing/", "store/", "system/"],
     "gateway-tests": ["gateway/", "hook/", "wireguard/"],
     "tool-tests": [
         "ci/",

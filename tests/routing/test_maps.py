@@ -8,7 +8,7 @@ import re
 import pytest
 
 from raftstore.errors import InvalidArgument
-from raftstore.routing import FORMS, Placement, mint
+from raftstore.routing import FORMS, Placement, is_minted, mint
 from tests.routing.rig import PLACEMENT, entries
 
 
@@ -23,6 +23,18 @@ def test_maps_send_every_minted_id_to_the_node_that_it_names(form: str) -> None:
         assert [to for pattern, to in found if re.search(pattern, session)] == [node]
         assert not any(re.search(pattern, session + "0") for pattern, _ in found)
         assert not any(re.search(pattern, "x" + session) for pattern, _ in found)
+
+
+def test_a_stored_id_of_50_characters_names_its_node() -> None:
+    """The first release made such ids. The library and both maps follow it, whatever the formula would choose."""
+    session = "m1a05a06e9000102030405060708090a0ba8a5eb125caecd28"
+    assert is_minted(session)
+    assert Placement({"vpn-1": 1, "vpn-2": 0}).preferred_node(session) == "vpn-2"
+    for form in FORMS:
+        assert [to for pattern, to in entries(form) if re.search(pattern, session)] == ["vpn-2"]
+    for other in (session[:-1], session + "0", session + session[-16:]):
+        assert not is_minted(other)
+        assert not any(re.search(pattern, other) for form in FORMS for pattern, _ in entries(form))
 
 
 def test_the_nginx_map_is_one_block_with_an_empty_default() -> None:

@@ -46,7 +46,7 @@ def _path_of(socket: str | os.PathLike[str]) -> str:
                 "SessionHost",
             )
         path = str(socket)
-    if not path or path.startswith(("tcp:", "tcp-insecure:", "http:", "https:")):
+    if not path or path.startswith(("tcp:", "http:", "https:")):
         raise InvalidArgument(
             "socket",
             "must be the path of a Unix socket; a node with a TCP api also listens on run/ID.sock next to its "

@@ -21,15 +21,15 @@ from raftstore.store.transport.certs import Issued, issue_client, issue_node
 from raftstore.store.transport.tls import certificates_in, renewal_time
 
 
-def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progress = silent) -> Issued:
-    """Return the CA with its key, which is next to its certificate unless `key` names another file."""
-    beside = config.ca_path.with_suffix(".key")
-    if key is None and os.path.exists(config.ca_path) and not os.path.exists(beside):
+def read_ca(config: ClusterConfig, *, progress: Progress = silent) -> Issued:
+    """Return the CA with its key, which is next to its certificate."""
+    key = config.ca_path.with_suffix(".key")
+    if os.path.exists(config.ca_path) and not os.path.exists(key):
         raise TransportError(
-            f"{beside}: no such file. Run this on the machine that has it, because only the CA's key "
+            f"{key}: no such file. Run this on the machine that has it, because only the CA's key "
             "can issue certificates. If it is lost, replace the CA: raftstore cert rotate-ca"
         )
-    ca = Issued.read(config.ca_path, key or beside)
+    ca = Issued.read(config.ca_path, key)
     end = ca.certificates[0].not_valid_after_utc
     if datetime.now(UTC) > end:
         progress(f"The CA expired on {end:%Y-%m-%d}, so its certificates are refused. Run: raftstore cert rotate-ca")

@@ -16,7 +16,6 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, generate_la
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from raftstore.compat.api import old_metrics
 from raftstore.status import HistogramStatus, PeerStatus, Status
 from raftstore.store.admin.gateway_metrics import gateway_metrics, one_of
 from raftstore.store.event_kinds import severity_of
@@ -228,7 +227,6 @@ def status_metrics(status: Status) -> Iterator[Metric]:
     yield from _counters(status["counters"])
     yield _event_times(status.get("last_event_ms", {}))
     yield from _histograms(status["histograms"])
-    yield from old_metrics(status)
 
 
 def up_metric(is_up: bool) -> Metric:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftstore.compat.api import MappingHandlers
 from raftstore.store.admin import values
 from raftstore.store.admin.audit_files import AuditFileHandlers
 from raftstore.store.admin.audit_stream import AuditStream
@@ -32,7 +31,6 @@ GROUPS: dict[str, tuple[str, list[ApiRoute]]] = {
     "audit": ("The audit trail.", AuditStream.routes() + AuditFileHandlers.routes()),
     "health": ("For supervisors, load balancers and Prometheus.", HealthHandlers.routes()),
     "debug": ("Fault injection for tests.", FaultHandlers.routes()),
-    "deprecated": ("Only for programs written for the first release.", MappingHandlers.routes()),
 }
 
 _INTRODUCTION = """\
@@ -89,8 +87,6 @@ def _operation(route: ApiRoute, tag: str, components: Components) -> Json:
         "description": f"{route.description}\n\nThis needs the role `{route.role}`.".lstrip(),
         "x-role": route.role,
     }
-    if tag == "deprecated":
-        operation["deprecated"] = True
     parameters = [_parameter(name, "path", argument, components) for name, argument in route.in_path.items()]
     if route.method == "GET":
         parameters += [_parameter(name, "query", argument, components) for name, argument in route.takes.items()]

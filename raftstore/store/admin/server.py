@@ -7,7 +7,6 @@ endpoint:
 - A TCP port serves only callers with a certificate from the cluster's CA that names this cluster and a role. The role
   determines what the caller may do.
 - The additional Unix sockets for workers give the role `gateway` (`worker_sockets.py`).
-- A TCP port without TLS is deprecated. `raftstore/compat/api.py` defines what its callers may do.
 
 Requests from web pages are refused on all endpoints.
 
@@ -30,8 +29,6 @@ from typing import TYPE_CHECKING, Any, Self
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from raftstore.compat import api as compat
-from raftstore.compat.config import PLAIN_TCP
 from raftstore.store.admin import openapi
 from raftstore.store.admin.answers import Handler, invalid, outcomes
 from raftstore.store.admin.audit_files import AuditFileHandlers
@@ -129,7 +126,7 @@ class AdminServer:
         self._timer: asyncio.TimerHandle | None = None
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
-        user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else self._identify
+        user_of = self._identify
         self._slots = ConnectionSlots(
             slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc, limit
         )
@@ -163,14 +160,10 @@ class AdminServer:
             self._audit,
             self._audit_files,
             HealthHandlers(node, turns, self._metrics),
-            compat.MappingHandlers(node),
         ]
         if debug_faults:
             handlers.append(FaultHandlers(node))
         routes = [route for group in handlers for route in group.served()]
-        if endpoint.kind == PLAIN_TCP:
-            app.middlewares.append(compat.loopback_hosts_only)
-            routes = compat.plain_routes(routes)
         app.add_routes(route.on(node.node_id) for route in routes)
         self._runner = web.AppRunner(
             app,

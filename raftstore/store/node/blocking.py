@@ -237,8 +237,6 @@ class BlockingNode:
     on_node_back = _registers(Node.on_node_back)
     on_late_commit = _registers(Node.on_late_commit)
     on_table_changed = _registers(Node.on_table_changed)
-    mapping = _same(Node.mapping)  # deprecated
-    change_mapping = _waits(Node.change_mapping)  # deprecated
 
 
 async def _next(items: AsyncIterator[T], end: T) -> T:

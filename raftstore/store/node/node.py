@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from uvloop import new_event_loop
 
-from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.members import ClusterMap, plain_settings
@@ -30,7 +29,6 @@ from raftstore.status import (
     DrainProgress,
     Explanation,
     FailoverResult,
-    GatewayStatus,
     Outcome,
     Ownership,
     Status,
@@ -50,7 +48,6 @@ from raftstore.store.node.moves.migration import migrate
 from raftstore.store.node.moves.successors import placement_of, successors
 from raftstore.store.node.runtime import Runtime
 from raftstore.store.node.serving import releases
-from raftstore.store.node.serving.attached_gateway import of_gateway
 from raftstore.store.node.serving.callbacks import checked
 from raftstore.store.node.serving.dispatch import (
     AssignedCallback,
@@ -130,7 +127,6 @@ class Node(Caller):
         health_port: int = 0,
         clock: Clock | None = None,
         environment: Environment = PRODUCTION,
-        surroundings: Environment | None = None,  # deprecated
     ) -> None:
         require_node_platform()
         if not isinstance(config, ClusterConfig):
@@ -139,8 +135,6 @@ class Node(Caller):
         config.node(node_id)  # This raises ConfigError if cluster.conf has no such node.
         if type(health_port) is not int or not 0 <= health_port <= 65_535:
             raise InvalidArgument("health_port", f"must be an int from 1 to 65535, or 0 for none, not {health_port!r}")
-        compat.log_deprecated_keys(config)
-        environment = compat.environment_of(environment, surroundings)
         if wait_for_address:
             environment = replace(environment, links=partial(environment.links, wait_for_address=True))
         self.config = config
@@ -784,16 +778,6 @@ class Node(Caller):
     def on_table_changed(self, callback: TableCallback) -> None:
         """Call `callback(table)` with the latest table when this node has caught up, and after each change."""
         self._runtime.dispatcher.on_table_changed.append(checked(callback, "on_table_changed", "table"))
-
-    # --- the gateway in this process ---------------------------------------------------------------------------------
-    # Gateways set these through `raftstore/store/node/gateway_api.py`. Older programs may read and set them.
-    more_status: Callable[[], GatewayStatus] = of_gateway("status")
-    why_not_serving: Callable[[], str | None] = of_gateway("why_not_serving")
-    may_say_goodbye: bool = of_gateway("may_announce_leave")
-
-    # --- deprecated --------------------------------------------------------------------------------------------------
-    mapping = compat.mapping
-    change_mapping = compat.change_mapping
 
 
 def _import_server() -> type[AdminServer]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from raftstore.compat.mapping import sticky_mapping
 from raftstore.config.timings import keys_of
 from raftstore.errors import Unavailable
 from raftstore.protocol.ops import SESSION_ID
@@ -147,7 +146,6 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "stopped": core.stopped,
         "timing": keys_of(core.config.timing),
         "strategy": runtime.config.strategy,
-        "mapping": sticky_mapping(runtime.config),
     }
     # Older commands know this key too. A gateway that runs all of doctor's checks replaces it with their findings.
     if shortage := runtime.persistence.watch.inode_shortage:

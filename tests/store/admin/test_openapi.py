@@ -31,8 +31,8 @@ ROOT = Path(__file__).parents[3]
 ROUTES = [route for _, routes in openapi.GROUPS.values() for route in routes]
 # Generated clients have functions with these names.
 OPERATION_IDS = """
-    attachSession bootstrapCluster changeMap changeMapping changeTable connectWorker createSession detachSession
-    drainNode endSession explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping
+    attachSession bootstrapCluster changeMap changeTable connectWorker createSession detachSession
+    drainNode endSession explainSession failoverNode failoverSession getAuditHead getLiveness getMap
     getMetrics getOpenApi
     getOutcome getReadiness getSession getSettled getSnapshot getStatus
     isolateNode listAuditFiles listSessions migrateSession
@@ -100,10 +100,7 @@ def test_each_operation_has_a_role_a_summary_a_response_and_errors(api):
     for request, one in operations(api).items():
         assert one["x-role"] in ROLES and one["summary"], request
         assert {"400", "403", "500", "503"} <= one["responses"].keys(), request
-        assert request in (("POST", "/v1/mapping"), ("GET", "/v1/worker")) or one["responses"]["200"]["content"], (
-            request
-        )
-        assert one.get("deprecated", False) == (request[1] == "/v1/mapping")
+        assert request == ("GET", "/v1/worker") or one["responses"]["200"]["content"], request
         assert (one["tags"] == ["debug"]) == request[1].startswith("/v1/debug/")
     assert sorted(one["operationId"] for one in operations(api).values()) == OPERATION_IDS
     assert f"{REQUEST_HEAD_BYTES_MAX:,} bytes" in api["info"]["description"]
@@ -230,8 +227,8 @@ def test_the_responses_before_the_bootstrap_and_the_audit_stream_are_described(a
 
 def test_the_responses_of_a_sticky_node_are_described(api, tmp_path):
     node = LocalNode(replace(config_in(tmp_path), strategy="sticky"), "vpn-1", insecure=True, api=True)
-    requests = [("POST", "/v1/sessions"), ("POST", "/v1/node/drain"), ("GET", "/v1/status"), ("GET", "/v1/mapping")]
-    assert statuses_at(api, node, tmp_path / "api.sock", [*requests, ("GET", "/v1/audit")]) == [200] * 5
+    requests = [("POST", "/v1/sessions"), ("POST", "/v1/node/drain"), ("GET", "/v1/status"), ("GET", "/v1/audit")]
+    assert statuses_at(api, node, tmp_path / "api.sock", requests) == [200] * 4
 
 
 # -- Schemathesis ------------------------------------------------------------------------------------------------------
@@ -247,9 +244,9 @@ def test_schemathesis_finds_no_response_that_the_document_does_not_allow():
     done = run_python("-m", "tests.store.admin.fuzz_api", "--seed", "1", "--max-examples", "2")
     assert done.returncode == 0, done.stdout + done.stderr
     statuses = json.loads(done.stdout.splitlines()[-1])
-    # The first is always refused, and Schemathesis only loads the second.
+    # The first needs a protocol upgrade, and Schemathesis only loads the second.
     without_success = [name for name in OPERATION_IDS if "200" not in statuses.get(name, ())]
-    assert without_success == ["changeMapping", "connectWorker", "getOpenApi"]
+    assert without_success == ["connectWorker", "getOpenApi"]
 
 
 PLANTED = """

@@ -127,7 +127,7 @@ async def test_a_takeover_request_survives_a_concurrent_change_of_the_table() ->
         first, second, gone = nodes.values()
         await write_reserved(first, "vpn-3", b'{"has_gate": false}')
         await gone.create("alice", binding=BINDING)
-        gone.may_say_goodbye = False
+        gone._runtime.gateway.may_announce_leave = False
         await gone.stop()
         runtime: Any = first._runtime
         execute = runtime.execute

@@ -51,7 +51,7 @@ def test_a_preshared_key_and_a_keepalive_survive_moves_restarts_and_damage(site,
     gateway.restore()
     client.talk_to(site.net.inside)
     assert gateway.peers()[client.key].is_set_like(whole)
-    assert client.preshared_key not in repr((commands, caplog.text, whole, gateway.path.node.more_status()))
+    assert client.preshared_key not in repr((commands, caplog.text, whole, gateway.path.node._runtime.gateway.status()))
 
 
 def test_a_peer_loses_what_its_entry_no_longer_has_and_is_not_adopted_with_it(lone):
@@ -232,7 +232,7 @@ def test_bytes_and_states_of_clients_are_reported(lone, monkeypatch):
     monkeypatch.setattr(node, "table", lambda: Table(1, {clients.DISABLED + "bob": b"", clients.CLIENTS + "al": b""}))
     gateway.run(gateway.path.endpoints())
 
-    status = node.more_status()
+    status = node._runtime.gateway.status()
     _, *counted = next(line for line in gateway.sh("wg show wg0 transfer").splitlines() if user.key in line).split()
     assert 0 < status["clients"][user.key]["received_bytes"] <= int(counted[0])
     assert 0 < status["clients"][user.key]["sent_bytes"] <= int(counted[1])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from raftstore.status import GatewayStatus
 from raftstore.types import Binding, Session
@@ -37,11 +37,3 @@ class AttachedGateway:
     on_refused: Callable[[str, Binding], object] = lambda session_id, binding: None  # a failed `attach`; thread-safe
     client_prefix: Callable[[], str] | None = None  # It starts a session for each table entry that has this prefix.
     steering: Steering = field(default_factory=Steering)
-
-
-def of_gateway(name: str) -> Any:
-    """Return a property that exposes this field of `AttachedGateway` on `Node`."""
-    return property(
-        lambda node: getattr(node._runtime.gateway, name),
-        lambda node, value: setattr(node._runtime.gateway, name, value),
-    )
