@@ -86,7 +86,7 @@ STEPS = [
         ignores=[*PAGES, *TESTS],
     ),
     check("demo", "run the README's demo", 'cd "$out"; "$kept/plain/bin/raftstore" demo', needs=["plain"]),
-    part("real-clock", "run the tests in tests/real_clock.txt", "-n 3", ignores=NOTES),
+    part("real-clock", "run the tests in tests/real_clock.txt", "-n 3", ignores=[*NOTES, "!CHANGELOG.md"]),
 ]
 
 if __name__ == "__main__":

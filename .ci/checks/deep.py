@@ -136,7 +136,7 @@ STEPS = [
         needs=["compiled"],
         ignores=PAGES,
     ),
-    part("releases", "test against every released version", "-n 4", ignores=NOTES),
+    part("releases", "test against the released versions", "-n 4", ignores=[*NOTES, "!CHANGELOG.md"]),
     part("docker", "follow the guide with Docker", "--fail-skipped=.", ignores=[*NOTES, *SIMULATOR, *CHECKERS]),
     part("podman", "test the container image", ignores=[*NOTES, *SIMULATOR, *CHECKERS]),
     check(

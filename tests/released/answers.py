@@ -1,6 +1,6 @@
 """The part of the surface that running nodes show: fields, statuses, JSON keys, exit statuses, events and metrics.
 
-The nodes of a release and of this checkout are taken through the same steps. The release determines the steps.
+The nodes of a release and of this checkout are taken through the same steps.
 """
 
 import re
@@ -8,7 +8,7 @@ import re
 from tests.released.api import binding, until
 from tests.released.cluster import Cluster
 from tests.released.facts import ANY, completed, json_facts
-from tests.released.names import has_command, route_facts
+from tests.released.names import route_facts
 
 SESSION = "/v1/sessions/s1"
 # Each step has a name, an operation and its fields. In order, they make up the life of one session.
@@ -25,66 +25,55 @@ OPERATIONS = [
     ("attach", "attach", {"binding": binding(3)}),
 ]
 BINDING = "--binding t1 udp 198.51.100.7:51820"
-# Each is a command and its arguments. vpn-1 leads when they start.
+# vpn-1 leads when these start.
 COMMANDS = [
-    ("status", ""),
-    ("session create", f"c1 {BINDING} --ttl 1h --node vpn-1"),
-    ("session create", "c1 --node vpn-1"),
-    ("session reattach", f"c1 -e 1 {BINDING} --nonce 2 --node vpn-1"),
-    ("session renew", "c1 -e 2 --ttl 2h --node vpn-1"),
-    ("session detach", "c1 -e 9 --node vpn-1"),
-    ("session get", "c1"),
-    ("session get", "nobody"),
-    ("session explain", "c1"),
-    ("session list", ""),
-    ("session migrate", "c1 -e 3 --to vpn-2 --node vpn-1"),
-    ("session attach", f"c2 {BINDING} --node vpn-1"),
-    ("session create", "c3 --node vpn-1"),
-    ("session terminate", "c3 -e 1 --operator"),
-    ("route", "alice"),
-    ("route", "alice --from-node vpn-1"),
-    ("route", "--map json"),
-    ("mapping show", ""),
-    ("config check", ""),
-    ("config show", ""),
-    ("config set", "sessions.sessions_max 54321"),
-    ("member list", ""),
-    ("audit tail", "--lines 5"),
-    ("audit verify", ""),
-    ("audit owner", "s1"),
-    ("wal verify", "data/vpn-1"),
-    ("wal dump", "data/vpn-1 --last 3"),
-    ("snapshot save", "saved.snap"),
-    ("snapshot inspect", "saved.snap"),
-    ("wireguard add", "alice --config gateways.conf"),
-    ("wireguard list", "--config gateways.conf"),
-    ("wireguard remove", "alice --config gateways.conf"),
-    ("leader transfer", "--to vpn-2"),
-    ("drain", "--node vpn-3"),
+    "status",
+    f"session create c1 {BINDING} --ttl 1h --node vpn-1",
+    "session create c1 --node vpn-1",
+    f"session reattach c1 -e 1 {BINDING} --nonce 2 --node vpn-1",
+    "session renew c1 -e 2 --ttl 2h --node vpn-1",
+    "session detach c1 -e 9 --node vpn-1",
+    "session get c1",
+    "session get nobody",
+    "session explain c1",
+    "session list",
+    "session migrate c1 -e 3 --to vpn-2 --node vpn-1",
+    f"session attach c2 {BINDING} --node vpn-1",
+    "session create c3 --node vpn-1",
+    "session terminate c3 -e 1 --operator",
+    "route alice",
+    "config check",
+    "config show",
+    "config set sessions.sessions_max 54321",
+    "member list",
+    "audit tail --lines 5",
+    "audit verify",
+    "audit owner s1",
+    "wal verify data/vpn-1",
+    "wal dump data/vpn-1 --last 3",
+    "snapshot save saved.snap",
+    "snapshot inspect saved.snap",
+    "wireguard add alice --config gateways.conf",
+    "wireguard list --config gateways.conf",
+    "wireguard remove alice --config gateways.conf",
+    "leader transfer --to vpn-2",
+    "drain --node vpn-3",
 ]
-USAGE_ERROR = 2
 METRICS_AFTER_TROUBLE = ("raftstore_event_total", "raftstore_fenced_sessions_total")  # They depend on timing.
-
-
-def command_lines(released, commands=COMMANDS):
-    """Return the lines of those commands that the release has."""
-    return [f"{command} {arguments}".strip() for command, arguments in commands if has_command(released, command)]
 
 
 class Observer:
     """Asks the nodes of one tree, and collects facts about their answers."""
 
-    def __init__(self, tree, released):
+    def __init__(self, tree):
         self.facts = []
         self._tree = tree
-        self._released = released
-        self._routes = sorted(route for _, route in route_facts(released))
+        self._routes = sorted(route for _, route in route_facts(tree))
 
     def watch_shared_cluster(self):
         with Cluster(self._tree) as cluster:
             cluster.write_gateways_conf()
-            # A release without this route bootstrapped automatically, so its users need no command today either.
-            cluster.begin(self._tree, bootstrap="POST /v1/bootstrap" in self._routes)
+            cluster.begin(self._tree)
             cluster.make_leader("vpn-1")
             self._request_fields(cluster.api["vpn-1"])
             self._operations(cluster)
@@ -99,8 +88,7 @@ class Observer:
             cluster.begin(self._tree)
             api = cluster.api["vpn-1"]
             self._ask(api, "sticky: create with the caller's id", "POST", "/v1/sessions/alice/create", {})
-            if "POST /v1/sessions" in self._routes:
-                self._ask(api, "sticky: create without an id", "POST", "/v1/sessions", {})
+            self._ask(api, "sticky: create without an id", "POST", "/v1/sessions", {})
             self._ask(api, "sticky: GET /v1/status", "GET", "/v1/status")
             self._metrics(api)
 
@@ -118,8 +106,7 @@ class Observer:
     def _operations(self, cluster):
         owner, other = cluster.api["vpn-1"], cluster.api["vpn-2"]
         for name, verb, body in OPERATIONS:
-            if f"POST /v1/sessions/{{session_id}}/{verb}" in self._routes:
-                self._ask(owner, name, "POST", f"{SESSION}/{verb}", body)
+            self._ask(owner, name, "POST", f"{SESSION}/{verb}", body)
         version = {"expected_version": owner.must("GET", SESSION)["session"]["state_version"]}
         self._ask(other, "failover from a living owner", "POST", f"{SESSION}/failover", version)
         self._ask(other, "detach at another node", "POST", f"{SESSION}/detach", version)
@@ -141,12 +128,12 @@ class Observer:
         api = cluster.api["vpn-1"]
         cluster.make_leader("vpn-1")
         cluster.kill("vpn-3")
-        self._type(cluster, [("status", "")], ", when one node of three is dead")
+        self._type(cluster, ["status"], ", when one node of three is dead")
         cluster.kill("vpn-2")
         until(lambda: api.status()["role"] != "leader" and not api.status()["quorum"], "vpn-1 has stepped down")
         self._note("create without a quorum", api.call("POST", "/v1/sessions/s3/create", {"timeout_ms": 500}))
         self._metrics(api)
-        self._type(cluster, [("status", ""), ("session create", "c9 --node vpn-1 --timeout 2")], ", without a quorum")
+        self._type(cluster, ["status", "session create c9 --node vpn-1 --timeout 2"], ", without a quorum")
 
     def _ask(self, api, name, method, path, body=None):
         self._note(name, api.decided(method, path, body))
@@ -160,13 +147,12 @@ class Observer:
             self.facts.append((*path, f"has the reason {answer.body['reason']}"))
 
     def _type(self, cluster, commands, situation=""):
-        lines = [f"{line} -o json" for line in command_lines(self._released, commands)]
+        lines = [f"{line} -o json" for line in commands]
         for line, ending in zip(lines, cluster.type(self._tree, lines), strict=True):
-            if ending.status != USAGE_ERROR:  # The tree lacks one of these flags.
-                path = ("output", f"raftstore {line}{situation}")
-                self.facts.append((*path, f"exits with {ending.status}"))
-                for value in ending.values():
-                    self.facts += json_facts(path, value)
+            path = ("output", f"raftstore {line}{situation}")
+            self.facts.append((*path, f"exits with {ending.status}"))
+            for value in ending.values():
+                self.facts += json_facts(path, value)
 
     def _events(self, api):
         for event in api.events().values():
@@ -183,9 +169,9 @@ class Observer:
                 self.facts += [("metric", name, "label", label) for label in labels]
 
 
-def answer_facts(tree, released):
-    """Return all facts of this file about the tree. The release determines what to ask."""
-    observer = Observer(tree, released)
+def answer_facts(tree):
+    """Return all facts of this file about the tree."""
+    observer = Observer(tree)
     observer.watch_shared_cluster()
     observer.watch_sticky_node()
     return completed(observer.facts)

@@ -127,11 +127,11 @@ class Cluster(ProcessCluster):
         command = [*self.enter.get(node_id, ()), *in_directory, *command]
         self.processes[node_id] = ChildProcess(command, log=self.log_path(node_id), env=environment())
 
-    def begin(self, tree, *, bootstrap=True):
+    def begin(self, tree):
         """Start all nodes of a new cluster, and wait until they are ready."""
         self.start(tree, *self.ids)
         self.wait_for("/livez", *self.ids)
-        if bootstrap and not self.is_sticky:
+        if not self.is_sticky:
             answer = self.api[self.ids[0]].decided("POST", "/v1/bootstrap", {})
             assert answer.status in (200, 404), f"the bootstrap fails: {answer.text}"  # A release may need none.
         self.wait_ready(*self.ids)

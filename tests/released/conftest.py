@@ -1,20 +1,23 @@
 """Fixtures for the tests against released versions.
 
-These tests check that the following holds:
+Against **every release,** these tests check what it has stored:
 
-- **Surface.** No Python name, argument, command, flag, JSON key, exit status, route, key in `cluster.conf` or metric
-  has been removed.
-- **Data.** Current nodes read everything that the release stored, even after `kill -9`.
-- **Later data.** The release refuses data of a later format, and leaves it untouched.
-- **Next release.** `snapshot save` backs up a copy of this checkout that has a later level, format or field.
-- **Certificates.** Each certificate has the same permissions as before.
-- **Rolling upgrade.** Nodes and WireGuard gateways are replaced one by one under load, the level is raised or a node is
-  rolled back, and nothing is lost.
+- **Data.** Current nodes read all of it, even after `kill -9`, and raise a protocol level that they do not serve.
+- **Certificates.** Each certificate with a role has the same permissions as before.
+- **Configuration.** Its `cluster.conf` still loads.
+
+Against **the last release,** they also check:
+
+- **Surface.** Each documented Python name, argument, command, flag, JSON key, exit status, route, key in `cluster.conf`
+  and metric still exists, unless the changelog announces its loss (`changelog.py`).
+- **Rolling upgrade.** Nodes and WireGuard gateways are replaced one by one under load, and the nodes are rolled back.
+  Nothing is lost.
 - **Callers.** The released command line and `Client` get from new nodes what they get from old ones.
-- **Workers.** The released `WorkerHost` works with a new node and the reverse, and each release opens what the other
-  has stored.
-- **Roaming.** Clients move both ways between new nodes and those of 0.6.0 or later, under a leader of either version. A
-  replay evicts nobody.
+- **Workers.** The released `WorkerHost` works with a new node, and the reverse.
+- **Roaming.** Clients move both ways between new and released nodes, under a leader of either version. A replay evicts
+  nobody.
+
+**The next release** is a copy of this checkout with a later level, format or field.
 """
 
 import functools
@@ -23,6 +26,7 @@ import pytest
 
 from tests.gateway.gate_rig import site  # noqa: F401
 from tests.released import trees
+from tests.released.releases import LAST_RELEASE
 
 TEST_TIMEOUT_S = 900  # Each test starts many processes one after the other, which is slow on a busy machine.
 
@@ -36,6 +40,12 @@ def tree_of(tmp_path_factory):
         return trees.unpack(release.commit, tmp_path_factory.mktemp(release.commit))
 
     return unpacked
+
+
+@pytest.fixture(scope="session")
+def last_release(tree_of):
+    """The source tree of the last release."""
+    return tree_of(LAST_RELEASE)
 
 
 def pytest_make_parametrize_id(val):

@@ -38,12 +38,16 @@ def json_facts(path, value):
 
 
 def losses(old, new):
-    """Return a line for each fact that is gone or newly required. The parts of what is gone get no lines."""
+    """Return the facts that are gone or newly required, without the parts of what is gone."""
 
     def could_be_seen(fact):
         return fact[-1] != ANY and not any((*parent, ANY) in new for parent in parents(fact))
 
     gone = {fact for fact in old - new if DEMANDS not in fact and could_be_seen(fact)}
     demanded = {fact for fact in new - old if fact[-2] == DEMANDS and fact[:-2] in old}
-    named = {fact for fact in gone | demanded if gone.isdisjoint(parents(fact))}
-    return {f"{heading}: {' > '.join(words)}" for heading, *words in named}
+    return {fact for fact in gone | demanded if gone.isdisjoint(parents(fact))}
+
+
+def as_line(fact):
+    heading, *words = fact
+    return f"{heading}: {' > '.join(words)}"

@@ -4,52 +4,54 @@ import functools
 import re
 import tomllib
 
+from tests.released.changelog import names_of
 from tests.released.cluster import Cluster
 from tests.released.facts import completed
-from tests.released.releases import LOGGERS_ARE_MODULES
 
-PUBLIC_MODULES = ("raftstore", "raftstore.client")  # Other names are public if the documents of a release name them.
+# The reference prints all of these modules. Of any other, a name is public only if a document shows it.
+PUBLIC_MODULES = ("raftstore", "raftstore.client", "raftstore.manage")
 LOGGER_TABLE = re.compile(r"^\| logger \|.*\n(?:\|.*\n)+", re.MULTILINE)  # in docs/reference/reasons.md
 
 
 def python_facts(tree, released):
-    """Return which of a release's public Python names the tree has."""
-    if tree == released:
-        return _documented_python_facts(released)
-    members, positions = {}, {}
-    for _, dotted, *parts in _documented_python_facts(released):
-        members.setdefault(dotted, []).extend(parts[:1])
-        if argument := re.fullmatch(r"argument (\w+) is at position (\d+)", " ".join(parts)):
-            positions.setdefault(dotted, {})[int(argument[2])] = argument[1]
-    wanted = {
-        dotted: {"members": names, "order": [name for _, name in sorted(positions.get(dotted, {}).items())]}
-        for dotted, names in members.items()
-    }
-    return completed(tree.ask("python_names.py", wanted, cwd=tree.path))
-
-
-@functools.cache
-def _documented_python_facts(released):
-    text = released.documents()
-    if released.name not in LOGGERS_ARE_MODULES:
-        text = LOGGER_TABLE.sub("", text)
-    names = {*PUBLIC_MODULES, *re.findall(r"(?<![\w/.-])raftstore(?:\.\w+)+", text)}
+    """Return facts about the Python names that the user documents of a release name, as far as the tree has them."""
+    text = _documents(released)
+    names = {*PUBLIC_MODULES, *re.findall(r"(?<![\w/.-])(?:raftstore|jepsen_like)(?:\.\w+)+", text)}
     for module, imported in re.findall(r"from (raftstore(?:\.\w+)+) import ([\w, ]+)", text):
         names |= {f"{module}.{name}" for name in re.findall(r"\w+", imported)}
-    return completed(released.ask("python_names.py", {name: {} for name in names}, cwd=released.path))
+    return completed(tree.ask("python_names.py", sorted(names), cwd=tree.path))
+
+
+def is_documented(fact, released):
+    """Return whether the user documents of the release show this. Most of the reference is generated, and complete."""
+    match fact:
+        case ("python", dotted, *_):
+            module, _, name = dotted.rpartition(".")
+            return module in PUBLIC_MODULES or name in _documented_words(released)
+        case ("command", "jepsen_like", *_):
+            return set(" ".join(names_of(fact)).split()) <= _documented_words(released)
+    return True
 
 
 @functools.cache
-def command_facts(tree, released):
-    """Return the commands and flags of the tree, including the hidden ones that a release had."""
-    wanted = [] if tree == released else [words for _, *words in command_facts(released, released)]
-    question = {"scripts": _pyproject(tree)["project"]["scripts"], "wanted": wanted}
-    return completed(tree.ask("command_names.py", question, cwd=tree.path))
+def _documents(released):
+    return LOGGER_TABLE.sub("", released.user_documents())  # The name of a logger makes no module public.
+
+
+@functools.cache
+def _documented_words(released):
+    return set(re.findall(r"[\w-]+", _documents(released)))
+
+
+@functools.cache
+def command_facts(tree):
+    """Return the commands and flags that the help pages of the tree show."""
+    return completed(tree.ask("command_names.py", _pyproject(tree)["project"]["scripts"], cwd=tree.path))
 
 
 def has_command(released, words):
     """Return whether a release has a command, such as "audit archive"."""
-    return ("command", "raftstore", *words.split()) in command_facts(released, released)
+    return ("command", "raftstore", *words.split()) in command_facts(released)
 
 
 def config_facts(tree, released):
@@ -101,7 +103,7 @@ def name_facts(tree, released):
     """Return all facts of this file about the tree. The release determines what to look for."""
     return (
         python_facts(tree, released)
-        | command_facts(tree, released)
+        | command_facts(tree)
         | config_facts(tree, released)
         | route_facts(tree)
         | wheel_facts(tree)

@@ -1,9 +1,10 @@
 """Starts the nodes of another tree on what a release has written, and checks that nothing is missing."""
 
+from raftstore.members import ADDRESSES_LEVEL, CLIENT_ADDRESSES, LEVEL_SERVED
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, binding, until
 from tests.released.cluster import Cluster
-from tests.released.comparing import check_events, check_same, check_sessions
+from tests.released.comparing import check_events, check_same, check_sessions, transitions
 from tests.released.trees import PRESENT
 from tests.released.writing import BACKUP, NONCE, Writer, wireguard_clients
 
@@ -23,6 +24,7 @@ def write_and_open(release, released, *init_arguments, kill, tree=PRESENT):
         _check_shared_state(cluster, written, tree)
         for session in written.with_nonce:
             _check_nonce(cluster.api[session["owner"]], session["session_id"])
+        _check_level(cluster, written)
         cluster.stop(*cluster.ids)
 
         audit_files.check_kept(cluster, written.audit_files)
@@ -49,10 +51,31 @@ def _check_shared_state(cluster, written, tree):
             table = api.must("GET", "/v1/table")
             check_same(written.table, table, f"the table at {node_id}")
             assert table["entries"] == written.table["entries"], f"a removed entry is back at {node_id}"
-        if written.settings:  # The protocol level is among them. Only an operator may raise it.
-            check_same(written.settings, api.must("GET", "/v1/map")["map"], f"the cluster map at {node_id}")
+        if written.settings:
+            _check_map(written, api.must("GET", "/v1/map")["map"], f"the cluster map at {node_id}")
     if written.wireguard_clients:
         assert wireguard_clients(cluster, tree) == written.wireguard_clients, "the WireGuard clients have changed"
+
+
+def _check_map(written, now, what):
+    """Only the raise of the level may have changed the map."""
+    expected = dict(written.settings)
+    if written.level < LEVEL_SERVED:
+        expected |= {"level": LEVEL_SERVED, "version": expected["version"] + 1}
+    if written.level < ADDRESSES_LEVEL:
+        expected["settings"] = expected["settings"] | {CLIENT_ADDRESSES: "omit"}
+    check_same(expected, now, what)
+
+
+def _check_level(cluster, written):
+    """Check that each node has raised an old level, and records clients' addresses only if the release did so."""
+    for node_id, api in cluster.api.items():
+        assert api.status()["level"] >= LEVEL_SERVED, f"{node_id} serves at an old level"
+        path = "/v1/sessions" if cluster.is_sticky else f"/v1/sessions/newcomer-at-{node_id}/create"
+        session = api.must("POST", path, {"binding": binding(13)})["session"]
+        event = transitions(api.events())[session["session_id"], session["state_version"]]
+        is_recorded = bool(event["remote"])
+        assert is_recorded == (written.level >= ADDRESSES_LEVEL), f"after level {written.level}, {node_id} logs {event}"
 
 
 def _check_nonce(owner, session_id):

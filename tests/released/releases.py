@@ -7,13 +7,14 @@ import pytest
 
 class Release(NamedTuple):
     commit: str
-    needs_upgrade: bool = False  # Its nodes cannot work with current ones. `raftstore upgrade` converts their data.
+    needs_upgrade: bool = False  # `raftstore upgrade` converts its data.
     has_new_data_format: bool = True  # Apart from that, it writes and closes its log like the previous release.
     has_workers: bool = False  # It speaks raftstore-worker/1.
 
 
+FORMAT_1 = Release("07bbe2d", needs_upgrade=True)
 RELEASES = [
-    Release("07bbe2d", needs_upgrade=True),
+    FORMAT_1,
     Release("e376b77"),
     Release("4f510df", has_new_data_format=False),
     Release("c71e050"),  # Values and the short lease have changed its snapshots, and how a node ends its lease.
@@ -25,12 +26,7 @@ RELEASES = [
     Release("4dc3fff", has_new_data_format=False, has_workers=True),
     Release("4b72f5cb", has_new_data_format=False, has_workers=True),
 ]
-LAST_RELEASE = RELEASES[-1]
-
-# Up to 0.6.0, a module was public even if the manual named it only as a logger. Those releases keep that promise.
-LOGGERS_ARE_MODULES = {"07bbe2d", "e376b77", "4f510df", "c71e050", "bda11cc", "50df361", "ecaf262"}
-
-ROLLING = [release for release in RELEASES if not release.needs_upgrade]
+LAST_RELEASE = RELEASES[-1]  # Only stored data is tested against the earlier ones.
 WITH_WORKERS = [release for release in RELEASES if release.has_workers]
 
 # Each release, and whether its nodes are killed. A graceful shutdown is tested once for each data format.

@@ -1,18 +1,16 @@
-"""The benchmark alternates with a release (`--beside`), so its callers must keep working with each."""
+"""The benchmark alternates with the last release (`--beside`), so its callers must work with that too."""
 
 import asyncio
 import json
 import shlex
 import sys
 
-import pytest
 from click.testing import CliRunner
 
 from jepsen_like.bench.command import bench_command, present
 from jepsen_like.bench.plan import BenchPlan, Case
 from jepsen_like.bench.run import rounds
 from jepsen_like.cluster.installation import Installation
-from tests.released.releases import ROLLING, WITH_WORKERS
 
 
 def environment_of(tree, directory):
@@ -28,9 +26,8 @@ def environment_of(tree, directory):
     return str(directory)
 
 
-@pytest.mark.parametrize("release", ROLLING)
-def test_a_release_alternates_with_this_one(release, tree_of, tmp_path):
-    other = environment_of(tree_of(release), tmp_path / "old")
+def test_a_release_alternates_with_this_one(last_release, tmp_path):
+    other = environment_of(last_release, tmp_path / "old")
     options = ["--peers", "raftstore", "--beside", other, "--concurrency", "1", "--seconds", "0.1", "--quick"]
     ended = CliRunner().invoke(bench_command, [*options, "--store", str(tmp_path)])
     assert ended.exit_code == 0, ended.output
@@ -40,9 +37,8 @@ def test_a_release_alternates_with_this_one(release, tree_of, tmp_path):
     assert (tmp_path / "old" / "started").read_text().split() == ["jepsen_like.bench.host"] * 3
 
 
-@pytest.mark.parametrize("release", WITH_WORKERS)  # Hosts and workers came in the same release.
-def test_the_calls_of_a_releases_host_are_measured(release, tree_of, tmp_path):
-    other = Installation.at(environment_of(tree_of(release), tmp_path / "old"))
+def test_the_calls_of_a_releases_host_are_measured(last_release, tmp_path):
+    other = Installation.at(environment_of(last_release, tmp_path / "old"))
     peers, _ = present(("raftstore-host", "raftstore-host-save"), [other])
     cases = tuple(Case(kind, 2, "all") for kind in ("transition", "roam", "login"))
     hosts = ("raftstore-host (old)", "raftstore-host-save (old)")

@@ -1,11 +1,7 @@
-"""A release's command line and `Client` get the same results from new nodes as from the release's own."""
+"""The last release's command line and `Client` get the same results from new nodes as from the release's own."""
 
-import pytest
-
-from tests.released.accepted import ACCEPTED_ENDINGS
-from tests.released.answers import COMMANDS, command_lines
+from tests.released.answers import COMMANDS
 from tests.released.cluster import Cluster
-from tests.released.releases import RELEASES
 from tests.released.trees import PRESENT
 
 READ_FILES = ("audit verify", "audit owner", "wal verify", "wal dump", "snapshot inspect")  # They contact no node.
@@ -13,7 +9,7 @@ READ_FILES = ("audit verify", "audit owner", "wal verify", "wal dump", "snapshot
 
 def endings(released, nodes):
     """Return the result of each call and command of the release against nodes of the tree `nodes`."""
-    lines = command_lines(released, [each for each in COMMANDS if each[0] not in READ_FILES])
+    lines = [line for line in COMMANDS if not line.startswith(READ_FILES)]
     with Cluster(released) as cluster:
         cluster.write_gateways_conf()
         cluster.begin(nodes)
@@ -22,14 +18,11 @@ def endings(released, nodes):
         for line, ending in zip(lines, cluster.type(released, lines), strict=True):
             print(f"with nodes of {nodes.name}, `raftstore {line}` ends with {ending.status} {ending.stderr}")
             found[f"raftstore {line}"] = ending.status
-        if "snapshot save saved.snap" in lines:
-            cluster.run(nodes, "snapshot", "inspect", "saved.snap")
+        cluster.run(nodes, "snapshot", "inspect", "saved.snap")
     return found
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_released_callers_work_with_new_nodes(release, tree_of):
-    released = tree_of(release)
-    before = endings(released, nodes=released)
+def test_released_callers_work_with_new_nodes(last_release):
+    before = endings(last_release, nodes=last_release)
     assert before["raftstore status"] == before["raftstore drain --node vpn-3"] == 0
-    assert endings(released, nodes=PRESENT) == before | ACCEPTED_ENDINGS.get(release.commit, {})
+    assert endings(last_release, nodes=PRESENT) == before

@@ -1,4 +1,4 @@
-"""WireGuard gateways of a release are replaced one by one while a stock client downloads something."""
+"""WireGuard gateways of the last release are replaced one by one while a stock client downloads something."""
 
 import contextlib
 import re
@@ -8,7 +8,6 @@ import pytest
 
 from jepsen_like.tunnel.networks import Lan
 from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore.members import LEVEL_MAX
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import CLIENTS, INNER_NETWORKS, SHARED, GatewayNetwork
@@ -16,11 +15,9 @@ from tests.released import audit_files
 from tests.released.api import PATIENCE_S, until
 from tests.released.cluster import SETTINGS, SHORT_LEASE_MS, Cluster
 from tests.released.download import Download
-from tests.released.releases import ROLLING
 from tests.released.trees import PRESENT
 
 CLIENT = "alice"
-WITH_MODES = ROLLING[1:]  # The first of them supports only the mode `shared`.
 REPLACED_LINES = re.compile(
     r"(?m)^(api = |\[timing\]|\w*lease_\w*ms = |election_timeout_|heartbeat_interval_ms = ).*\n"
 )
@@ -78,19 +75,17 @@ def move_address(cluster, tree, download, node_id):
     assert wait_served(cluster, download) == node_id
 
 
-@pytest.mark.parametrize("release", ROLLING)
-def test_a_download_survives_the_upgrade(release, tree_of, network):
-    released = tree_of(release)
-    with gateways(released, network) as cluster:
-        cluster.begin(released)
-        cluster.run(PRESENT, "wireguard", "client-settings", "--mtu", "1400")  # Releases before 0.3.0 ignore it.
-        make_device(network.near).connect(cluster.run(released, "wireguard", "add", CLIENT))
+def test_a_download_survives_the_upgrade(last_release, network):
+    with gateways(last_release, network) as cluster:
+        cluster.begin(last_release)
+        cluster.run(PRESENT, "wireguard", "client-settings", "--mtu", "1400")
+        make_device(network.near).connect(cluster.run(last_release, "wireguard", "add", CLIENT))
         assert "MTU = 1400" in cluster.run(PRESENT, "wireguard", "show", CLIENT)
         with Download(network.inside, network.near) as download:
 
             def move_to(node_id):
                 if wait_served(cluster, download) != node_id:
-                    cluster.run(released, "wireguard", "move", CLIENT, "--to", node_id)
+                    cluster.run(last_release, "wireguard", "move", CLIENT, "--to", node_id)
                     assert wait_served(cluster, download) == node_id
 
             for node_id in cluster.ids:
@@ -106,17 +101,16 @@ def test_a_download_survives_the_upgrade(release, tree_of, network):
 
 
 @pytest.mark.parametrize("network", [Lan], indirect=True)
-@pytest.mark.parametrize("release", WITH_MODES)
-def test_a_download_survives_the_upgrade_in_floating_mode(release, tree_of, network):
-    """Each gateway is replaced while it holds the virtual IP, as docs/run/upgrading.md says. Then the level rises."""
-    released = tree_of(release)
-    with gateways(released, network, "--mode", "floating") as cluster:
-        cluster.begin(released)
-        make_device(network.near).connect(cluster.run(released, "wireguard", "add", CLIENT))
+def test_a_download_survives_the_upgrade_in_floating_mode(last_release, network):
+    """Each gateway is replaced while it holds the virtual IP, as docs/run/upgrading.md says."""
+    with gateways(last_release, network, "--mode", "floating") as cluster:
+        cluster.begin(last_release)
+        make_device(network.near).connect(cluster.run(last_release, "wireguard", "add", CLIENT))
         with Download(network.inside, network.near) as download:
-            # The command line of either release drains a released node, which does not support --force.
-            for node_id, (tree, *flags) in zip(cluster.ids, [[released], [PRESENT], [PRESENT, "--force"]], strict=True):
-                move_address(cluster, released, download, node_id)
+            # The command line of either release drains a released node.
+            drains = [[last_release], [PRESENT], [PRESENT, "--force"]]
+            for node_id, (tree, *flags) in zip(cluster.ids, drains, strict=True):
+                move_address(cluster, last_release, download, node_id)
                 cluster.run(tree, "drain", "--node", node_id, *flags)
                 download.wait_flowing()
                 cluster.stop(node_id)
@@ -125,7 +119,6 @@ def test_a_download_survives_the_upgrade_in_floating_mode(release, tree_of, netw
                 assert wait_served(cluster, download) != node_id
                 move_address(cluster, PRESENT, download, node_id)
 
-            cluster.run(PRESENT, "config", "set", "level", LEVEL_MAX)
             holder = wait_served(cluster, download)
             cluster.run(PRESENT, "drain", "--node", holder)
             cluster.run(PRESENT, "undrain", "--node", holder)

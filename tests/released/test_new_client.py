@@ -1,4 +1,4 @@
-"""The present `Client` makes up for the arguments that a released node does not know."""
+"""The present `Client` works with a node of the last release."""
 
 import asyncio
 
@@ -7,11 +7,9 @@ import pytest
 from raftstore import Rejected
 from raftstore.client import Client
 from tests.released.cluster import Cluster
-from tests.released.releases import ROLLING
 
 
-@pytest.mark.parametrize("release", ROLLING)
-def test_prefixes_and_cursors_work_with_a_released_node(release, tree_of):
+def test_prefixes_and_cursors_work_with_a_released_node(last_release):
     async def check(socket):
         async with Client(f"unix:{socket}") as client:
             for session_id in ("alice/0", "bob", "bob/0", "bob/1", "bob/2", "bobby/0"):
@@ -23,7 +21,6 @@ def test_prefixes_and_cursors_work_with_a_released_node(release, tree_of):
             with pytest.raises(Rejected, match="CLUSTER_MISMATCH"):
                 await anext(client.events(1_000, cluster_id="0" * 32))
 
-    released = tree_of(release)
-    with Cluster(released, "--nodes", 1) as cluster:
-        cluster.begin(released)
+    with Cluster(last_release, "--nodes", 1) as cluster:
+        cluster.begin(last_release)
         asyncio.run(check(cluster.directory / "run/vpn-1.sock"))

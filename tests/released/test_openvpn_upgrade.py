@@ -6,18 +6,16 @@ import pytest
 
 from jepsen_like.tunnel.waiting import until
 from tests.examples.openvpn_rig import TCP, UDP, OpenVpnGateways, is_served
-from tests.released.releases import RELEASES
 
 
 @pytest.mark.parametrize("released_parts", ["node", "node, configuration", "configuration", "scripts, configuration"])
-async def test_released_and_current_parts_work_together(tree_of, released_parts):
-    released = tree_of(RELEASES[-1])
+async def test_released_and_current_parts_work_together(last_release, released_parts):
     site = OpenVpnGateways(UDP, TCP)
     if "node" in released_parts:
-        site.program = lambda: released.command("raftstore")
-        site.more = f"setenv PYTHONPATH {released.path}"
+        site.program = lambda: last_release.command("raftstore")
+        site.more = f"setenv PYTHONPATH {last_release.path}"
     if "scripts" in released_parts:
-        site.scripts = released.path / "raftstore/deploy/openvpn"
+        site.scripts = last_release.path / "raftstore/deploy/openvpn"
     if "configuration" in released_parts:
         site.server = re.sub("setenv RAFTSTORE_SOCKET .*", "", site.server)
     async with site:

@@ -3,7 +3,7 @@
 import re
 
 from raftstore import __version__
-from tests.released.releases import ROLLING
+from tests.released.releases import FORMAT_1, RELEASES
 from tests.released.trees import ROOT
 
 
@@ -18,7 +18,8 @@ def table_of_releases():
 
 
 def test_the_table_names_the_commits_that_are_tested():
-    assert [commit for _, commit in table_of_releases() if commit] == [release.commit for release in ROLLING]
+    listed = [commit for _, commit in table_of_releases() if commit]
+    assert [FORMAT_1.commit, *listed] == [release.commit for release in RELEASES]
 
 
 def test_the_table_ascends_to_the_current_version():

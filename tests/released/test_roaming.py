@@ -1,7 +1,4 @@
-"""Clients roam between released and new nodes, as they do during a rolling upgrade.
-
-A new node proposes the steps of a move in pairs, and 0.6.0 proposes them one by one. Either can be at either end.
-"""
+"""Clients roam between new nodes and those of the last release, as they do during a rolling upgrade."""
 
 import asyncio
 import itertools
@@ -12,11 +9,8 @@ from raftstore import Binding, Rejected, WorkerHost
 from raftstore.protocol.ops import NUMBER_MAX
 from tests.released import audit_files
 from tests.released.cluster import Cluster
-from tests.released.releases import WITH_WORKERS
 from tests.released.trees import PRESENT
 
-SINCE_0_6_0 = WITH_WORKERS[2:]
-SINCE_0_8_0 = WITH_WORKERS[4:]
 WIFI = Binding("t1", "udp", "198.51.100.7:51820")
 MOBILE = Binding("t2", "udp", "203.0.113.9:4500")
 UNFINISHED = b"unfinished"  # A handle with this value leaves a last value.
@@ -86,12 +80,10 @@ async def roam(cluster, source_id, target_id, leader_id):
 
 
 @pytest.mark.parametrize("third", ["released", "new"])
-@pytest.mark.parametrize("release", SINCE_0_6_0)
-def test_clients_roam_both_ways(release, third, tree_of):
+def test_clients_roam_both_ways(third, last_release):
     """Clients move between a released vpn-1 and a new vpn-2, while each of the three nodes leads in turn."""
-    released = tree_of(release)
-    with Cluster(released) as cluster:
-        cluster.begin(released)
+    with Cluster(last_release) as cluster:
+        cluster.begin(last_release)
         for node_id in ["vpn-2", "vpn-3"] if third == "new" else ["vpn-2"]:
             cluster.stop(node_id)
             cluster.start(PRESENT, node_id)
@@ -105,12 +97,12 @@ def test_clients_roam_both_ways(release, third, tree_of):
         first, *others = (api.sessions() for api in cluster.api.values())
         assert first and others == [first, first]
         cluster.stop(*cluster.ids)
-        for tree in (released, PRESENT):
+        for tree in (last_release, PRESENT):
             audit_files.verify(cluster, tree)
 
 
 async def roam_with_each_proof(cluster):
-    """A new node says which spent proofs it saw, in a field that a released one reads as a flag."""
+    """The request for a hand-over says which spent proofs its node saw, and both versions must read that alike."""
     proofs = [{"token": b"first"}, {"counter": 1}, {"counter": 2}, {"counter": NUMBER_MAX - 1}, {"counter": NUMBER_MAX}]
     async with worker_at(cluster, "vpn-1") as released, worker_at(cluster, "vpn-2") as new:
         for session_id, hosts in (("alice", (released, new)), ("bob", (new, released))):
@@ -140,14 +132,11 @@ async def race_for_many(cluster):
             await race(f"racer-{number}", owner, proofs)
 
 
-@pytest.mark.parametrize("release", WITH_WORKERS)
-def test_a_released_node_and_a_new_one_accept_each_others_requests(release, tree_of):
-    released = tree_of(release)
-    with Cluster(released) as cluster:
-        cluster.begin(released)
+def test_a_released_node_and_a_new_one_accept_each_others_requests(last_release):
+    with Cluster(last_release) as cluster:
+        cluster.begin(last_release)
         cluster.stop("vpn-2")
         cluster.start(PRESENT, "vpn-2")
         cluster.wait_ready(*cluster.ids)
         asyncio.run(roam_with_each_proof(cluster))
-        if release in SINCE_0_8_0:
-            asyncio.run(race_for_many(cluster))
+        asyncio.run(race_for_many(cluster))

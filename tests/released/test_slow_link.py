@@ -15,7 +15,7 @@ from raftstore import Binding, WorkerHost
 from raftstore.testing.namespace import Namespace
 from tests.released.api import PATIENCE_S, until
 from tests.released.cluster import SETTINGS, Cluster
-from tests.released.releases import RELEASES
+from tests.released.releases import LAST_RELEASE
 from tests.released.trees import PRESENT
 
 SESSIONS = 1_500
@@ -71,7 +71,7 @@ def snapshot_bytes(cluster, node_id):
     return 0 if newest is None else newest.stat().st_size
 
 
-@pytest.mark.parametrize("release", [None, RELEASES[-1]])
+@pytest.mark.parametrize("release", [None, LAST_RELEASE])
 def test_a_snapshot_crosses_a_slow_link_once_without_an_election(tree_of, host, release):
     with Cluster(PRESENT) as cluster:
         cluster.enter = dict.fromkeys(cluster.ids, host.enter)

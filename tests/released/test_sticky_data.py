@@ -3,7 +3,7 @@
 import pytest
 
 from tests.released.opening import write_and_open
-from tests.released.releases import ENDINGS, ROLLING
+from tests.released.releases import ENDINGS, RELEASES
 from tests.released.trees import LONGER_RENEWAL, plant
 
 STICKY = ("--strategy", "sticky", "--nodes", 2)
@@ -16,6 +16,6 @@ def test_all_data_is_present(release, kill, tree_of):
 
 def test_a_planted_break_is_noticed(tree_of, tmp_path):
     """The old log replays without an error, but to a different state."""
-    release, broken = ROLLING[0], plant(LONGER_RENEWAL, tmp_path)
+    release, broken = RELEASES[1], plant(LONGER_RENEWAL, tmp_path)  # the first without a conversion
     with pytest.raises(AssertionError, match=r"session \S+ at vpn-1 had expires_at_ms"):
         write_and_open(release, tree_of(release), *STICKY, kill=False, tree=broken)

@@ -1,59 +1,55 @@
-"""Everything that a release offered to programs still exists."""
+"""What the user documents of the last release show still exists, unless the changelog announces its loss."""
 
+import collections
 import functools
 
 import pytest
 
-from tests.released.accepted import ACCEPTED, accepted_losses
 from tests.released.answers import answer_facts
-from tests.released.facts import losses
-from tests.released.names import name_facts, python_facts
-from tests.released.releases import LOGGERS_ARE_MODULES, RELEASES, ROLLING
-from tests.released.trees import PRESENT, plant
+from tests.released.changelog import names_of, unannounced
+from tests.released.facts import as_line, losses
+from tests.released.names import is_documented, name_facts, python_facts
+from tests.released.trees import PRESENT, ROOT, plant
 
-HEADINGS = {
-    *("python", "command", "cluster.conf", "route", "package", "extra"),
-    *("answer", "output", "audit event", "audit field", "metric"),
-}
+# For each kind of fact, the release has at least this many. With fewer, the test has lost sight of them.
+FACTS_MIN = {
+    "python": 2_000, "command": 1_000, "cluster.conf": 200, "route": 100, "package": 1, "extra": 1,
+    "answer": 500, "output": 500, "audit event": 5, "audit field": 10, "metric": 100,
+}  # fmt: skip
 
 
 @functools.cache
 def surface(tree, released):
-    return name_facts(tree, released) | answer_facts(tree, released)
+    return name_facts(tree, released) | answer_facts(tree)
 
 
-def check(lost, accepted):
-    assert not lost - accepted, "\n".join(["These are gone or changed:", *sorted(lost - accepted)])
-    assert not accepted - lost, "\n".join(["Remove these from accepted.py:", *sorted(accepted - lost)])
+def silent_losses(offered, found, released):
+    """Return the documented facts that are lost although the changelog does not say so."""
+    counts = collections.Counter(fact[0] for fact in offered if is_documented(fact, released))
+    scarce = {heading: counts[heading] for heading, least in FACTS_MIN.items() if counts[heading] < least}
+    assert not scarce, f"too little of the release was seen: {scarce}"
+    lost = {fact for fact in losses(offered, found) if is_documented(fact, released)}
+    return unannounced(lost, (ROOT / "CHANGELOG.md").read_text())
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_nothing_is_lost(release, tree_of):
-    released = tree_of(release)
-    offered = surface(released, released)
-    assert {fact[0] for fact in offered} == HEADINGS
-    check(losses(offered, surface(PRESENT, released)), accepted_losses(release))
+def test_nothing_is_lost_silently(last_release):
+    lost = silent_losses(surface(last_release, last_release), surface(PRESENT, last_release), last_release)
+    lines = sorted(f"{as_line(fact)} (needs {', '.join(sorted(names_of(fact)))})" for fact in lost)
+    assert not lost, "\n".join(["Restore these, or announce them as tests/released/changelog.py says:", *lines])
 
 
-def test_the_name_of_a_logger_makes_no_module_public(tree_of):
-    released = tree_of(RELEASES[-1])
-    assert "`raftstore.cli.boot`" in released.documents()
-    offered = python_facts(released, released)
-    assert ("python", "raftstore.cli.boot") not in offered
-    assert ("python", "raftstore.hook.PAGE") not in offered
-    assert ("python", "raftstore.hook.GatedPlace") in offered  # The reference names it.
+def test_a_comparison_of_nothing_fails(last_release):
+    with pytest.raises(AssertionError, match="too little of the release was seen"):
+        silent_losses(set(), set(), last_release)
 
 
-def test_an_earlier_release_keeps_the_modules_that_its_loggers_made_public(tree_of):
-    released = tree_of([release for release in RELEASES if release.commit in LOGGERS_ARE_MODULES][-1])
-    assert ("python", "raftstore.hook.PAGE") in python_facts(released, released)
-
-
-def test_an_accepted_loss_that_no_longer_applies_fails():
-    check({"route: GET /gone"}, accepted={"route: GET /gone"})
-    with pytest.raises(AssertionError, match=r"Remove these from accepted.py:\s+route: GET /back"):
-        check(set(), accepted={"route: GET /back"})
-    assert set(ACCEPTED) <= {release.commit for release in RELEASES}
+def test_only_what_users_were_shown_is_pinned(last_release):
+    offered = python_facts(last_release, last_release)
+    pinned = {fact[1] for fact in offered if is_documented(fact, last_release)}
+    assert {"raftstore.hook.GatedPlace", "raftstore.gate.Gate", "jepsen_like.check.GatewayCheck"} <= pinned
+    assert "`raftstore.cli.boot`" in last_release.user_documents()  # It is a logger.
+    assert ("python", "raftstore.gate.OPEN_MAX_NS") in offered  # No page names it.
+    assert not pinned & {"raftstore.cli.boot", "raftstore.hook.PAGE", "raftstore.gate.OPEN_MAX_NS"}
 
 
 # Each has a text in the source, what replaces it, and the line that must report this.
@@ -80,7 +76,7 @@ BREAKS = [
 ]
 
 
-def test_planted_breaks_are_reported(tree_of, tmp_path):
-    released = tree_of(ROLLING[0])
+def test_planted_breaks_are_reported(last_release, tmp_path):
     broken = plant({old: new for old, new, _ in BREAKS}, tmp_path)
-    assert losses(surface(released, released), surface(broken, released)) >= {line for _, _, line in BREAKS}
+    lost = silent_losses(surface(last_release, last_release), surface(broken, last_release), last_release)
+    assert set(map(as_line, lost)) >= {line for _, _, line in BREAKS}

@@ -3,11 +3,9 @@
 import pytest
 
 from tests.released.cluster import Cluster
-from tests.released.releases import Release
+from tests.released.releases import FORMAT_1
 from tests.released.roles import ALL, NODE, NOTHING, api_for, rights
 from tests.released.trees import PRESENT
-
-FORMAT_1 = Release("07bbe2d", needs_upgrade=True)
 
 
 @pytest.fixture

@@ -22,10 +22,9 @@ from tests.released import audit_files
 from tests.released.api import PATIENCE_S, binding, until
 from tests.released.cluster import Cluster
 from tests.released.comparing import check_sessions
-from tests.released.releases import Release
+from tests.released.releases import FORMAT_1
 from tests.released.trees import PRESENT
 
-FORMAT_1 = Release("07bbe2d", needs_upgrade=True)
 BEHIND = "vpn-1"  # It was stopped early, so the first node is not the one with the newest log.
 LASTING = ("state", "owner", "epoch", "state_version", "binding", "reason", "created_at_ms", "reattach_by_ms")
 

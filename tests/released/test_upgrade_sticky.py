@@ -9,10 +9,9 @@ import pytest
 from raftstore.routing import Placement, mint
 from tests.released.api import until
 from tests.released.cluster import Cluster
-from tests.released.releases import Release
+from tests.released.releases import FORMAT_1
 from tests.released.trees import PRESENT
 
-FORMAT_1 = Release("07bbe2d", needs_upgrade=True)
 EQUAL = Placement({"vpn-1": 1, "vpn-2": 1})
 
 

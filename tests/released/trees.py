@@ -42,10 +42,11 @@ class Tree:
         assert ended.returncode == 0, f"{program} fails with {self.name}:\n{ended.stderr}"
         return json.loads(ended.stdout)
 
-    def documents(self):
-        """Return the full text of the README, the manual and the examples."""
-        files = [self.path / "README.md", *self.path.glob("docs/**/*.md"), *self.path.glob("examples/*.py")]
-        return "\n".join(file.read_text() for file in files)
+    def user_documents(self):
+        """Return the text of the README, the manual without its internals, and the examples that the manual prints."""
+        pages = [page for page in self.path.glob("docs/**/*.md") if page.parent.name != "internals"]
+        examples = [*self.path.glob("examples/*.py"), *self.path.glob("examples/recipes/*.py")]
+        return "\n".join(file.read_text() for file in [self.path / "README.md", *pages, *examples])
 
     def _run(self, command, cwd, text):
         return subprocess.run(

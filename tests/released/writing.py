@@ -24,6 +24,7 @@ BACKUP = "saved.snap"
 class Written:
     """What a cluster held. A part is empty if the release lacks that feature."""
 
+    level: int = 0  # the protocol level
     sessions: dict = field(default_factory=dict)  # for each node, its sessions by id
     events: dict = field(default_factory=dict)  # for each node, its audit events by number
     with_nonce: list = field(default_factory=list)  # sessions that have seen NONCE
@@ -57,7 +58,8 @@ class Writer:
         cluster, written = self._cluster, self._written
         cluster.write_gateways_conf()
         cluster.begin(self._released)
-        self._has_level_3 = cluster.level() >= 3
+        written.level = cluster.level()
+        self._has_level_3 = written.level >= 3
         if self._has_level_3 and not cluster.is_sticky:
             cluster.use_short_lease(self._released)
         self._change_shared_state("alice", {"kept": "AAH/", "changed": "b2xk", "removed": "eA=="}, sessions_max=54_321)

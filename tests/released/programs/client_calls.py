@@ -1,4 +1,4 @@
-"""Calls vpn-1 of a new cluster through `Client`, and prints each result. Calls that it lacks are skipped."""
+"""Calls vpn-1 of a new cluster through `Client`, and prints each result."""
 
 import asyncio
 import inspect
@@ -35,7 +35,6 @@ CALLS = [
     call("create", "k4", ttl_ms=0),
     call("list_sessions"),
     call("status"),
-    call("mapping"),
     call("cluster_map"),
     call("change_table", 0, {"name": b"value"}),
     call("read_table"),
@@ -61,8 +60,7 @@ async def main():
     endings = {}
     async with Client("unix:run/vpn-1.sock", timeout_s=60) as client:
         for number, (name, positional, named) in enumerate(CALLS, 1):
-            if hasattr(client, name):
-                endings[f"call {number}, Client.{name}"] = await ending(getattr(client, name), positional, named)
+            endings[f"call {number}, Client.{name}"] = await ending(getattr(client, name), positional, named)
     print(json.dumps(endings))
 
 

@@ -1,6 +1,6 @@
 """Prints facts about the commands of the installed programs: their flags, arguments and choices.
 
-It reads `scripts`, the table [project.scripts], and `wanted`, words to look for even if no group lists them.
+It reads the table [project.scripts]. What the help pages hide yields no facts.
 """
 
 import json
@@ -36,11 +36,11 @@ def parameter_facts(path, parameter):
         yield (*path, "can be repeated")
 
 
-def command_facts(words, command, wanted, parent=None):
+def command_facts(words, command, parent=None):
     context = command.make_context(words[-1], [], parent=parent, resilient_parsing=True)  # This loads a lazy command.
     command, path = context.command, ("command", *words)
     yield path
-    parameters = command.get_params(context)
+    parameters = [parameter for parameter in command.get_params(context) if not getattr(parameter, "hidden", False)]
     arguments = [parameter for parameter in parameters if isinstance(parameter, click.Argument)]
     for parameter in parameters:
         if parameter in arguments:
@@ -52,15 +52,14 @@ def command_facts(words, command, wanted, parent=None):
         if parameter.required:
             yield (*path, "demands", max(names, key=len))
     if isinstance(command, click.Group):
-        asked_for = [each[-1] for each in wanted if each[:-1] == words]
-        for name in {*command.list_commands(context), *asked_for}:
-            if (inner := command.get_command(context, name)) is not None:
-                yield from command_facts([*words, name], inner, wanted, context)
+        for name in command.list_commands(context):
+            if not (inner := command.get_command(context, name)).hidden:
+                yield from command_facts([*words, name], inner, context)
 
 
-def facts(scripts, wanted):
+def facts(scripts):
     for name, entry_point in scripts.items():
-        yield from command_facts([name], root_of(entry_point), wanted)
+        yield from command_facts([name], root_of(entry_point))
 
 
-print(json.dumps(list(facts(**json.load(sys.stdin)))))
+print(json.dumps(list(facts(json.load(sys.stdin)))))

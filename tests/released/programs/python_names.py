@@ -1,7 +1,6 @@
 """Prints facts about Python names: that they exist, their arguments, their members and their values.
 
-It reads an object whose keys are dotted names. A module stands for its public names. The value of each key says what
-to try although introspection may not show it: `members` of a class, and the `order` of its arguments.
+It reads a list of dotted names. A module stands for its public names.
 """
 
 import dataclasses
@@ -26,7 +25,7 @@ def resolve(dotted):
 
 
 def is_ours(thing):
-    return (getattr(thing, "__module__", None) or "").startswith("raftstore")
+    return (getattr(thing, "__module__", None) or "").startswith(("raftstore", "jepsen_like"))
 
 
 def public_names(module):
@@ -64,16 +63,7 @@ def signature_facts(path, function):
             yield (*argument, f"has the default {parameter.default!r}")
 
 
-def takes_order(cls, order):
-    """Return whether a dataclass accepts its fields in this order, which may differ from its signature."""
-    try:
-        made = cls(*order)
-    except (TypeError, ValueError, AttributeError):
-        return False
-    return all(getattr(made, name, None) == name for name in order)
-
-
-def class_facts(path, cls, members=(), order=()):
+def class_facts(path, cls):
     for base in cls.__mro__[1:]:
         if issubclass(base, BaseException) or base in (int, str, tuple):
             yield (*path, f"is a {base.__name__}")
@@ -85,10 +75,7 @@ def class_facts(path, cls, members=(), order=()):
     if hasattr(cls, "_fields"):
         yield (*path, f"unpacks into {len(cls._fields)} values")
     fields = [field.name for field in dataclasses.fields(cls)] if dataclasses.is_dataclass(cls) else []
-    if fields and order and takes_order(cls, order):
-        for position, name in enumerate(order, 1):
-            yield (*path, f"argument {name}", f"is at position {position}")
-    for name in {*fields, *dir(cls), *members}:
+    for name in {*fields, *dir(cls)}:
         member = getattr(cls, name, MISSING)
         is_public = not name.startswith("_") or name in PUBLIC_DUNDERS
         if is_public and (member is not MISSING or name in fields):
@@ -97,24 +84,24 @@ def class_facts(path, cls, members=(), order=()):
                 yield from signature_facts((*path, name), member)
 
 
-def name_facts(dotted, thing, **to_try):
+def name_facts(dotted, thing):
     path = ("python", dotted)
     yield path
     if inspect.isclass(thing) and is_ours(thing):
-        yield from class_facts(path, thing, **to_try)
+        yield from class_facts(path, thing)
     elif callable(thing) and not inspect.isclass(thing):
         yield from signature_facts(path, thing)
 
 
 def facts(wanted):
-    for dotted, to_try in wanted.items():
+    for dotted in wanted:
         thing = resolve(dotted)
         if inspect.ismodule(thing):
             yield ("python", dotted)
             for name in public_names(thing):
                 yield from name_facts(f"{dotted}.{name}", getattr(thing, name))
         elif thing is not MISSING:
-            yield from name_facts(dotted, thing, **to_try)
+            yield from name_facts(dotted, thing)
 
 
 print(json.dumps(list(facts(json.load(sys.stdin)))))
