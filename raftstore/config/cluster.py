@@ -20,6 +20,7 @@ from raftstore.config.tables import (
 )
 from raftstore.errors import ConfigError
 from raftstore.members import (
+    CLIENT_ADDRESSES,
     LEARNER,
     ClusterMap,
     Member,
@@ -27,7 +28,6 @@ from raftstore.members import (
     known_at,
     later_defaults,
     settings_in_force,
-    why_no_public_addresses,
 )
 from raftstore.system.text_files import expanded
 
@@ -50,6 +50,7 @@ class ClusterConfig(Tables):
     source: str = "<dict>"
     ignored_keys: tuple[str, ...] = field(default=(), compare=False)  # a message for each removed key in the file
     stall_limit_follows: bool = field(default=False, compare=False)  # whether the file leaves out `loop_stall_max_ms`
+    names_client_addresses: bool = field(default=False, compare=False)  # whether the file sets that key of [audit]
     worker_group: str = ""  # the Unix group whose members may be workers, or empty
     socket_dir: str = ""  # where the directories of the sockets are, relative to `base_dir`
 
@@ -137,8 +138,14 @@ class ClusterConfig(Tables):
         return {name: value for name, value in self._shared_values().items() if value != defaults.get(name)}
 
     def changes_of(self, cluster_map: ClusterMap) -> dict[str, int | str]:
-        """Return the settings whose values in this file differ from those in force in a cluster map."""
+        """Return the settings whose values in this file differ from those in force in a cluster map.
+
+        A file that does not set `audit.client_addresses` agrees with either choice. Otherwise its default would start
+        to record the addresses that a cluster has omitted so far.
+        """
         found = settings_in_force(cluster_map)
+        if not self.names_client_addresses:
+            found.pop(CLIENT_ADDRESSES, None)
         return {name: value for name, value in self._shared_values().items() if found.get(name, value) != value}
 
     def _shared_values(self) -> dict[str, int | str]:
@@ -157,22 +164,18 @@ class ClusterConfig(Tables):
         return addressed(first, self.public_addresses_for(first))
 
     def public_addresses_for(self, cluster_map: ClusterMap) -> dict[str, str]:
-        """Return the public addresses of this file that a map can hold: its members', if its level allows any.
+        """Return the public addresses of this file that belong in a map, which are those of its members.
 
         A sticky node sends clients to nodes that are not members of its own cluster, so its map holds all of them.
         """
-        addresses = {
+        return {
             node.id: str(node.public_address)
             for node in self.nodes
             if node.public_address is not None and (self.is_sticky or cluster_map.member(node.id))
         }
-        return {} if not addresses or why_no_public_addresses(cluster_map) else addresses
 
     def unused_public_addresses(self, cluster_map: ClusterMap) -> list[str]:
         """Describe the public addresses in this file that differ from the cluster map."""
-        if too_low := why_no_public_addresses(cluster_map):
-            has_any = any(node.public_address for node in self.nodes)
-            return [f"public_address has no effect, because {too_low.detail}"] if has_any else []
         return [
             f"public_address of {node_id} is {cluster_map.public_address(node_id) or 'not set'}, and not {address}"
             for node_id, address in self.public_addresses_for(cluster_map).items()

@@ -150,6 +150,7 @@ class ConfigReader:
         values["stall_limit_follows"] = "loop_stall_max_ms" not in data.get("timing", {})
         if values["stall_limit_follows"]:
             values["timing"] = with_fitting_stall_limit(values["timing"])
+        values["names_client_addresses"] = "client_addresses" in data.get("audit", {})
         self.check_timing(values["timing"])
         self.check_bounds(values["sessions"], values["limits"], values["storage"])
         values["nodes"] = self.nodes(data.get("node"), values)

@@ -125,7 +125,7 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
 def keeping_unspecified(wanted: ClusterMap, previous: ClusterMap) -> ClusterMap:
     """Return `wanted` with the revocations and public addresses of `previous`, unless it specifies its own.
 
-    The CLI of an earlier release specifies neither. A member that it removes loses its public address.
+    A caller of the HTTP API may leave out both. A member that it removes loses its public address.
     """
     kept = {name: value for name, value in previous.settings if name == REVOKED and name not in dict(wanted.settings)}
     if pieces_in(previous.settings) and not pieces_in(wanted.settings):

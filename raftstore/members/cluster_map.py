@@ -57,14 +57,13 @@ Setting = int | str
 
 CLIENT_ADDRESSES: Final = "audit.client_addresses"  # the setting that keeps client addresses out of the audit trail
 ADDRESS_CHOICES: Final = ("record", "omit")
-ADDRESSES_LEVEL: Final = 2  # From this protocol level on, audit events have a field for the client's address.
+ADDRESSES_LEVEL: Final = 2  # For replay only: below this level, audit events had no field for the client's address.
 
 SHORT_LEASE: Final = "timing.short_lease_ms"
 SHORT_LEASE_LEVEL: Final = 3
 
 # Revocations are stored among the settings, so that the map's format stays the same. They are not a cluster.conf key,
-# though, and the HTTP API shows them separately, so a CLI that is unaware of them can still change the settings. The
-# same goes for the public addresses (raftstore/members/public_addresses.py).
+# though, and the HTTP API shows them separately. The same goes for the public addresses (public_addresses.py).
 REVOKED: Final = "certificates.revoked"
 REVOKED_LEVEL: Final = 2
 
@@ -72,8 +71,8 @@ REVOKED_LEVEL: Final = 2
 class LaterSetting(NamedTuple):
     """A setting that was introduced with a later protocol level.
 
-    A map contains it only once an operator has chosen a value, and never below its level, because the nodes and CLIs of
-    earlier releases refuse to change a map with an unknown setting.
+    A map contains it only once a value has been chosen, and never below its level, because a release refuses to change
+    a map with a setting that it does not know.
     """
 
     level: int

@@ -271,11 +271,12 @@ def _keeping_privacy(config: ClusterConfig, found: SavedState) -> ClusterConfig:
     """Return the new cluster's configuration: the file's, but omitting client addresses if the old cluster did.
 
     The file may never have had that setting, and an address cannot be removed from the trail later. A sticky node
-    always follows its file.
+    follows its file, if that has the setting.
     """
     omitting = {CLIENT_ADDRESSES: "omit"}
     has_omitted = omitting.items() <= set(found.cluster_map.settings)
-    return config.with_settings(omitting) if has_omitted and not config.is_sticky else config
+    follows_file = config.is_sticky and config.names_client_addresses
+    return config.with_settings(omitting) if has_omitted and not follows_file else config
 
 
 def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, previous: ClusterMap) -> ClusterMap:

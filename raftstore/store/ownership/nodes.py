@@ -8,8 +8,8 @@ until its lease has expired, not even the newer process. `fence_until_ms` is tha
 A node may renew its lease after it has expired. That is safe, because the leaseholder had stopped acting before the
 expiry, and whatever another node has taken over in the meantime stays with that node.
 
-From protocol level 4 on, such a renewal records the loss in `lost_index`, and so does a join. Otherwise the node's
-return would save those of its sessions with the policy "terminate" that the sweep has not reached yet.
+Such a renewal records the loss in `lost_index`, and so does a join. Otherwise the node's return would save those of its
+sessions with the policy "terminate" that the sweep has not reached yet.
 
 With a short lease, the leader can end a logged lease early (`end_lease`). `raftstore/store/core/short_lease.py` has the
 whole argument.
@@ -48,7 +48,7 @@ FORMER_INCARNATIONS_MAX = 16
 # In a restored cluster this represents all of a node's earlier processes (recovery.py). No process chooses it.
 FORMER_CLUSTER = INCARNATION_MAX
 
-LOSSES_LEVEL = 4  # the first protocol level at which losing a node immediately ends its "terminate" sessions
+LOSSES_LEVEL = 4  # For replay only: below this level, only the sweep ended the "terminate" sessions of a lost node.
 
 _OK: Result = (None, None)
 

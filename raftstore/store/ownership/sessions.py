@@ -40,9 +40,7 @@ PACK_MIN = 256  # Packing waits for this many more, because finding the oldest o
 MERGE_MIN = 64  # This many records are merged after each entry.
 MERGE_PER_PACKED = 4  # This many more are merged for each record packed after the entry, so that merging catches up.
 
-# A packed session is the array of all fields but the id: header, state (one byte), owner ...
-_ARRAY_16: Final = b"\xdc\x00"  # the start of the header, whose last byte is the number of fields
-_COUNT_AT: Final = 2
+# A packed session is the array of all fields but the id: header (three bytes), state (one byte), owner ...
 _FIELD_COUNT: Final = len(SessionRecord._fields)
 _NONES: Final = (None, None)  # for the value and the tokens, which a packed record may lack
 _STATE_AT: Final = 3  # after the header

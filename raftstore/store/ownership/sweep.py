@@ -183,8 +183,8 @@ def terminated(step: Step, old: SessionRecord, reason: str, owner_has_stopped: b
     The owner may be partitioned. It then does not know that the session has ended, and acts for the session until its
     lease expires. The tombstone remembers that time, unless `owner_has_stopped`.
 
-    From protocol level 2 on, that time is never before the session's end, so a gateway without a gate can report with
-    one number which of its ended sessions it has released.
+    That time is never before the session's end, so a gateway without a gate can report with one number which of its
+    ended sessions it has released.
     """
     until_ms = acts_until_ms(step.nodes.get(old.owner))
     if step.machine.level >= UNGATED_LEVEL:

@@ -10,7 +10,7 @@ the whole file, trailer included.
 This frame has a format version, and so does the content of the chunks (ownership/snapshot.py). Every version of the
 frame must keep the header's size and its first three fields. Otherwise this release would mistake its files for damaged
 ones. Backups must stay at frame version 1, with chunks of at most `Limits.snapshot_chunk_bytes_max`, because the frame
-is all that `snapshot save` of an earlier release can check.
+is all that `snapshot save` of the previous release can check.
 """
 
 from __future__ import annotations

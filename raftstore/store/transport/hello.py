@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftstore.config import CLUSTER_NAME, NODE_ID
-from raftstore.members import LEVEL_MAX, LEVEL_MIN, Hello, KnownMap
+from raftstore.members import HOLD_VARIABLE, LEVEL_MAX, LEVEL_MIN, LEVEL_SERVED, Hello, KnownMap
 from raftstore.members.lineage import is_successor
 from raftstore.members.rivals import Evidence
 from raftstore.store.codec import is_u64
@@ -70,7 +70,8 @@ class RefusalReason(StrEnum):
     # The other node has the data of the cluster from which this one was restored. Start it with an empty data
     # directory.
     REPLACED = "REPLACED"
-    # One node's release does not support the cluster's protocol level. Install a newer one there.
+    # One node does not support the protocol level that the cluster needs. Install a newer release there, and start it
+    # without RAFTSTORE_LEVEL_MAX.
     PROTOCOL_LEVEL = "PROTOCOL_LEVEL"
     # The other node was removed from the cluster. Add it again with `raftstore member add`, or stop it.
     REMOVED = "REMOVED"
@@ -321,16 +322,18 @@ def _other_cluster_id(hello: Hello, local: LocalIdentity, known: KnownMap) -> Re
 
 
 def _no_common_level(hello: Hello, local: LocalIdentity, known: KnownMap) -> Refusal | None:
-    """Refuse unless both releases support the level of the newer map, which the other node will have to adopt.
+    """Refuse unless both nodes support the level of the newer map, which the other node will have to adopt.
 
-    This node may have missed that the level was raised, and then it can learn of it only over a connection.
+    This node may have missed that the level was raised, and then it can learn of it only over a connection. A level
+    below `LEVEL_SERVED` is about to rise, without regard to any member.
     """
     _, level = max((max(known.version, known.newest), known.level), (hello.map_version, hello.level))
+    level = max(level, LEVEL_SERVED)
     for node_id, low, high in ((hello.node_id, hello.level_min, hello.level_max), (local.node_id, *local.levels)):
         if not low <= level <= high:
             speaks = f"level {low}" if low == high else f"levels {low} to {high}"
-            detail = f"the cluster uses protocol level {level}, but the release on {node_id} speaks {speaks}"
-            remedy = f"install a release on {node_id} that speaks level {level}"
+            detail = f"the cluster needs protocol level {level}, but {node_id} speaks {speaks}"
+            remedy = f"install a release on {node_id} that speaks level {level}, and start it without {HOLD_VARIABLE}"
             return Refusal(RefusalReason.PROTOCOL_LEVEL, f"{detail} ({remedy})")
     return None
 
