@@ -182,6 +182,8 @@ def test_the_check_of_hetzner_changes_nothing_and_finds_wrong_settings(hetzner, 
     for token, complaint in (("readonly", "token_readonly"), ("old", "unauthorized"), ("secret\ndummy", "only the")):
         (tmp_path / "token").write_text(token)
         assert complaint in (said := run(".check")) and "secret" not in said
+    (tmp_path / "token").write_text("dummy", encoding="utf-16")
+    assert "saved as UTF-8" in run(".check")
 
 
 @pytest.mark.parametrize("name", ["HCLOUD_TOKEN_FILE", "FLOATING_IP_ID", "SERVER_ID", "HCLOUD_ENDPOINT"])
