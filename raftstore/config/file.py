@@ -40,7 +40,7 @@ class ConfigFile:
             raise ConfigError(problem)
         self._source = source
         self.saved = SavedText(data)
-        self._plain, self._statements = plain_toml(text, source, self.saved.is_guessed)
+        self._plain, self._statements = plain_toml(text, source)
         try:
             self.values: dict[str, Any] = tomllib.loads(self._plain)
         except tomllib.TOMLDecodeError as error:
@@ -167,6 +167,8 @@ class ConfigFile:
         rest = self._plain.split("\n")[line - 1][column - 1 :]
         if rest.startswith((";", "//")):
             advice = 'A comment starts with "#".'
+        elif rest.startswith("```"):
+            advice = "Delete this line, which is a Markdown code fence."
         elif rest and not (rest[0].isascii() and rest[0].isprintable()):
             advice = f"The character there is {character_name(rest[0])}. Retype the line."
         else:

@@ -7,11 +7,10 @@ invalid TOML, so a valid file keeps its meaning.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import NamedTuple
 
 from raftstore.errors import ConfigError
-from raftstore.system.text_files import DOUBLE_QUOTES, QUOTES, SINGLE_QUOTES, with_plain_spaces
+from raftstore.system.text_files import DOUBLE_QUOTES, NOT_UTF_8, QUOTES, SINGLE_QUOTES, UNDECODABLE, with_plain_spaces
 
 # Keys, values and punctuation marks in `cluster.conf`. More raise ConfigError, because tomllib needs time and memory
 # that grow quadratically with the parts of a key, and Python rejects very long numbers.
@@ -50,22 +49,21 @@ class Statement(NamedTuple):
         return self.text.startswith("[")
 
 
-def plain_toml(text: str, source: str, is_guessed: Callable[[int], bool]) -> tuple[str, list[Statement]]:
-    """Return the text for `tomllib`, with the same lines, and its statements. Raises ConfigError beyond a limit.
+def plain_toml(text: str, source: str) -> tuple[str, list[Statement]]:
+    """Return the text for `tomllib`, with the same lines, and its statements.
 
-    `is_guessed` returns whether the encoding of a line was guessed. That will do for a comment, but not for a path.
+    Raises ConfigError beyond a limit, and if anything but a comment is not UTF-8.
     """
-    scanner = _Scanner(source, is_guessed)
+    scanner = _Scanner(source)
     plain = "".join(map(scanner.take, _TOKEN.finditer(f"{text}\n")))
     scanner.finish()
     return plain, scanner.statements
 
 
 class _Scanner:
-    def __init__(self, source: str, is_guessed: Callable[[int], bool]) -> None:
+    def __init__(self, source: str) -> None:
         self.statements: list[Statement] = []
         self._source = source
-        self._is_guessed = is_guessed
         self._line = 1
         self._words = 0
         self._dots = 0  # since the last punctuation
@@ -79,6 +77,9 @@ class _Scanner:
         match token.lastgroup:
             case "comment":
                 return text
+            case _ if undecodable := UNDECODABLE.search(text):
+                self._line += text.count("\n", 0, undecodable.start())
+                raise self._error(NOT_UTF_8)
             case "unclosed":
                 raise self._error("a quote is not closed. Put strings between two straight quotes.")
             case "quoted":
@@ -105,10 +106,6 @@ class _Scanner:
             raise self._error("two strings follow each other. Is a comma missing, or is there an extra quote?")
         if len(text) > CONFIG_TEXT_CHARS_MAX + len('""'):
             raise self._beyond(f"a string has more than {CONFIG_TEXT_CHARS_MAX:,} characters")
-        for line, part in enumerate(text.split("\n"), self._line):
-            if not part.isascii() and self._is_guessed(line):
-                self._line = line
-                raise self._error("a string is not UTF-8, so its characters are ambiguous. Save the file as UTF-8.")
 
     def _check_bare(self, text: str) -> None:
         self._dots += text.count(".")

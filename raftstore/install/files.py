@@ -24,13 +24,13 @@ from raftstore.manage.bundles.file_format import (
     Bundle,
 )
 from raftstore.manage.wireguard.key_files import KeyFiles
-from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, with_lines
+from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, lines_in, read_lines_of_list, with_lines
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.directories import ENTER_ONLY, make_directory
 from raftstore.system.foreign_links import open_file
 from raftstore.system.reprs import repr_without
 from raftstore.system.steps import PlannedStep
-from raftstore.system.text_files import decode, read_bytes
+from raftstore.system.text_files import read_bytes
 from raftstore.wireguard.clients.keys import read_key
 
 PUBLIC = 0o644  # The scripts of a VPN may run as another user, and need these files.
@@ -113,8 +113,8 @@ def revoked_file(bundle: Bundle, config: ClusterConfig) -> WantedFile | None:
     """Return the machine's revocation list merged with the bundle's, or None if neither has one."""
     path = file_places(config, config.node(bundle.node_id))[REVOKED]
     existing = content_of(path)
-    bundled = decode(bundle.files.get(REVOKED, b""), f"the bundle's {REVOKED}").splitlines()
-    known = set(with_lines(config.ca_path, []).decode().splitlines()) if bundled else set()
+    bundled = lines_in(bundle.files.get(REVOKED, b""), f"the bundle's {REVOKED}")
+    known = set(read_lines_of_list(config.ca_path)) if bundled else set()
     missing = [line for line in bundled if line.strip() and line not in known]
     if not missing:
         return None if existing is None else WantedFile(path, existing)

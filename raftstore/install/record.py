@@ -11,7 +11,7 @@ from raftstore.config.reading import NODE_ID
 from raftstore.hook import GatedPlace
 from raftstore.install.machine import InstallError, Machine
 from raftstore.service.options import RunOptions
-from raftstore.system.text_files import read_file
+from raftstore.system.text_files import read_file, refuse_undecodable
 
 RECORD_FORMAT = 1
 RECORD_BYTES_MAX = 1024 * 1024  # With a larger `installed.json`, the commands change nothing.
@@ -54,7 +54,9 @@ def read_record(machine: Machine) -> InstallRecord | None:
     """Return the record, or None if nothing was installed. Raises InstallError if it cannot be parsed."""
     path = record_path(machine)
     try:
-        values = json.loads(read_file(path, RECORD_BYTES_MAX))
+        text = read_file(path, RECORD_BYTES_MAX)
+        refuse_undecodable(text, str(path))
+        values = json.loads(text)
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError):

@@ -28,7 +28,10 @@ from raftstore.wireguard.clients.keys import read_key
 def config_in(bundle: Bundle, machine: Machine) -> ClusterConfig:
     """Return what the bundle's cluster.conf would mean on this machine. Raises ConfigError or BundleError."""
     source = f"the bundle's {CONFIG}"
-    values = ConfigFile(bundle.files[CONFIG], source).values
+    try:
+        values = ConfigFile(bundle.files[CONFIG], source).values
+    except ConfigError as error:
+        raise ConfigError(f"{error} Do that where the bundle was built, and run `raftstore bundle` there.") from None
     config = ClusterConfig.from_dict(values, base_dir=machine.directory, source=source)
     if config.cluster != bundle.cluster:
         raise BundleError(f"The bundle is for the cluster {bundle.cluster}, but its {CONFIG} is for {config.cluster}.")

@@ -101,11 +101,10 @@ _NOT_IN_TEXT = re.compile("[\0-\x08\x0e-\x19\x1c-\x1f\ufffd]")
 def kind_of(data: bytes) -> FileKind | None:
     """Return the kind of the file that begins with these bytes. None means that it is empty, or unknown and binary."""
     head = data[:HEAD_BYTES]
-    is_wide = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return UTF_16
     # An incremental decoder tolerates a truncated final character.
-    text = codecs.getincrementaldecoder("utf-16" if is_wide else "utf-8-sig")("replace").decode(head)
-    if is_wide:
-        return _kind_of_text(text) or UTF_16
+    text = codecs.getincrementaldecoder("utf-8-sig")("replace").decode(head)
     if text and not _NOT_IN_TEXT.search(text):
         return _kind_of_text(text) or TEXT
     kind = next((kind for signature, kind in _BINARY_SIGNATURES.items() if re.match(signature, head)), None)

@@ -1,8 +1,11 @@
-"""Reads text files as editors save them: with a byte order mark, in UTF-16, with CRLF, or with invisible spaces."""
+"""Reads the text files that people edit. They are UTF-8, and may have a byte order mark, CRLF or invisible spaces.
+
+A byte that is not UTF-8 becomes a lone surrogate, because it is harmless in a comment. Only a parser knows where the
+comments are, so each parser refuses values for which `is_undecodable` is true.
+"""
 
 from __future__ import annotations
 
-import codecs
 import io
 import os
 import re
@@ -20,14 +23,13 @@ DOUBLE_QUOTES = '"\u201c\u201d\u201e\u201f\xab\xbb'
 SINGLE_QUOTES = "'\u2018\u2019\u201a\u201b"
 QUOTES = DOUBLE_QUOTES + SINGLE_QUOTES
 
-# The UTF-32 BOM starts with the UTF-16 BOM, so it comes first.
-_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
-END_OF_FILE = "\x1a"  # The Windows `copy` command appends it.
+SAVE_AS_UTF_8 = "Save the file as UTF-8."
+NOT_UTF_8 = f"this text is not UTF-8. {SAVE_AS_UTF_8}"
+UNDECODABLE = re.compile("[\udc80-\udcff]")  # what a byte that is not UTF-8 becomes
+
+_ENCODING = "utf-8-sig"
+_ERRORS = "surrogateescape"
+_HAS_NUL = f"there is a NUL byte, as in UTF-16 or in a binary file. {SAVE_AS_UTF_8}"
 _RETURNS_AT_END = re.compile(r"(?<!\r)\r+(?=\n|\Z)")  # A file that was converted twice has two.
 _OTHER_SPACES = [0xA0, 0x1680, *range(0x2000, 0x200B), 0x202F, 0x205F, 0x3000]
 _WITHOUT_WIDTH = [0xAD, 0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), 0x2060, *range(0x2066, 0x206A), 0xFEFF]
@@ -83,39 +85,53 @@ def read_bytes(file: IO[bytes], source: str, bytes_max: int) -> bytes:
 
 
 def read_lines(path: str | Path, line_chars_max: int) -> Iterator[str]:
-    """Yield the lines of a file that may be too large to keep in memory. Undecodable bytes become U+FFFD.
+    """Yield the lines of a file that may be too large to keep in memory.
 
     Raises OSError as `read_file` does, and ConfigError if a line is too long or is not text.
     """
     with expanded(path).open("rb") as file:
         refuse_binary(file.peek(HEAD_BYTES), str(path))
-        text = io.TextIOWrapper(file, wide_encoding(file.peek(4)) or "utf-8", errors="replace")
+        text = io.TextIOWrapper(file, _ENCODING, _ERRORS)
         for number, whole in enumerate(iter(lambda: text.readline(line_chars_max + 1), ""), start=1):
-            line = whole.removeprefix("\ufeff").removesuffix("\n")
+            line = whole.removesuffix("\n")
             if "\0" in line:
-                raise ConfigError(f"{path}: line {number}: there is a NUL byte. Save the whole file as UTF-8.")
+                raise ConfigError(f"{path}: line {number}: {_HAS_NUL}")
             if len(line) > line_chars_max:
                 raise ConfigError(f"{path}: line {number}: it has more than {line_chars_max:,} characters.")
-            yield line.strip(END_OF_FILE)
+            yield line
 
 
 def decode(data: bytes, source: str) -> str:
     """Return the text without a byte order mark and with LF line endings. Raises ConfigError if it is not text."""
     refuse_binary(data, source)
-    encoding = wide_encoding(data)
-    try:
-        text = data.decode(encoding).removeprefix("\ufeff") if encoding else _narrow_text(data)
-    except UnicodeDecodeError:
-        raise ConfigError(f"{source}: the file looks like {encoding}, but is corrupt. Save it as UTF-8.") from None
+    text = as_text(data)
     if "\n" not in text:
         text = text.replace("\r", "\n")
-    text = _RETURNS_AT_END.sub("", text.removesuffix(END_OF_FILE).replace("\r\n", "\n"))
+    text = _RETURNS_AT_END.sub("", text.replace("\r\n", "\n"))
     if "\0" in text:
-        line = text.count("\n", 0, text.index("\0")) + 1
-        raise ConfigError(
-            f"{source}: line {line}: the file contains a NUL byte, so it is not text. Is it the right one?"
-        )
+        raise _error_at(text.index("\0"), text, source, _HAS_NUL)
     return text
+
+
+def as_text(data: bytes) -> str:
+    """Return any bytes as text, without a byte order mark."""
+    return data.decode(_ENCODING, _ERRORS)
+
+
+def as_bytes(text: str) -> bytes:
+    """Return the text as UTF-8, with any undecodable bytes as they were."""
+    return text.encode(errors=_ERRORS)
+
+
+def is_undecodable(text: str) -> bool:
+    """Return whether this part of a file had a byte that is not UTF-8."""
+    return UNDECODABLE.search(text) is not None
+
+
+def refuse_undecodable(text: str, source: str) -> None:
+    """Raise ConfigError if the text had a byte that is not UTF-8. The caller removes any comments first."""
+    if found := UNDECODABLE.search(text):
+        raise _error_at(found.start(), text, source, NOT_UTF_8)
 
 
 def with_plain_spaces(text: str) -> str:
@@ -128,34 +144,6 @@ def character_name(character: str) -> str:
     return f"U+{ord(character):04X} ({unicodedata.name(character, 'a control character').lower()})"
 
 
-def wide_encoding(data: bytes) -> str | None:
-    """Detect UTF-16 and UTF-32 by their BOM, and UTF-16 also by the zero bytes in leading ASCII characters."""
-    for mark, encoding in _MARKS.items():
-        if data.startswith(mark):
-            return encoding
-    match [byte == 0 for byte in data[:4]]:
-        case [False, True, False, True]:
-            return "utf-16-le"
-        case [True, False, True, False]:
-            return "utf-16-be"
-    return None
-
-
-def _narrow_text(data: bytes) -> str:
-    """Decode each line separately if necessary, because several editors may have written one file."""
-    data = data.removeprefix(codecs.BOM_UTF8)
-    try:
-        return data.decode("utf-8")
-    except UnicodeDecodeError:
-        if data.decode("utf-8", errors="ignore").isascii():  # No line has multibyte UTF-8, and this is much faster.
-            return _narrow_line(data)
-        text = io.StringIO()  # A list of all lines could be many times larger than the file.
-        text.writelines(map(_narrow_line, io.BytesIO(data if b"\n" in data else data.replace(b"\r", b"\n"))))
-        return text.getvalue()
-
-
-def _narrow_line(line: bytes) -> str:
-    try:
-        return line.decode("utf-8")
-    except UnicodeDecodeError:
-        return line.decode("cp1252", errors="replace")
+def _error_at(position: int, text: str, source: str, problem: str) -> ConfigError:
+    line = text.count("\n", 0, position) + 1
+    return ConfigError(f"{source}: line {line}: {problem}")

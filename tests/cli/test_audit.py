@@ -338,9 +338,8 @@ def test_only_heads_that_a_node_has_signed_count(signed: tuple[Path, Path]) -> N
         "x",
         "[]",
         '""',
-        "\xff",
     ):
-        heads.write_bytes(f"{line}\n{wrong}\n".encode("latin-1"))
+        heads.write_text(f"{line}\n{wrong}\n")
         result = cli("audit", "verify", "-c", str(config), "--against", str(heads))
         assert (result.exit_code, f"{heads}:2: this was not signed by a node" in result.stderr) == (1, True), wrong
 

@@ -234,7 +234,7 @@ def test_a_workstation_without_the_operator_files_gets_one_hint_about_its_own(tm
 
 
 def test_config_check_lists_revoked_names_and_ambiguous_lines(cluster: Path, tmp_path: Path) -> None:
-    (tmp_path / "revoked").write_text("alice\n", encoding="utf-16")
+    (tmp_path / "revoked").write_text("alice\n", encoding="utf-8-sig")
     assert cli("cert", "revoke", "-c", str(cluster), "bob").exit_code == 0
     result = cli("config", "check", str(cluster))
     assert result.exit_code == 0 and "Revoked: alice, bob." in result.stdout

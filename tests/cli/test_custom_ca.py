@@ -129,7 +129,7 @@ def test_a_cluster_moves_to_the_users_ca_and_to_the_next(here):
 
 
 def test_a_file_without_its_last_newline_is_rotated(here):
-    (here / "ca.pem").write_text((here / "ca.pem").read_text().rstrip(), encoding="utf-16")
+    (here / "ca.pem").write_text((here / "ca.pem").read_text().rstrip(), encoding="utf-8-sig")
     done("cert", "rotate-ca")
     assert "-----END CERTIFICATE-----\n-----BEGIN" in (here / "ca.pem").read_text()
 

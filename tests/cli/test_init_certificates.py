@@ -91,7 +91,7 @@ def test_the_result_is_that_of_a_plain_init(tmp_path, host):
     assert files_in(directory).keys() == before.keys()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_the_file_stays_as_its_editor_saved_it(conf, encoding):
     saved = EXAMPLE.replace("\n", "\r\n").encode(encoding)
     conf.write_bytes(saved)

@@ -55,7 +55,7 @@ def changed(file, weight=None):
     return write_change(cluster, plan_change(cluster, "a", Address("10.0.0.9", 7409), weight))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_only_the_values_change_in_the_file(tmp_path, encoding, newline):
     lines = ['cluster = "c"', "[[node]]", '  id = "a"', '  peer = "{}"  # Zürich', 'api="tcp:{}:7500"', 'bind = "{}"']

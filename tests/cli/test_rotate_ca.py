@@ -260,3 +260,9 @@ def test_other_input_than_a_status_changes_nothing(machines: Machines, text: str
     code, said = machines.type("--status", str(machines.here / "status.json"))
     assert code == 2 and "is not the output of `raftstore status --output json`" in said
     assert not list(machines.here.glob("ca-new*"))
+
+
+def test_a_status_that_is_not_utf_8_is_refused(machines: Machines) -> None:
+    (machines.here / "status.json").write_bytes(b'{"nodes": [{"node": "vpn\x961", "unanswered": "down"}]}')
+    code, said = machines.type("--status", str(machines.here / "status.json"))
+    assert code == 2 and "status.json: line 1: this text is not UTF-8" in said

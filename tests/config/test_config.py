@@ -484,7 +484,7 @@ def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
     [
         (None, "no such file. Check the path and the working directory. Only a new cluster needs `raftstore init`."),
         (b"cluster = \n", "line 1: this is not valid TOML: Invalid value (column 11). Put strings in quotes"),
-        (b'a = 1\nb = "\xff"\n', "line 2: a string is not UTF-8"),
+        (b'a = 1\nb = "\xff"\n', "line 2: this text is not UTF-8"),
         (b"#" * (1 << 20) + b"\n", "the file is larger than 1,048,576 bytes"),
         (b"a = " + b"[" * 100_000, "line 1: more than 16 brackets are open"),
         (b"", "cluster: this key is missing"),

@@ -15,7 +15,7 @@ from raftstore.errors import ConfigError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.members.node_files import check_new, forget, prepare
 from raftstore.members import Member
-from tests.support.editors import ENCODINGS, as_edited
+from tests.support.editors import ENCODINGS, IN_CP1252, as_edited
 
 CLEAN = """\
 cluster = "vpn"  # Z\xfcrich's "office"
@@ -36,7 +36,7 @@ peer = "127.0.0.1:7402"
 api = "unix:/run/2"
 """
 QUOTE_PAIRS = ('""', "''", "\u201c\u201d", "\u201e\u201c", "\u2018\u2019", '"\u201d', "\xab\xbb")
-REMARKS = ("", "", "\n", "\n# [[node]] isn't \u201chere", "  # x = [")
+REMARKS = ("", "", "\n", "\n# [[node]] isn't \u201chere", f"  {IN_CP1252} x = [")
 NEW = Member("vpn-3", "127.0.0.1:7403")
 
 
@@ -77,12 +77,12 @@ def test_adding_and_removing_members_preserves_the_rest_of_the_file(file, encodi
         first, second = load(file, before).nodes
         check_new(Cluster(file), NEW)
         assert "Add this node" not in prepare(Cluster(file), NEW)
-        assert file.read_bytes().startswith(before.removesuffix(b"\x1a")), seed
+        assert file.read_bytes().startswith(before), seed
         with_new = ClusterConfig.load(file)
         assert with_new.node_ids == ("vpn-1", "vpn-2", "vpn-3"), seed
 
         assert "no longer lists vpn-3" in forget(Cluster(file), "vpn-3")
-        assert file.read_bytes().startswith(before.removesuffix(b"\x1a")), seed
+        assert file.read_bytes().startswith(before), seed
         assert ClusterConfig.load(file).nodes == (first, second), seed
         assert "no longer lists vpn-1" in forget(Cluster(file), "vpn-1")
         left = ClusterConfig.load(file)
@@ -148,6 +148,7 @@ def test_valid_toml_keeps_its_meaning(quote):
         ("role = witness", "Put strings in quotes"),
         ("weight = 1,000", "numbers without a unit or commas"),
         ("; remark", 'A comment starts with "#"'),
+        ("```", "Markdown code fence"),
         ("weight \uff1d 1", r"U\+FF1D \(fullwidth equals sign\)"),
         ('role = "witness\xa0"', r"invisible character U\+00A0 \(no-break space\)"),
         ('data_dir = "/srv/\u200bdata"', r"invisible character U\+200B"),
@@ -162,9 +163,15 @@ def test_a_mistake_is_reported_with_its_line(file, added, problem):
     assert re.match(f"line 17: .*{problem}", problem_of(file, CLEAN + added))
 
 
-def test_a_path_in_an_unknown_encoding_is_not_guessed(file):
-    assert "line 17: a string is not UTF-8" in problem_of(file, CLEAN.encode() + b'data_dir = "caf\xe9"')
-    both = CLEAN.encode("cp1252") + 'data_dir = "/\u201ccaf\xe9\u201d"'.encode()
+@pytest.mark.parametrize(
+    "added", [b'data_dir = "caf\xe9"', b"data_dir = \x93d\x94", b"weight =\xa02", b'"\xe9" = 1', b"[caf\xe9]"]
+)
+def test_only_a_comment_may_be_in_another_encoding(file, added):
+    assert problem_of(file, CLEAN.encode() + added) == "line 17: this text is not UTF-8. Save the file as UTF-8."
+
+
+def test_a_comment_in_another_encoding_changes_no_path(file):
+    both = CLEAN.encode("cp1252") + 'data_dir = "/\u201ccaf\xe9\u201d"'.encode() + b"  # caf\xe9"
     assert load(file, both).nodes[1].data_dir == Path("/\u201ccaf\xe9\u201d")
 
 

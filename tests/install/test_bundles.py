@@ -62,7 +62,7 @@ def test_the_command_in_a_bundle_lists_it(desk):
 
 CARRIED = {
     "Windows": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
-    "PowerShell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "a greeting in cp1252": lambda text: f"Gr\xfc\xdfe\n{text}".encode("cp1252"),
     "one line": lambda text: " ".join(text.split()),
     "indented": lambda text: text.replace("\n", "\n\xa0   "),
     "JSON": lambda text: json.dumps({"value": text}).replace("/", "\\/"),

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from raftstore import deploy
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
-from raftstore.errors import ConfigError
+from raftstore.errors import ConfigError, TransportError
 from raftstore.hook import GatedPlace
 from raftstore.install import BundleError, InstallError, RunOptions, installing, read_bundle, uninstalling
 from raftstore.manage.bundles.file_format import pack
@@ -182,19 +182,45 @@ def test_each_step_of_a_rotation_can_be_installed_but_not_undone(desk, host, mon
         refused(host, former, "older than what is installed|no CA in common")
 
 
+def test_a_list_with_a_comment_in_another_encoding_is_merged_once(desk, host):
+    (desk.directory / "revoked").write_bytes(b"alice # K\xf6ln\n")
+    host.install(desk.bundle())
+    assert host.install(desk.bundle()).steps == ()
+    assert (host.etc / "revoked").read_bytes() == b"alice # K\xf6ln\n"
+
+
+def test_a_list_that_cannot_be_decoded_is_neither_bundled_nor_replaced(desk, host):
+    saved = "alice\n".encode("utf-16")
+    (desk.directory / "revoked").write_text("bob\n")
+    bundle = desk.bundle()
+    host.install(bundle)
+    for directory, action in ((desk.directory, desk.bundle), (host.etc, lambda: host.install(bundle))):
+        (directory / "revoked").write_bytes(saved)
+        with pytest.raises(TransportError, match=f"{directory}/revoked: line 1: .* Save the file as UTF-8"):
+            action()
+        assert (directory / "revoked").read_bytes() == saved
+
+
+def test_a_bundle_with_a_cluster_conf_in_utf_16_says_how_to_rebuild_it(desk, host):
+    bundle = desk.bundle()
+    files = {**bundle.files, "cluster.conf": desk.path.read_text().encode("utf-16")}
+    with pytest.raises(ConfigError, match=r"bundle's cluster\.conf: line 1: .* as UTF-8.* run `raftstore bundle`"):
+        host.install(replace(bundle, files=files))
+
+
 def test_the_operators_edits_are_kept(desk, host):
     (desk.directory / "revoked").write_text("alice\n")
     host.install(desk.bundle())
     edited = desk.path.read_text() + "# mine\n"
     (host.etc / "cluster.conf").write_text(edited)
-    (host.etc / "revoked").write_text("alice\r\nbob # lost his laptop\r\n", encoding="utf-16")
+    (host.etc / "revoked").write_bytes(b"alice\r\nbob # lost in K\xf6ln\r\n")
     assert host.install(desk.bundle()).steps == ()
     desk.add("# theirs")
     (desk.directory / "revoked").write_text("carol\n")
     [note] = host.install(desk.renew()).notes
     assert "cluster.conf.new" in note and (host.etc / "cluster.conf.new").read_text() == desk.path.read_text()
     assert (host.etc / "cluster.conf").read_text() == edited
-    assert (host.etc / "revoked").read_text() == "alice\nbob # lost his laptop\ncarol\n"
+    assert (host.etc / "revoked").read_bytes() == b"alice\r\nbob # lost in K\xf6ln\r\ncarol\r\n"
     (host.etc / "cluster.conf.new").unlink()
     assert host.install(desk.bundle()).steps == ()
 

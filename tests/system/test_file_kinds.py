@@ -42,7 +42,7 @@ FILES = {
     "a web page": b"\n<!DOCTYPE html>\n<title>Sign in</title>\n",
     "an RTF document": b"{\\rtf1\\ansi [Interface]\\\n}",
     "encrypted with Ansible Vault": b"$ANSIBLE_VAULT;1.1;AES256\n6231\n",
-    "a raftstore bundle": ("# Node vpn-1\r\n" + armoured(b"")).encode("utf-16"),
+    "a raftstore bundle": ("# Node vpn-1\r\n" + armoured(b"")).encode("utf-8-sig"),
     "an audit file": b'{"audit":2,"cluster":"test"}\n',
 }
 
@@ -57,6 +57,15 @@ def test_a_file_of_another_type_is_identified(tmp_path: Path, reader: str) -> No
         with pytest.raises(RaftstoreError, match=f"given: this is [^:]*{kind}") as refusal:
             READERS[reader](path)
         assert "damaged" not in str(refusal.value) and "NUL" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("reader", READERS)
+def test_a_file_in_a_wide_encoding_is_refused_with_advice(tmp_path: Path, reader: str, encoding: str) -> None:
+    path = tmp_path / "given"
+    path.write_text("# saved by PowerShell\n", encoding=encoding)
+    with pytest.raises(RaftstoreError, match=r"given: line 1: .* Save the file as UTF-8\.$"):
+        READERS[reader](path)
 
 
 def test_a_pipe_gets_advice_that_needs_no_file() -> None:

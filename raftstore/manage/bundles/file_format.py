@@ -34,7 +34,7 @@ from raftstore.system.file_kinds import BUNDLE, other_kind
 from raftstore.system.text_files import decode, expanded, read_bytes, with_plain_spaces
 
 BUNDLE_FORMAT = 1
-BUNDLE_BYTES_MAX = 32 * 1024 * 1024  # of the file, even if it was saved in UTF-16
+BUNDLE_BYTES_MAX = 32 * 1024 * 1024  # of the file
 ARCHIVE_BYTES_MAX = 8 * 1024 * 1024  # of its archive, after decompression
 
 MANIFEST = "manifest.json"

@@ -27,13 +27,13 @@ from raftstore.manage.starting import has_own_machine
 from raftstore.members import WITNESS
 from raftstore.store.transport.certs import node_uri
 from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
-from raftstore.store.transport.revocations import with_lines
+from raftstore.store.transport.revocations import read_lines_of_list
 from raftstore.store.transport.signatures import belongs_to
 from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.foreign_links import copying, remove_file
 from raftstore.system.shell import quoted, shell_command
-from raftstore.system.text_files import expanded
+from raftstore.system.text_files import as_bytes, expanded
 from raftstore.wireguard.clients.keys import read_key
 
 ENDING = ".bundle"
@@ -119,8 +119,8 @@ def _collect(config: ClusterConfig, node_id: str) -> Bundle:
         CERTIFICATE: pem_of(certificates),
         KEY: key.pem(),
     }
-    if revoked := with_lines(config.ca_path, []):
-        files[REVOKED] = revoked
+    if revoked := read_lines_of_list(config.ca_path):
+        files[REVOKED] = as_bytes("".join(f"{line}\n" for line in revoked))
     if config.wireguard is not None and node.role != WITNESS:
         files[SERVER_KEY] = f"{read_key(config.wireguard.key)}\n".encode()
     return Bundle(config.cluster, node_id, time.time_ns() // 1_000_000, files)

@@ -10,7 +10,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
 from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, Views
 from raftstore.status import Status
-from raftstore.system.text_files import read_named
+from raftstore.system.text_files import read_named, refuse_undecodable
 
 STATUS_BYTES_MAX = 16 * 1024 * 1024  # A node's status has a few kilobytes.
 
@@ -18,6 +18,7 @@ STATUS_BYTES_MAX = 16 * 1024 * 1024  # A node's status has a few kilobytes.
 def read_views(config: ClusterConfig, file: Path | IO[bytes]) -> Views:
     """Return what `Cluster.ask_all` would. Raises ConfigError if the file lacks a field that a rotation needs."""
     source, text = read_named(file, STATUS_BYTES_MAX)
+    refuse_undecodable(text, source)
     try:
         found = {entry["node"]: _view_of(entry) for entry in json.loads(text)["nodes"]}
     except (ValueError, KeyError, TypeError, RecursionError):

@@ -10,8 +10,7 @@ import codecs
 from pathlib import Path
 
 from raftstore.store.audit.lines import file_name, first_of, layout_of, parse_line
-from raftstore.system.file_kinds import AUDIT_FILE, TEXT, UTF_16, as_argument, kind_of, mismatch
-from raftstore.system.text_files import wide_encoding
+from raftstore.system.file_kinds import AUDIT_FILE, TEXT, as_argument, kind_of, mismatch
 
 _UNDO_CONVERSION = r"perl -pi -e 's/^\xEF\xBB\xBF//; s/\r+$//'"  # The options of sed differ between systems.
 
@@ -24,8 +23,6 @@ def why_no_audit_file(path: Path, head: bytes) -> str | None:
         return None if has_audit_name else "this is not an audit file. Their names have the form audit-NUMBER.jsonl."
     if kind is not AUDIT_FILE:
         return mismatch(kind, AUDIT_FILE, str(path))
-    if wide_encoding(head):
-        return f"this copy was converted to UTF-16. {UTF_16.advice}"
     line = head.partition(b"\n")[0]
     header = line.removeprefix(codecs.BOM_UTF8).rstrip(b"\r") + b"\n"
     if layout_of(path, header) is None:

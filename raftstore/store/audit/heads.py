@@ -24,7 +24,7 @@ from raftstore.store.transport.pem import certificates_in, foreign_key, key_bloc
 from raftstore.store.transport.signatures import is_signed, sign
 from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.file_kinds import SIGNED_HEADS, other_kind
-from raftstore.system.text_files import expanded, read_lines, with_plain_spaces
+from raftstore.system.text_files import NOT_UTF_8, expanded, is_undecodable, read_lines, with_plain_spaces
 
 HEADS_BYTES_MAX = 256 * 1024 * 1024  # A larger file of signed heads is refused, and has to be split.
 HEADS_LINES_MAX = 250_000  # So is one with more lines.
@@ -174,7 +174,11 @@ def _objects_in(line: str, place: str) -> Iterator[dict[str, Any]]:
         try:
             fields, end = json.JSONDecoder().raw_decode(line)
         except ValueError:
+            if is_undecodable(line):
+                raise StorageError(f"{place}: {NOT_UTF_8}") from None
             raise _unsigned(place, "it is truncated, or is not JSON. Each head must be on one line") from None
+        if is_undecodable(line[:end]):
+            raise StorageError(f"{place}: {NOT_UTF_8}")
         kinds = {name: type(value) for name, value in fields.items()} if isinstance(fields, dict) else None
         if kinds != _FIELDS | {"signature": str}:
             raise _unsigned(place, "it does not have the fields that `raftstore audit head` prints")

@@ -23,7 +23,7 @@ from raftstore.system.file_kinds import PEM, other_kind, refuse_binary
 from raftstore.system.file_owners import why_unreadable
 from raftstore.system.foreign_links import open_input
 from raftstore.system.reprs import repr_without
-from raftstore.system.text_files import absolute, decode, expanded, with_plain_spaces
+from raftstore.system.text_files import NOT_UTF_8, absolute, decode, expanded, is_undecodable, with_plain_spaces
 
 # A larger file of certificates or keys is refused. A running node keeps the files that it had.
 PEM_BYTES_MAX = 1024 * 1024
@@ -32,6 +32,7 @@ _MARKER = re.compile(r"(-----(?:BEGIN|END) [A-Z0-9 ]{1,40}-----)")
 _DAMAGED_MARKER = re.compile(  # A comment such as "--- end of the chain ---" is not a marker.
     r"[-\u2010-\u2015]+ ?(BEGIN|END)\s*(\Z|CERT|PRIV|(X509|TRUSTED|EC|RSA|ENCRYPTED)\b)", re.IGNORECASE
 )
+_WORDS_OF_MARKER = re.compile(r"\b(BEGIN|END)\b")
 _ESCAPED_LINE_END = re.compile(r"\\[nr]")  # as in a JSON string or an environment variable
 _BASE64 = re.compile(r"[A-Za-z0-9+/=]*")
 _DER_BEGINNING = re.compile(rb"\x30(?:\x81.|\x82..|[\x20-\x7f])[\x02\x06\x30]", re.DOTALL)
@@ -191,8 +192,10 @@ class _Piece(NamedTuple):
 def _pieces(text: str, path: str | Path) -> Iterator[_Piece]:
     for number, line in enumerate(text.replace("\r", "\n").split("\n"), start=1):
         content = _ESCAPED_LINE_END.sub(" ", line.partition("#")[0])
+        place = f"{path}: line {number}"
+        if is_undecodable(content) and _WORDS_OF_MARKER.search(content):  # Other text between blocks is a comment.
+            raise TransportError(f"{place}: {NOT_UTF_8}")
         for part in filter(None, map(str.strip, _MARKER.split(content))):
-            place = f"{path}: line {number}"
             if _DAMAGED_MARKER.match(part) and not _MARKER.fullmatch(part):
                 raise TransportError(f"{place}: this line is damaged (it needs five hyphens at each end, and capitals)")
             yield _Piece(place, part)
@@ -218,6 +221,8 @@ def _decoded(place: str, label: str, body: list[_Piece]) -> Block:
         return Block(place, _ENCRYPTED_KEY, b"")
     lines = ["".join(piece.text.split()) for piece in body]
     for piece, line in zip(body, lines, strict=True):
+        if is_undecodable(line):
+            raise TransportError(f"{piece.place}: {NOT_UTF_8}")
         if not _BASE64.fullmatch(line):
             raise TransportError(f"{piece.place}: this line is inside a block, but is not Base64 (copy it again)")
     try:
@@ -238,10 +243,8 @@ def _text_of(path: str | Path) -> str:
     refuse_binary(data, str(path))
     if len(data) > PEM_BYTES_MAX:
         raise TransportError(f"{path}: this file is larger than {PEM_BYTES_MAX:,} bytes (is it the right one?)")
-    has_narrow_block = b"-----BEGIN " in data
-    if _DER_BEGINNING.match(data) and not has_narrow_block:
+    has_block = b"-----BEGIN " in data
+    if _DER_BEGINNING.match(data) and not has_block:
         advice = "convert it with 'openssl x509', 'openssl pkey' or 'openssl pkcs12'"
         raise TransportError(f"{path}: this file is binary DER or PKCS #12, and not PEM ({advice})")
-    if has_narrow_block and b"-\0-\0" in data:
-        raise TransportError(f"{path}: this file is partly in UTF-16 (save its parts as UTF-8, and join them again)")
-    return with_plain_spaces(decode(data.rstrip(b"\0") if has_narrow_block else data, str(path)))
+    return with_plain_spaces(decode(data.rstrip(b"\0") if has_block else data, str(path)))

@@ -3,6 +3,9 @@
 A line has a name, and may have a time such as 2026-12-22T10:00:00Z. Anything after a "#" is ignored. Any other line is
 *unclear*: it is reported, and every name in it is refused until the line is fixed.
 
+Only comments may be in another encoding than UTF-8. Otherwise no node starts with the file, and no command uses it.
+`reloaded` says what a running node does.
+
 A time starts with its date, and is in UTC unless it has a zone. "yesterday" or "2h" would shift each time the file is
 read.
 
@@ -12,21 +15,21 @@ have to trust a node to learn more.
 
 from __future__ import annotations
 
-import codecs
 import heapq
 import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from math import ceil, inf
+from math import inf
 from pathlib import Path
 
 from raftstore.errors import ConfigError, TransportError
 from raftstore.members.revoked_names import time_text
 from raftstore.system.file_owners import why_unreadable
 from raftstore.system.foreign_links import open_input
-from raftstore.system.text_files import decode, expanded, with_plain_spaces
+from raftstore.system.saved_text import SavedText
+from raftstore.system.text_files import as_text, decode, expanded, refuse_undecodable, with_plain_spaces
 from raftstore.system.times import ABBREVIATIONS, parse_time
 
 # A node does not start with a larger `revoked` file. A running node keeps its previous list.
@@ -46,6 +49,7 @@ _ZONE = re.compile(
 )
 _ZONES = {"Z", "UTC", "GMT", *(name for names in ABBREVIATIONS.values() for name in names)}
 _NUMBER = re.compile(r"[-+(]?\d")
+_NOT_ASCII_TEXT = re.compile(r"[^!-~\r\n]")
 
 
 @dataclass
@@ -100,40 +104,49 @@ def read_revocations(ca_path: str | Path) -> Revocations:
 
 
 def revocations_in(data: bytes, path: Path) -> Revocations:
-    """Parse the bytes of a list. `path` is for messages."""
+    """Parse the bytes of a list. `path` is for messages. Raises TransportError if they cannot be decoded."""
     found = Revocations()
-    try:
-        _take_lines(found, decode(data, str(path)), path)
-    except ConfigError as problem:
-        found.problems.append(str(problem))
-    if found.problems and b"\0" in data:
-        # A shell may have appended UTF-16 to UTF-8, or the other way round. Names are ASCII, so this finds all of them.
-        narrow = data.replace(codecs.BOM_UTF16_LE, b"").replace(codecs.BOM_UTF16_BE, b"").replace(b"\0", b"")
-        mixed = Revocations(found.before)
-        _take_lines(mixed, narrow.decode("latin-1"), path)
-    found.first_names = heapq.nsmallest(REVOKED_SHOWN_MAX, found.before)
+    _take_lines(found, lines_in(data, path), path)
     return found
 
 
+def reloaded(data: bytes, path: Path, previous: Revocations) -> Revocations:
+    """Parse the bytes of a list for a running node, which must not stop because a file was saved badly.
+
+    If they cannot be decoded, nothing is undone. But the previous list is not enough, because the file was probably
+    saved to revoke another name. So whatever is legible in it is refused as well, as in an unclear line.
+    """
+    try:
+        return revocations_in(data, path)
+    except TransportError as problem:
+        found = Revocations(previous.before.copy())
+        _take_lines(found, _legible_lines(as_text(data)), path)
+        found.problems = [f"{problem} Until then no revocation is undone, and the node cannot restart."]
+        return found
+
+
+def lines_in(data: bytes, source: str | Path) -> list[str]:
+    """Return the lines of a list. Raises TransportError if anything but a comment cannot be decoded."""
+    try:
+        lines = decode(data, str(source)).splitlines()
+        refuse_undecodable("\n".join(line.partition("#")[0] for line in lines), str(source))
+    except ConfigError as problem:
+        raise TransportError(str(problem)) from None
+    return lines
+
+
+def read_lines_of_list(ca_path: str | Path) -> list[str]:
+    """Return the lines of the list. Raises TransportError as `read_revocations` does."""
+    path = revoked_path(ca_path)
+    return lines_in(bytes_of_list(path), path)
+
+
 def with_lines(ca_path: str | Path, lines: list[str]) -> bytes:
-    """Return the list with more lines, all in UTF-8. Raises ConfigError if it is not text."""
+    """Return the file with more lines. Raises TransportError as `read_revocations` does."""
     path = revoked_path(ca_path)
     data = bytes_of_list(path)
-    current = decode(data, str(path)).splitlines()
-    if b"\0" in data:
-        current += _lines_for_lost(revocations_in(data, path), revocations_in(_joined(current), path))
-    return _joined([*current, *lines])
-
-
-def _lines_for_lost(previous: Revocations, converted: Revocations) -> Iterator[str]:
-    """UTF-8 that a shell appended to UTF-16 decodes to other characters. The names in it must stay revoked."""
-    for name, before in previous.before.items():
-        if before > converted.before.get(name, 0):
-            yield name if before == inf else f"{name} {time_text(ceil(before))}"
-
-
-def _joined(lines: list[str]) -> bytes:
-    return "".join(f"{line}\n" for line in lines).encode()
+    lines_in(data, path)  # A line would not count in a file that cannot be decoded.
+    return SavedText(data).with_lines(lines)
 
 
 def bytes_of_list(path: Path) -> bytes:
@@ -150,10 +163,16 @@ def bytes_of_list(path: Path) -> bytes:
     return data
 
 
-def _take_lines(found: Revocations, text: str, path: Path) -> None:
-    for number, line in enumerate(with_plain_spaces(text).splitlines(), start=1):
+def _legible_lines(text: str) -> list[str]:
+    """Return the lines without what is invisible, and with a space for any other character that no name can have."""
+    return _NOT_ASCII_TEXT.sub(" ", with_plain_spaces(text).replace("\0", "")).splitlines()
+
+
+def _take_lines(found: Revocations, lines: list[str], path: Path) -> None:
+    for number, line in enumerate(map(with_plain_spaces, lines), start=1):
         if (words := line.partition("#")[0].split()) and (cause := _take_line(found, words)):
             found.problems.append(f"{path}: line {number}: {cause}")
+    found.first_names = heapq.nsmallest(REVOKED_SHOWN_MAX, found.before)
 
 
 def _take_line(found: Revocations, words: list[str]) -> str | None:

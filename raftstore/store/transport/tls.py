@@ -38,6 +38,7 @@ from raftstore.store.transport.revocations import (
     REVOKED_AT_ONCE_BYTES_MAX,
     Revocations,
     bytes_of_list,
+    reloaded,
     revocations_in,
     revoked_path,
     shown_names,
@@ -148,14 +149,15 @@ def start_of(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> float:
 class _LongList(threading.Thread):
     """Reads a long list of revoked certificates, so that the node's event loop keeps renewing its lease."""
 
-    def __init__(self, data: bytes, path: Path) -> None:
+    def __init__(self, data: bytes, path: Path, previous: Revocations) -> None:
         super().__init__(name="raftstore-revoked", daemon=True)
         self._data = data
         self._path = path
+        self._previous = previous
         self.found: Revocations | None = None
 
     def run(self) -> None:
-        self.found = revocations_in(self._data, self._path)
+        self.found = reloaded(self._data, self._path, self._previous)
 
 
 class TlsContexts:
@@ -278,10 +280,12 @@ class TlsContexts:
         """Read all files. The list of revoked certificates comes first, because it applies even if another is bad."""
         path = revoked_path(self._files.ca)
         data = bytes_of_list(path)
-        if is_starting or len(data) <= REVOKED_AT_ONCE_BYTES_MAX:
+        if is_starting:
             self._take_revocations(revocations_in(data, path))
+        elif len(data) <= REVOKED_AT_ONCE_BYTES_MAX:
+            self._take_revocations(reloaded(data, path, self.revocations))
         else:
-            self._long_list = _LongList(data, path)
+            self._long_list = _LongList(data, path, self.revocations)
             self._long_list.start()
         contexts = server_context(self._files), client_context(self._files)
         self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))

@@ -21,7 +21,7 @@ import raftstore.sealing
 from raftstore.errors import ConfigError, InvalidArgument
 from raftstore.system.file_kinds import WIREGUARD_KEY, other_kind
 from raftstore.system.programs import CommandError
-from raftstore.system.text_files import QUOTES, read_named, with_plain_spaces
+from raftstore.system.text_files import QUOTES, read_named, refuse_undecodable, with_plain_spaces
 
 PURPOSE = b"raftstore preshared keys 1"  # Change this if the sealing scheme changes.
 PROBE_PURPOSE = b"raftstore probe of "
@@ -54,13 +54,14 @@ def public_key(private_key: str) -> str:
 def read_key(file: str | Path | IO[bytes], kind: KeyKind = "private") -> str:
     """Return the key in this file, which may have "#" comments. Raises ConfigError if it contains anything else."""
     source, text = read_named(file, KEY_FILE_BYTES_MAX)
-    lines = (line.partition("#")[0].strip() for line in with_plain_spaces(text).split("\n"))
+    lines = [line.partition("#")[0].strip() for line in with_plain_spaces(text).split("\n")]
     filled = {number: line for number, line in enumerate(lines, 1) if line}
     try:
         return pasted_key(" ".join(filled.values()), kind)
     except InvalidArgument as error:
         if mistaken := other_kind(text, source, WIREGUARD_KEY):
             raise ConfigError(mistaken) from None
+        refuse_undecodable("\n".join(lines), source)
         place = f"{source}: line {min(filled)}" if filled else source
         problem = error.problem
         if len(filled) > 1:

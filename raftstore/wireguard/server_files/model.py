@@ -88,6 +88,7 @@ class ServerPeer:
     # The line number of each setting by name, and of each item in AllowedIPs
     lines: dict[str | Network, int] = field(default_factory=dict, compare=False)
     lost_parts: list[Note] = field(default_factory=list, compare=False)  # invalid values that were skipped
+    has_undecodable_comment: bool = False  # whether its name or its date depends on bytes that are not UTF-8
 
 
 @dataclass

@@ -8,13 +8,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
+from raftstore.system.text_files import is_undecodable
 from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.server_files import values
 from raftstore.wireguard.server_files.dates import read_date_comment
 from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import LineError, Network, Note, Server, ServerPeer
 from raftstore.wireguard.server_files.peer_names import read_comments
-from raftstore.wireguard.server_files.sections import Section
+from raftstore.wireguard.server_files.sections import Comments, Section
 from raftstore.wireguard.server_files.values import Setting
 
 PEER_KEYS = ("PublicKey", "PresharedKey", "AllowedIPs", "Endpoint", "PersistentKeepalive")
@@ -22,6 +23,7 @@ PEER_KEYS = ("PublicKey", "PresharedKey", "AllowedIPs", "Endpoint", "PersistentK
 _KEYS = ("PublicKey", "PresharedKey")
 # A setting or section header that ended up on the same line, or an address that `wg` removes from the peer
 _MORE_THAN_A_VALUE = re.compile(r"=|\[[a-z ]*(peer|interface)|preshared|(^|[, ])-[0-9a-f]*[.:]", re.IGNORECASE)
+_STAND_INS = ("x", " ", '"')  # A byte that is not UTF-8 may be a letter, a space or a quote.
 
 
 @dataclass
@@ -34,9 +36,10 @@ class Draft:
     @classmethod
     def of(cls, section: Section) -> Draft:
         """Start a draft from the section's comments."""
-        name, label = read_comments(section.comments)
-        peer = ServerPeer("", section.line, name, label, is_disabled=section.is_disabled)
-        read_date_comment(peer, section.comments.first)
+        peer = _described(section, section.comments)
+        if any(map(is_undecodable, section.comments)):
+            readings = (_described(section, section.comments.with_stand_in(each)) for each in _STAND_INS)
+            peer.has_undecodable_comment = any(reading != peer for reading in readings)
         return cls(peer)
 
     def set(self, server: Server, setting: Setting) -> None:
@@ -87,6 +90,14 @@ class Draft:
         if not self.peer.public_key:
             raise LineError(self.peer.line, "this peer has no PublicKey.")
         return self
+
+
+def _described(section: Section, comments: Comments) -> ServerPeer:
+    """Return the peer of a section, with only what these comments say about it."""
+    name, label = read_comments(comments)
+    peer = ServerPeer("", section.line, name, label, is_disabled=section.is_disabled)
+    read_date_comment(peer, comments.first)
+    return peer
 
 
 def _is_only_a_value(setting: Setting) -> bool:
@@ -167,6 +178,7 @@ class _Device:
         peer.lost_parts += later.lost_parts
         peer.name = peer.name or later.name
         peer.label = peer.label or later.label
+        peer.has_undecodable_comment |= later.has_undecodable_comment
         peer.problem = peer.problem or later.problem
         peer.expires_at = peer.expires_at or later.expires_at
         if "PresharedKey" in draft.given:

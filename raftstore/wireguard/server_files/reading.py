@@ -9,7 +9,14 @@ from typing import IO
 
 from raftstore.errors import ConfigError
 from raftstore.system.file_kinds import SQLITE, WIREGUARD_CONF, WrongKindError, other_kind
-from raftstore.system.text_files import expanded, read_file, read_named, with_plain_spaces
+from raftstore.system.text_files import (
+    SAVE_AS_UTF_8,
+    expanded,
+    read_file,
+    read_named,
+    refuse_undecodable,
+    with_plain_spaces,
+)
 from raftstore.wireguard.clients.entry import printable
 from raftstore.wireguard.clients.keys import KeyKind, read_key
 from raftstore.wireguard.server_files.foreign import FOR_SQLITE, refuse_foreign
@@ -45,11 +52,13 @@ def read_server_file(file: File) -> Server:
         _check_size(text)
         refuse_foreign(text)
         if text.lstrip().startswith("{"):
+            refuse_undecodable(text, source)  # JSON has no comments.
             server = read_wg_easy(text)
         elif is_netdev(text):
             server = read_netdev(text, _read_drop_ins(file, text) if isinstance(file, (str, Path)) else {})
         else:
             server = read_wg_quick(text, Path(source).stem)
+        _refuse_undecodable_names(server)
     except LineError as problem:
         raise ConfigError(other_kind(text, source, WIREGUARD_CONF) or f"{source}: {problem}") from None
     server.source = source
@@ -84,6 +93,12 @@ def _read_drop_ins(file: Path | str, text: str) -> dict[str, str]:
         raise LineError(None, cause) from None
     _check_size("".join([text, *drop_ins.values()]))
     return drop_ins
+
+
+def _refuse_undecodable_names(server: Server) -> None:
+    if peer := next((peer for peer in server.peers if peer.has_undecodable_comment), None):
+        cause = "a comment on this peer is not UTF-8, and may have its name or its expiry date."
+        raise LineError(peer.line, f"{cause} {SAVE_AS_UTF_8}")
 
 
 def _check_size(text: str) -> None:

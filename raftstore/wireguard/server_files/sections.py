@@ -6,7 +6,9 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from difflib import get_close_matches
+from itertools import chain
 
+from raftstore.system.text_files import NOT_UTF_8, UNDECODABLE, is_undecodable
 from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineError, too_many
 from raftstore.wireguard.server_files.values import Setting
 
@@ -27,6 +29,14 @@ class Comments:
     above: list[str] = field(default_factory=list)  # directly above the header
     beside: list[str] = field(default_factory=list)  # at the end of the header line
     near: list[str] = field(default_factory=list)  # further down in the section, or above it and set off by blank lines
+
+    def __iter__(self) -> Iterator[str]:
+        return chain(self.first, self.above, self.beside, self.near)
+
+    def with_stand_in(self, character: str) -> Comments:
+        """Return the comments with this character in place of each byte that is not UTF-8."""
+        places = (self.first, self.above, self.beside, self.near)
+        return Comments(*([UNDECODABLE.sub(character, comment) for comment in place] for place in places))
 
 
 @dataclass
@@ -89,6 +99,8 @@ class _Splitter:
         mark = _DISABLED.match(text)
         text = text[mark.end() :] if mark else text
         content, sign, comment = text.partition("#")
+        if is_undecodable(content):
+            raise LineError(number, NOT_UTF_8)
         if _ESCAPE in content.partition("=")[0] and not mark:
             raise LineError(
                 number, "the line contains a terminal color code. Copy the file itself, not terminal output."

@@ -42,8 +42,7 @@ def test_harmless_edits_have_no_effect(here):
     lines = [signed(here, number) for number in (1, 2, 2**53)]
     clean = read(here, "\n".join(lines))
     assert [head["number"] for head in clean] == [1, 2, 2**53]
-    unicode = [encoding for encoding in ENCODINGS if encoding != "windows"]
-    for encoding, seed in itertools.product(unicode, range(5)):
+    for encoding, seed in itertools.product(ENCODINGS, range(5)):
         rng = random.Random(f"{encoding} {seed}")
         edited = as_edited(with_comments("\n".join(lines), rng), encoding, rng)
         assert read(here, edited) == clean, (encoding, seed)
@@ -51,6 +50,12 @@ def test_harmless_edits_have_no_effect(here):
     assert read(here, "// of today\n```json\n" + ",\n".join(lines) + "\n```\n") == clean
     assert read(here, "\n".join(json.dumps(json.loads(line), sort_keys=True) for line in lines)) == clean
     assert [signed_head(line, [ROOT.cert]) for line in (*lines, "", "[")] == [*clean, None, None]
+
+
+@pytest.mark.parametrize(("old", "new"), [(b"vpn-1", b"vpn\x961"), (b": ", b":\xa0")])
+def test_a_head_that_is_not_utf_8_is_not_called_a_forgery(here, old, new):
+    with pytest.raises(StorageError, match=r"heads:2: this text is not UTF-8\. Save the file as UTF-8"):
+        read(here, b"# today\n" + signed(here).encode().replace(old, new))
 
 
 def test_a_head_of_an_earlier_release_verifies(here):

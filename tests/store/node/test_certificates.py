@@ -15,6 +15,16 @@ async def test_a_node_reports_when_its_certificate_expires() -> None:
         assert ("certificate", True, f"expires on {end:%Y-%m-%d}") in node.ready()
 
 
+async def test_a_node_reports_a_list_that_powershell_has_appended_to() -> None:
+    async with local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        node.config.ca_path.with_name("revoked").write_bytes(b"alice\n" + "bob\r\n".encode("utf-16-le"))
+        node._call(lambda _: node.certificates.look_again())
+        status = node.status()
+        (problem,) = status["revoked_problems"]
+        assert status["revoked"] == ["alice", "bob"] and "revoked: line 2: " in problem and "as UTF-8" in problem
+
+
 async def test_a_node_reports_revoked_names_and_ambiguous_lines(caplog) -> None:
     with caplog.at_level("INFO", "raftstore.transport"):
         async with local_cluster(1) as nodes:

@@ -117,7 +117,21 @@ def test_damage_is_named_with_its_line(files, change, said):
 @pytest.mark.parametrize("encodings", [("utf-8", "utf-16"), ("utf-16", "utf-8")])
 def test_no_certificate_is_lost_in_another_encoding(files, encodings):
     files.ca.write_bytes(b"".join(files.ca.read_text().encode(encoding) for encoding in encodings))
-    assert "ca.pem: this file is partly in UTF-16" in refusal(files)
+    assert "there is a NUL byte, as in UTF-16" in refusal(files)
+
+
+@pytest.mark.parametrize(("old", "new", "line"), [(b"-----", b"\x97\x96", 1), (b"\nM", b"\n\xa0M", 2)])
+def test_a_block_that_is_not_utf_8_is_refused(files, old, new, line):
+    """Word processors turn hyphens into dashes. The second certificate must not be the only one that counts."""
+    clean = files.ca.read_bytes()
+    files.ca.write_bytes(clean.replace(old, new) + clean)
+    assert f"ca.pem: line {line}: this text is not UTF-8. Save the file as UTF-8." in refusal(files)
+
+
+def test_text_between_blocks_may_be_in_another_encoding(files):
+    clean = meaning(files)
+    files.ca.write_bytes(b"subject=L = K\xf6ln\n" + files.ca.read_bytes())
+    assert meaning(files) == clean
 
 
 def test_a_file_in_the_wrong_place_or_form_is_named(files):
@@ -165,7 +179,7 @@ def test_without_memfd_plain_files_still_work(files, monkeypatch):
     clean = meaning(files)
     monkeypatch.setattr("raftstore.system.platform._MFD_CLOEXEC", 1 << 20)  # The kernel refuses this flag.
     assert meaning(files) == clean
-    files.key.write_text(files.key.read_text(), encoding="utf-16")
+    files.key.write_text(files.key.read_text().replace("\n", " "))
     assert "save both files as plain PEM" in refusal(files)
 
 

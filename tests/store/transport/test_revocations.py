@@ -8,8 +8,9 @@ import pytest
 
 from raftstore.errors import TransportError
 from raftstore.store.transport import revocations
-from raftstore.store.transport.revocations import read_revocations, with_lines
+from raftstore.store.transport.revocations import read_revocations
 from raftstore.system.times import format_time
+from tests.support.editors import ENCODINGS, IN_CP1252
 
 CLEAN = ["alice", "bob 2026-12-22T10:00:00Z"]
 MEANS = {"alice": math.inf, "bob": 1_797_933_600}
@@ -25,12 +26,12 @@ def test_harmless_edits_have_no_effect(tmp_path, seed):
     rng = random.Random(seed)
     lines = []
     for line in CLEAN:
-        lines += rng.sample(["", "# gestohlen in Köln", " \t"], rng.randint(0, 2))
+        lines += rng.sample(["", "# gestohlen in Köln", IN_CP1252, " \t"], rng.randint(0, 2))
         line = line.replace(" ", rng.choice((" ", "\t", "\xa0", "  "))).replace("T10", rng.choice(("T10", " 10")))
         lines.append(rng.choice(("", "  ", "\u200b")) + line + rng.choice(("", " ", " # lost")))
     end = rng.choice(("\n", "\r\n", "\r"))
     text = end.join(lines) + rng.choice(("", end))
-    found = read(tmp_path, text.encode(rng.choice(("utf-8", "utf-8-sig", "utf-16", "utf-32"))))
+    found = read(tmp_path, text.encode(rng.choice(ENCODINGS), "surrogateescape"))
     assert (found.before, found.problems) == (MEANS, [])
 
 
@@ -82,19 +83,6 @@ def test_a_partly_parsed_time_refuses_all_certificates(tmp_path, zone):
         assert (found.before["bob"], len(found.problems)) == (math.inf, 1), form
 
 
-@pytest.mark.parametrize("encodings", [("utf-8", "utf-16"), ("utf-16", "utf-8"), ("utf-8", "utf-16-le")])
-@pytest.mark.parametrize("name", ["bob", "carol1"])
-def test_lines_that_a_shell_has_appended_in_another_encoding_count(tmp_path, encodings, name):
-    found = read(tmp_path, "alice\n".encode(encodings[0]) + f"{name}\n".encode(encodings[1]))
-    assert found.before.keys() >= {"alice", name} and found.problems
-
-
-def test_lines_are_added_to_a_file_in_any_encoding(tmp_path):
-    read(tmp_path, CLEAN[0].encode("utf-16"))
-    found = read(tmp_path, with_lines(tmp_path / "ca.pem", CLEAN[1:]))
-    assert (found.before, found.problems) == (MEANS, [])
-
-
 def test_the_file_and_the_reports_about_it_are_bounded(tmp_path, monkeypatch):
     data = "".join(f"a{number},\n" for number in range(100)).encode()
     found = read(tmp_path, data)
@@ -102,10 +90,3 @@ def test_the_file_and_the_reports_about_it_are_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(revocations, "REVOKED_BYTES_MAX", len(data) - 1)
     with pytest.raises(TransportError, match="revoked: this list cannot be read: it is larger than"):
         read(tmp_path, data)
-
-
-@pytest.mark.parametrize("line", ["bob\n", "bob 2026-12-22T10:00:00Z\n\n"])
-def test_a_line_in_another_encoding_still_counts_when_the_file_is_rewritten(tmp_path, line):
-    """Read as UTF-16, the line is a few Chinese characters."""
-    before = read(tmp_path, "alice\n".encode("utf-16") + line.encode()).before
-    assert read(tmp_path, with_lines(tmp_path / "ca.pem", [])).before["bob"] == before["bob"]

@@ -22,6 +22,12 @@ def test_it_does_not_matter_how_a_key_was_saved(encoding):
         assert read_key(io.BytesIO(saved)) == key(number), saved
 
 
+def test_only_a_comment_may_be_in_another_encoding():
+    assert read_key(io.BytesIO(f"# Schl\xfcssel\n{KEY}".encode("cp1252"))) == KEY
+    with pytest.raises(ConfigError, match=r"standard input: line 2: this text is not UTF-8\."):
+        read_key(io.BytesIO(f"# Schl\xfcssel\n\u201c{KEY}\u201d".encode("cp1252")))
+
+
 @pytest.mark.parametrize(
     ("text", "problem"),
     [

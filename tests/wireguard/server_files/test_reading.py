@@ -69,6 +69,42 @@ def test_it_does_not_matter_how_a_file_was_saved(encoding):
             assert values_of(read(saved)) == clean, saved
 
 
+@pytest.mark.parametrize(
+    ("comment", "encoding"),
+    [
+        ("# J\xf6rg", "cp1252"),
+        ("### Client J\xf6rg", "cp1252"),
+        ("# \u0418\u0432\u0430\u043d", "cp1251"),
+        ("# Name\xa0= oak", "cp1252"),
+        ("# raftstore client oak \u201cOld oak\u201d", "cp1252"),
+        ("# raftstore\xa0expires 2027-03-31T18:00:00Z.", "cp1252"),
+    ],
+)
+def test_a_name_or_a_date_in_another_encoding_is_refused(comment, encoding):
+    text = f"[Interface]\n[Peer]\n{comment}\nPublicKey = {key(2)}\n"
+    with pytest.raises(ConfigError, match=r"line 2: a comment on this peer is not UTF-8.* Save the file as UTF-8"):
+        read(text.encode(encoding))
+
+
+@pytest.mark.parametrize("comments", ["# Der Schl\xfcssel ist neu.", "# f\xfcr Anna\n# Name = oak"])
+def test_another_comment_on_a_peer_may_be_in_another_encoding(comments):
+    text = f"# B\xfcro\n[Interface]\n[Peer]\n{comments}\nPublicKey = {key(2)}  # ge\xe4ndert\n"
+    assert read(text.encode("cp1252")).peers == read(text).peers
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[Interface]\nPostUp = wg set %i private-key /home/j\xf6rg/key",
+        "[WireGuard]\nPrivateKeyFile=/home/j\xf6rg/key",
+        '{"clients":\n{"1": {"name": "J\xf6rg"}}}',
+    ],
+)
+def test_a_value_in_another_encoding_is_refused(text):
+    with pytest.raises(ConfigError, match=r"line 2: this text is not UTF-8\. Save the file as UTF-8"):
+        read(text.encode("cp1252"))
+
+
 def test_our_own_comment_survives_typographic_quotes():
     [found] = read(INTERFACE + peer(2, "# raftstore client oak \u201cOld oak\u201d")).peers
     assert (found.name, found.label) == ("oak", "Old oak")
@@ -179,7 +215,7 @@ def test_a_disabled_peer_harms_no_other():
         ("\x1b[32m[Peer]\x1b[0m", "a terminal color code"),
         ("[Pear]", "Did you mean [Peer]?"),
         ("[Peer]", "has no PublicKey"),
-        ("\0", "not text"),
+        ("\0", "NUL byte"),
     ],
 )
 def test_an_error_names_file_and_line(tmp_path, line, problem):
@@ -227,7 +263,7 @@ def test_the_drop_ins_of_a_netdev_are_read_in_order(tmp_path):
     folder = tmp_path / "wg0.netdev.d"
     folder.mkdir()
     (folder / "b.conf").write_text(f"[WireGuard]\nListenPort=2\n{netdev_peer(4)}Endpoint=nowhere")
-    (folder / "a.conf").write_text(f"# oak\n{netdev_peer(3)}", encoding="utf-16")
+    (folder / "a.conf").write_text(f"# oak\n{netdev_peer(3)}", encoding="utf-8-sig")
     for ignored in ("c.conf.old", ".d.conf"):
         (folder / ignored).write_text(netdev_peer(5))
     server = read_server_file(path)
