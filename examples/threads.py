@@ -26,9 +26,8 @@ def on_release(handle: BlockingSessionHandle) -> None:
 
 def main() -> None:
     with blocking_local_cluster(3) as nodes, ThreadPoolExecutor() as workers:
-        # With `hide_loop`, callbacks can use libraries that refuse to run inside an event loop, such as Django.
-        vpn1 = BlockingSessionHost(nodes["vpn-1"], on_release=on_release, hide_loop=True)
-        vpn2 = BlockingSessionHost(nodes["vpn-2"], on_release=on_release, hide_loop=True)
+        vpn1 = BlockingSessionHost(nodes["vpn-1"], on_release=on_release)
+        vpn2 = BlockingSessionHost(nodes["vpn-2"], on_release=on_release)
 
         # A login replaces any earlier session of alice, so first prove that the request is authentic and fresh.
         first = vpn1.login("alice", binding=WIFI, value=b"a new key, sealed")

@@ -104,7 +104,7 @@ async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[
 
 @contextlib.contextmanager
 def blocking_local_cluster(
-    size: Nodes = 3, *, hide_loop: bool = False, **settings: Any
+    size: Nodes = 3, *, hide_loop: bool = True, **settings: Any
 ) -> Iterator[dict[str, BlockingNode]]:
     """Like `local_cluster`, but for threaded programs. For example::
 

@@ -153,8 +153,8 @@ class BlockingWorkerHost(BlockingHostMethods):
     """`WorkerHost` for threaded programs. Any thread may call it, and each call blocks until it is done.
 
     It renews its deadline on a dedicated thread, so neither a busy program nor a blocked callback ends its handles.
-    Callbacks run on another thread, as those of a `BlockingNode` do. With `hide_loop=True`, plain callbacks see no
-    running event loop, so they can use Django or `asyncio.run`.
+    Callbacks run on another thread, as those of a `BlockingNode` do. Plain callbacks see no running event loop unless
+    you pass `hide_loop=False`, so they can use Django or `asyncio.run`.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class BlockingWorkerHost(BlockingHostMethods):
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
         release_veto: bool = True,
-        hide_loop: bool = False,
+        hide_loop: bool = True,
     ) -> None:
         HIDE_LOOP.validate(hide_loop)
         on_arrival = wrapped_if_plain(on_arrival, hide_loop)

@@ -73,10 +73,10 @@ class BlockingNode:
     A callback may call the node. If that call needs `on_release`, as `detach` does, `on_release` runs on another thread
     while the callback waits. To avoid a deadlock, do not make such a call while holding a lock that `on_release` takes.
 
-    By default, a plain function runs inside that event loop too, where Django refuses queries and `asyncio.run` fails.
-    **With `hide_loop=True`, plain functions see no running loop,** so they can use such libraries, but not
-    `asyncio.create_task`. An `async def`, or an awaitable that a function returns, still runs on the loop. The option
-    also covers this node's `BlockingSessionHost`, and changes neither the order, the timeouts nor the threads.
+    **A plain function sees no running event loop,** so it can use Django or `asyncio.run`, but not
+    `asyncio.create_task`. An `async def`, or an awaitable that a function returns, runs on the loop. With
+    `hide_loop=False`, plain functions run inside the loop too. The option is also the default for this node's
+    `BlockingSessionHost`, and changes neither the order, the timeouts nor the threads.
 
     A callback can count only on the context variables that it sets itself, and only until it returns. It may see those
     of a local call that has caused it, but it sees none when another node takes the session. So enter what it needs,
@@ -92,7 +92,7 @@ class BlockingNode:
         api: bool = False,
         wait_for_address: bool = False,
         health_port: int = 0,
-        hide_loop: bool = False,
+        hide_loop: bool = True,
     ) -> None:
         HIDE_LOOP.validate(hide_loop)
         self._hide_loop = hide_loop

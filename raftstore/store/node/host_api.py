@@ -151,8 +151,8 @@ class SessionHost(HostMethods):
 class BlockingSessionHost(BlockingHostMethods):
     """A `SessionHost` for a `BlockingNode`. You can call it from any thread, and each call blocks until it is done.
 
-    If you pass `hide_loop=True`, here or to the node, plain callbacks see no running event loop, so they can use Django
-    or `asyncio.run`. `BlockingNode` has the rules for callbacks and their context variables.
+    Plain callbacks see no running event loop, so they can use Django or `asyncio.run`. `hide_loop` overrides the node's
+    option of that name. `BlockingNode` has the rules for callbacks and their context variables.
     """
 
     def __init__(
@@ -164,13 +164,14 @@ class BlockingSessionHost(BlockingHostMethods):
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
         release_veto: bool = True,
-        hide_loop: bool = False,
+        hide_loop: bool | None = None,
     ) -> None:
         if not isinstance(node, BlockingNode):
             advice = "; a Node needs a SessionHost" if isinstance(node, Node) else ""
             raise InvalidArgument("node", f"must be a BlockingNode, not {type(node).__name__}{advice}")
+        if hide_loop is None:
+            hide_loop = node._hide_loop
         HIDE_LOOP.validate(hide_loop)
-        hide_loop = hide_loop or node._hide_loop
         on_arrival = wrapped_if_plain(on_arrival, hide_loop)
         on_release = wrapped_if_plain(on_release, hide_loop)
         self._node = node

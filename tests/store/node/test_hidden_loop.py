@@ -1,9 +1,8 @@
-"""With `hide_loop`, the plain callbacks of the blocking classes see no running event loop."""
+"""By default, the plain callbacks of the blocking classes see no running event loop."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -50,16 +49,13 @@ def runs_own_loop(handle: object) -> bytes:
     return asyncio.run(last_value(handle))
 
 
+def creates_a_task(handle: object) -> asyncio.Task[bytes]:
+    return asyncio.create_task(last_value(handle))
+
+
 @async_unsafe
 def guarded_by_django(_handle: object) -> bytes:
     return b"last"
-
-
-def wraps_the_error(handle: object) -> bytes:
-    try:
-        return guarded_by_django(handle)
-    except Exception as problem:
-        raise LookupError("no such account") from problem
 
 
 @pytest.fixture(params=["BlockingSessionHost", "BlockingWorkerHost"])
@@ -78,7 +74,7 @@ def make_host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MakeHo
 
 @pytest.fixture
 def node() -> Iterator[BlockingNode]:
-    with blocking_local_cluster(1, hide_loop=True, timing=LONG_LEASE) as nodes:
+    with blocking_local_cluster(1, timing=LONG_LEASE) as nodes:
         yield nodes["vpn-1"]
 
 
@@ -87,23 +83,25 @@ def value_after_close(host: BlockingSessionHost | BlockingWorkerHost, session_id
     return host.get(session_id).value
 
 
-def hints_in(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
-    return [record for record in caplog.records if "hide_loop=True" in record.getMessage()]
-
-
 @pytest.mark.parametrize("on_release", [guarded_by_django, runs_own_loop])
 def test_on_release_can_use_what_refuses_a_running_loop(make_host: MakeHost, on_release: Any) -> None:
-    assert value_after_close(make_host(on_release=on_release, hide_loop=True)) == b"last"
+    assert value_after_close(make_host(on_release=on_release)) == b"last"
 
 
 @pytest.mark.parametrize("on_release", [last_value, lambda handle: last_value(handle)], ids=["async", "awaitable"])
 def test_a_coroutine_still_gets_a_loop(make_host: MakeHost, on_release: Any) -> None:
-    assert value_after_close(make_host(on_release=on_release, hide_loop=True)) == b"last"
+    assert value_after_close(make_host(on_release=on_release)) == b"last"
 
 
-def test_a_plain_callback_sees_the_loop_by_default(make_host: MakeHost) -> None:
-    host = make_host(on_release=lambda handle: asyncio.create_task(last_value(handle)))
+def test_a_plain_callback_can_create_a_task_if_the_loop_is_not_hidden(make_host: MakeHost) -> None:
+    host = make_host(on_release=creates_a_task, hide_loop=False)
     assert value_after_close(host) == b"last"
+
+
+def test_a_task_without_a_loop_is_logged_as_a_failure(make_host: MakeHost, caplog: pytest.LogCaptureFixture) -> None:
+    host = make_host(on_release=lambda _: asyncio.get_running_loop().create_future(), release_veto=False)
+    assert value_after_close(host) == b"first"
+    assert "no running event loop" in caplog.text
 
 
 def test_on_arrival_sees_no_loop(make_host: MakeHost) -> None:
@@ -115,7 +113,7 @@ def test_on_arrival_sees_no_loop(make_host: MakeHost) -> None:
         if failures:
             raise failures.pop()
 
-    host = make_host(on_arrival=lambda _: seen.put(sees_loop()), on_release=fail_once, hide_loop=True)
+    host = make_host(on_arrival=lambda _: seen.put(sees_loop()), on_release=fail_once)
     host.login("alice", binding=BINDING)
     with pytest.raises(RaftstoreError):
         host.end("alice")
@@ -131,24 +129,10 @@ def test_a_callback_can_make_a_call_that_needs_another_callback(make_host: MakeH
         seen.append((handle.session_id, sees_loop()))
         return runs_own_loop(handle)
 
-    host = make_host(on_release=on_release, hide_loop=True)
+    host = make_host(on_release=on_release)
     bob = host.login("bob", binding=BINDING)
     assert value_after_close(host) == host.get("bob").value == b"last"
     assert seen == [("bob", False), ("alice", False)]
-
-
-@pytest.mark.parametrize("on_release", [guarded_by_django, wraps_the_error, runs_own_loop])
-@pytest.mark.filterwarnings("ignore:coroutine 'last_value' was never awaited")
-def test_the_log_names_the_option_once(make_host: MakeHost, on_release: Any, caplog: pytest.LogCaptureFixture) -> None:
-    host = make_host(on_release=on_release, release_veto=False)
-    assert value_after_close(host, "alice") == value_after_close(host, "bob") == b"first"
-    (hint,) = hints_in(caplog)
-    assert on_release.__name__ in hint.getMessage()
-
-
-def test_another_failure_does_not_name_the_option(make_host: MakeHost, caplog: pytest.LogCaptureFixture) -> None:
-    assert value_after_close(make_host(on_release=lambda _: 1 / 0, release_veto=False)) == b"first"
-    assert not hints_in(caplog)
 
 
 def test_a_host_refuses_an_option_that_is_not_a_bool(make_host: MakeHost) -> None:
@@ -161,8 +145,14 @@ def test_a_node_refuses_an_option_that_is_not_a_bool(node: BlockingNode) -> None
         BlockingNode(node.config, "vpn-1", hide_loop="no")
 
 
-def test_the_option_of_a_node_covers_its_host(node: BlockingNode) -> None:
-    assert value_after_close(BlockingSessionHost(node, on_release=guarded_by_django)) == b"last"
+@pytest.mark.parametrize(
+    ("of_node", "of_host", "on_release"),
+    [(False, None, creates_a_task), (False, True, guarded_by_django), (True, False, creates_a_task)],
+)
+def test_a_host_follows_its_node_unless_it_has_the_option(of_node: bool, of_host: bool | None, on_release: Any) -> None:
+    with blocking_local_cluster(1, hide_loop=of_node, timing=LONG_LEASE) as nodes:
+        host = BlockingSessionHost(nodes["vpn-1"], on_release=on_release, hide_loop=of_host)
+        assert value_after_close(host) == b"last"
 
 
 @pytest.mark.parametrize("name", [name for name in dir(BlockingNode) if name.startswith("on_")])
