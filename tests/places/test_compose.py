@@ -21,13 +21,11 @@ def test_the_file_of_a_role_has_one_service_without_a_profile(role):
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_the_file_of_a_role_starts_the_node_of_the_released_file(role):
-    released = read("compose.yaml")
-    service = released["services"][role]
-    assert service.pop("profiles") == [role]
-    assert released["name"] == "raftstore" and "data:/var/lib/raftstore" in service["volumes"]
-    del released["x-common"]
-    assert read(f"compose.{role}.yaml") == released | {"services": {role: service}}
+def test_the_data_stays_in_the_volume_raftstore_data(role):
+    """With another name of the project or of the volume, a new copy of the file would start an empty node."""
+    file = read(f"compose.{role}.yaml")
+    assert (file["name"], file["volumes"]) == ("raftstore", {"data": None})
+    assert "data:/var/lib/raftstore" in file["services"][role]["volumes"]
 
 
 def test_a_gateway_gets_what_the_podman_recipe_gives_it():

@@ -63,7 +63,7 @@ def test_a_vpn_with_docker_is_set_up_and_maintained_as_the_manual_says(site):
     set_up(site)
     kill_the_serving_container(site)
     run_the_cron_jobs(site)
-    move_from_the_released_file(site)
+    recreate_the_containers(site)
     correct_the_wrong_file(site)
     fall_back_to_a_plain_server(site)
     uninstall(site)
@@ -158,15 +158,12 @@ def run_the_cron_jobs(site):
     wait_until_healthy(site)
 
 
-def move_from_the_released_file(site):
+def recreate_the_containers(site):
     """An empty node would join too, so a file in the volume shows that it is the same one."""
     for name, service in (("vpn-2", "gateway"), ("witness", "node")):
         compose(site, name, f"docker compose exec {service} touch /var/lib/raftstore/mark; docker compose down")
         assert site.type(name, "docker ps --all --quiet") == ""
-        compose(site, name, f"cp {CHECKOUT}/deploy/compose.yaml .; docker compose up --detach {service}")
-        wait_until_healthy(site)
-        compose(site, name, f"cp {CHECKOUT}/deploy/compose.{service}.yaml compose.yaml")
-        compose(site, name, commands_to("move from `deploy/compose.yaml`"))
+        compose(site, name, "docker compose up --detach")
         assert running(site, name) == [f"raftstore-{service}-1"]
         compose(site, name, f"docker compose exec {service} rm /var/lib/raftstore/mark")
         wait_until_healthy(site)
