@@ -1,15 +1,5 @@
-"""The public names of `raftstore run --hook`. They live in `raftstore.gateway`."""
+"""The public name for where `raftstore run --hook` attaches the gate. It lives in `raftstore.gateway`."""
 
-from raftstore.gateway.hook import NOT_ACQUIRED, PAGE, PROGRAMS_AT_ONCE, RELEASE_TRIES, GatedPlace, Hook
-from raftstore.gateway.hook_program import HookError, HookMissingError
+from raftstore.gateway.hook import GatedPlace
 
-__all__ = [
-    "NOT_ACQUIRED",
-    "PAGE",
-    "PROGRAMS_AT_ONCE",
-    "RELEASE_TRIES",
-    "GatedPlace",
-    "Hook",
-    "HookError",
-    "HookMissingError",
-]
+__all__ = ["GatedPlace"]

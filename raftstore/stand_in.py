@@ -20,7 +20,7 @@ from raftstore.gate import Gate, GateError
 from raftstore.store.node.node import Node
 from raftstore.system.platform import allocate
 
-__all__ = ["StandInGate", "stand_in_gate"]
+__all__ = ["stand_in_gate"]
 
 log = logging.getLogger("raftstore.gateway")
 

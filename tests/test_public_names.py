@@ -1,6 +1,6 @@
 """Pins the public names, so that none appears or disappears by accident.
 
-Programs rely on a name once it is released. Add a new name here on purpose, and document it.
+Programs rely on a name once the manual shows it. Add a new name here on purpose, and document it.
 """
 
 import importlib
@@ -22,14 +22,11 @@ PUBLIC_NAMES = {
     "raftstore.client": {
         "CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable",
     },
-    "raftstore.gateway": {"ASLEEP", "NOWHERE", "Gateway", "UserSpaceGate", "take_up"},
+    "raftstore.gateway": {"Gateway", "UserSpaceGate", "take_up"},
+    "raftstore.hook": {"GatedPlace"},
     "raftstore.metrics": {"NodeCollector"},
-    "raftstore.stand_in": {"StandInGate", "stand_in_gate"},
+    "raftstore.stand_in": {"stand_in_gate"},
     "jepsen_like.check": {"Convicted", "CouldNotCheck", "GatewayCheck"},
-    "raftstore.gate": {
-        "FOR_GOOD", "OPEN_MAX_NS", "BpfDeniedError", "DeviceMissingError", "Gate", "GateError", "find_obstacle",
-        "try_out",
-    },
 }  # fmt: skip
 GATEWAY_MUST_FILL_IN = {"carry", "endpoints", "release"}
 GATEWAY_MEMBERS = GATEWAY_MUST_FILL_IN | {

@@ -17,7 +17,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.tables import SHARED
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
-from raftstore.hook import GatedPlace, Hook
+from raftstore.gateway.hook import GatedPlace, Hook
 from raftstore.members import WITNESS
 from raftstore.service import GaveUpError, configure_logging, serve
 from raftstore.service.logs import LOG_FORMATS, LOG_LEVELS

@@ -44,7 +44,6 @@ Both reach their node only through `raftstore/store/node/gateway_api.py`, and sh
 
 from raftstore.gateway.api import Gateway
 from raftstore.gateway.user_space import UserSpaceGate
-from raftstore.protocol.gateway_names import ASLEEP, NOWHERE
 from raftstore.store.node.gateway_api import take_up
 
-__all__ = ["ASLEEP", "NOWHERE", "Gateway", "UserSpaceGate", "take_up"]
+__all__ = ["Gateway", "UserSpaceGate", "take_up"]

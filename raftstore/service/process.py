@@ -15,7 +15,8 @@ from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
-from raftstore.hook import Hook, HookError, HookMissingError
+from raftstore.gateway.hook import Hook
+from raftstore.gateway.hook_program import HookError, HookMissingError
 from raftstore.service.boot import Boot, check_certificates
 from raftstore.service.collector import collect_garbage
 from raftstore.service.resumer import Resumer

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from raftstore.config import WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.gate import Gate
-from raftstore.gateway import NOWHERE, Gateway
+from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.checks import Check, Fault
 from raftstore.gateway.data_path import DataPath, WarmPath
@@ -28,7 +28,7 @@ from raftstore.gateway.health import DATA_PATH, REPORT
 from raftstore.gateway.installed import FixedEndpoints
 from raftstore.gateway.loops import COMPARE_S, Work
 from raftstore.gateway.traffic import Traffic
-from raftstore.protocol.gateway_names import CONNTRACK_FULL
+from raftstore.protocol.gateway_names import CONNTRACK_FULL, NOWHERE
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import DataPathInfo, Fitness, Node, check_node
 from raftstore.system.clock import SystemClock

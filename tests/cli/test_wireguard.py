@@ -21,11 +21,10 @@ from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.config.timings import BUSY
 from raftstore.errors import Rejected
-from raftstore.gateway import NOWHERE
 from raftstore.manage.wireguard import clients as wireguard
 from raftstore.manage.wireguard import listing as wireguard_list
 from raftstore.manage.wireguard import moves as wireguard_move
-from raftstore.protocol.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Binding, Reason, Session, SessionState
 from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry

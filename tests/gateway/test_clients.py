@@ -9,7 +9,8 @@ from unittest.mock import DEFAULT, AsyncMock
 import pytest
 
 from raftstore import Binding, Reason, Session, SessionState, Unavailable, local_cluster
-from raftstore.gateway import ASLEEP, NOWHERE, engine, health, installed, reconciler
+from raftstore.gateway import engine, health, installed, reconciler
+from raftstore.protocol.gateway_names import ASLEEP, NOWHERE
 from raftstore.store.node import gateway_api
 from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until

@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftstore import Binding, Session, SessionState
-from raftstore.gateway import ASLEEP, NOWHERE
 from raftstore.gateway.decision import ASLEEP_NS, Action, Facts, NextAction, may_stay, next_step
 from raftstore.gateway.installed import DialledEndpoint, InstalledClient
-from raftstore.protocol.gateway_names import DIALLED, UNANSWERED
+from raftstore.protocol.gateway_names import ASLEEP, DIALLED, NOWHERE, UNANSWERED
 
 ME, OTHER = "vpn-1", "vpn-2"
 ENTRY = b"key"

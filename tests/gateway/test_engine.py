@@ -7,7 +7,7 @@ import pytest
 
 from raftstore import local_cluster
 from raftstore.gate import FOR_GOOD
-from raftstore.gateway import NOWHERE
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.testing.waiting import until
 from tests.support.data_path import DataPath, FakeGate, GivenLease, change, end
 

@@ -2,10 +2,11 @@
 
 import pytest
 
-from raftstore.gateway import NOWHERE, evidence, health
+from raftstore.gateway import evidence, health
 from raftstore.gateway.checks import Fault
 from raftstore.manage.causes import Condition
 from raftstore.manage.verdict import verdict
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.store.node import gateway_api
 from raftstore.store.node.gateway_api import Fitness, GatewayReport
 from raftstore.testing.waiting import until

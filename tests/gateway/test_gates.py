@@ -11,7 +11,8 @@ import pytest
 
 from raftstore import InvalidArgument, Node, Unavailable, local_cluster
 from raftstore.gate import FOR_GOOD, Gate, GateError
-from raftstore.gateway import NOWHERE, lifecycle
+from raftstore.gateway import lifecycle
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.store.node.serving import dispatch
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.system.bpf import ConfinedError

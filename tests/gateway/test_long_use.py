@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore import SessionState, local_cluster
-from raftstore.gateway import NOWHERE
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     TIMING,

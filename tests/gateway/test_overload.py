@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftstore import Reason, Unavailable, local_cluster
-from raftstore.gateway import NOWHERE
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.store.core import proposals
 from raftstore.store.node import gateway_api
 from raftstore.testing.waiting import until

@@ -5,13 +5,13 @@ import contextlib
 
 import pytest
 
-from raftstore.gateway import NOWHERE, evidence, health
+from raftstore.gateway import evidence, health
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.evidence import SILENT_CLIENTS, STUCK_CLIENTS
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.traffic import Traffic
-from raftstore.protocol.gateway_names import ADDRESS, UNANSWERED
+from raftstore.protocol.gateway_names import ADDRESS, NOWHERE, UNANSWERED
 from raftstore.store.node import gateway_api
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until

@@ -8,7 +8,8 @@ import pytest
 
 from raftstore import Gateway, InvalidArgument, local_cluster
 from raftstore.gate import OPEN_MAX_NS, GateError
-from raftstore.gateway import NOWHERE, UserSpaceGate
+from raftstore.gateway import UserSpaceGate
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, change, cut_off, now

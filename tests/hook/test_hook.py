@@ -10,7 +10,8 @@ import uvloop
 
 from raftstore import RaftstoreError, Reason, Rejected, SessionState, Unavailable, local_cluster
 from raftstore.gateway import hook, hook_watch
-from raftstore.hook import Hook, HookError
+from raftstore.gateway.hook import Hook
+from raftstore.gateway.hook_program import HookError
 from raftstore.store.node import gateway_api
 from raftstore.store.node.serving import dispatch
 from raftstore.store.ownership.gateway_reports import GatewayReport

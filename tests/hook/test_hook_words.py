@@ -6,7 +6,7 @@ import pytest
 
 from raftstore import Rejected, local_cluster
 from raftstore.gateway import hook_watch
-from raftstore.hook import GatedPlace, Hook
+from raftstore.gateway.hook import GatedPlace, Hook
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, PHONE, SCRIPT, TestGate, gateways
 from tests.support.data_path import end, now

@@ -16,11 +16,12 @@ from typing import Any, cast
 
 from raftstore import Node, Rejected, Session, SessionState, Unavailable, local_cluster
 from raftstore.gate import Gate
-from raftstore.gateway import NOWHERE, Gateway, data_path, decision
+from raftstore.gateway import Gateway, data_path, decision
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.protocol import ops
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.routing import Placement
 from raftstore.status import DrainProgress
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Reason, Unavailable
-from raftstore.gateway import ASLEEP, NOWHERE
+from raftstore.protocol.gateway_names import ASLEEP, NOWHERE
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import PORT
 from raftstore.testing.waiting import wait_until

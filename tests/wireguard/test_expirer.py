@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Rejected, local_cluster
-from raftstore.gateway import NOWHERE
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.store.node.gateway_api import GatewayApi
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED

@@ -23,7 +23,7 @@ from jepsen_like.cluster.installation import Installation
 from jepsen_like.tunnel import waiting
 from jepsen_like.tunnel.answering import client_address, client_endpoint
 from jepsen_like.tunnel.site import LabSite, Setup
-from raftstore.gateway import ASLEEP
+from raftstore.protocol.gateway_names import ASLEEP
 from raftstore.system.programs import run
 from raftstore.testing.child import dies_with_parent, python_environment
 from raftstore.testing.devices import UserspaceDevice

@@ -7,10 +7,10 @@ import contextlib
 
 import pytest
 
-from raftstore.gateway import NOWHERE
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes import balanced
 from raftstore.gateway.modes.balanced import Balanced, Heard
+from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, change, drain, gateways, is_healthy, names_for, serve
 

@@ -4,10 +4,9 @@ import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
-from raftstore.gateway import NOWHERE
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.gateway.modes.floating import Floating
-from raftstore.protocol.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 
 AWAY = NOWHERE._replace(remote="198.51.100.8:1")
 ALICE = SimpleNamespace(session_id="alice", last_binding=AWAY)

@@ -7,9 +7,8 @@ import pytest
 from jepsen_like.tunnel.site import LabSite, Setup
 from jepsen_like.tunnel.user import Crowd, why_no_laboratory
 from raftstore.errors import RaftstoreError
-from raftstore.gateway import NOWHERE
 from raftstore.gateway.evidence import SILENT_CLIENTS
-from raftstore.protocol.gateway_names import ADDRESS
+from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.testing.network import GatewayNetwork
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
