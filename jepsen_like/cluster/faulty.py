@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -78,7 +78,7 @@ class FaultyCluster(Cluster):
         self.regrowing: set[str] = set()  # nodes of a restored cluster that has not given all of them a vote yet
         self.restoration: Restoration | None = None
         self.defect: str | None = None  # the name of the defect that is planted in every process
-        self.may_go_back = True  # whether a node may run the current release again. Not after a higher protocol level.
+        self.level_may_rise = False  # whether all members have had the next release at the same time
 
     async def open(self, *, can_lose_power: bool = False) -> None:
         """Write the files, start all nodes, and wait until all serve. Raises ClusterError if they do not.
@@ -159,8 +159,17 @@ class FaultyCluster(Cluster):
             elif node not in self.may_end | self.removed and not (self._is_outdated(node) and TOO_OLD in said):
                 self.surprises.append(f"{node} exited with status {child.returncode}: {said}")
 
+    def note_members(self, members: Iterable[str]) -> None:
+        """Record that only these nodes will be members, until the others are added again.
+
+        If they all have the next release, the protocol level rises, so the others must return with that release too.
+        """
+        if self.upgraded.issuperset(members):
+            self.level_may_rise = True
+            self.upgraded.update(self.node_ids)
+
     def _is_outdated(self, node: str) -> bool:
-        return not self.may_go_back and node not in self.upgraded
+        return self.level_may_rise and node not in self.upgraded
 
     def kill(self, *node_ids: str) -> None:
         self.note_ends()
@@ -204,7 +213,7 @@ class FaultyCluster(Cluster):
         process = await asyncio.create_subprocess_exec(
             *dies_with_parent(),
             *in_namespace(self.hosts.namespace(node)),
-            *(line if self.may_go_back else of_next_release(line)),
+            *(of_next_release(line) if self.level_may_rise else line),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env=python_environment(),

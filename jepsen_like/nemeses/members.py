@@ -61,6 +61,7 @@ class Members:
             return Done([node], {"form": form, "address": cluster.hosts.peer(node)})
         cluster.changing.add(node)
         cluster.removed.add(node)
+        cluster.note_members(set(cluster.node_ids) - cluster.removed)
         try:
             await self._remove(cluster, node, form)
         except NotNow:

@@ -72,6 +72,7 @@ class Restore:
         if cluster.is_upgrading:
             raise NotNow("the nodes are being upgraded")
         cluster.changing.update(cluster.node_ids)
+        cluster.note_members([first, *lost])
         cluster.restoration = Restoration(first, former, lost, backup, saved_from, detail["lives_on_s"])
         await cluster.isolate(former)
         if not detail["lives_on_s"]:

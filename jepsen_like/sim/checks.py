@@ -36,7 +36,10 @@ CHECKS: dict[str, str] = {
         "A hook's `release` gets another gateway's binding, or is due only to its list although the VPN's scripts are "
         "correct."
     ),
-    "level": "A leader raises the protocol level, and a connected member does not support it.",
+    "level": (
+        "A leader raises the protocol level while a member is absent or does not support it, or the level does not "
+        "rise although all members support the next one."
+    ),
     "liveness": "The cluster does not recover after all faults have ended, or a client is not served then.",
     "log_matching": "Two nodes hold different entries at the same index of the log.",
     "lost": "A cluster elects a leader, although its majority was lost for good.",

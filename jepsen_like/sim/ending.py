@@ -1,8 +1,8 @@
 """The end of a run: all faults are healed, and the cluster must serve and converge within a bounded virtual time.
 
 In some runs a minority stays broken at first, because a majority must be able to serve whatever the other nodes do.
-Next, the leader is killed once more while operations are in flight to it. Finally, the last checks inspect every
-replica, and the final state of each node is recorded in the history.
+After an upgrade, the protocol level must rise. Next, the leader is killed once more while operations are in flight to
+it. Finally, the last checks inspect every replica, and the final state of each node is recorded in the history.
 
 The newest map defines the cluster. Removed nodes come back with their existing disks. They must not become leader, own
 anything or disrupt the others. If the cluster was restored, members that still have their old disks get empty ones.
@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -22,6 +23,7 @@ from jepsen_like.sim.cluster.process import Process, SimMachine
 from jepsen_like.sim.cluster.world import CHANGE_MAX_MS, World
 from jepsen_like.sim.faults.injector import Faults
 from jepsen_like.sim.machine.virtual_time import MS
+from jepsen_like.sim.releases import NEW, OLD
 from raftstore.errors import RaftstoreError, Rejected
 from raftstore.store.audit.lines import parse_line
 from raftstore.store.audit.read import list_files, open_lines
@@ -34,6 +36,7 @@ from raftstore.types import Binding, Reason, SessionState
 
 FOREVER_NS = 1 << 62
 WAYS = ("dead", "cut", "deaf", "mute", "paused", "hangs")
+ROLLED_BACK = "rolled back"  # another way, for half of the broken machines of a run with an upgrade
 HAND_OVER_MS = 9_000  # how long an operation may take when its leader dies, excluding elections
 ELECTIONS = 3  # how many elections it may have to wait for
 WITHOUT_MS = 12_000  # how long the load continues without the minority
@@ -64,7 +67,8 @@ class BrokenMinority:
             if world.can_spare([*self.machines, machine]) and self._can_lead(machines, machine):
                 self.machines.append(machine)
         for machine in self.machines:
-            self._break(machine, rng.choice(WAYS))
+            is_rolled_back = machine.release == NEW and rng.random() < 0.5
+            self._break(machine, ROLLED_BACK if is_rolled_back else rng.choice(WAYS))
 
     def _can_lead(self, machines: list[SimMachine], but: SimMachine) -> bool:
         """Whether a node remains that can stay leader. A witness always transfers leadership away."""
@@ -82,7 +86,11 @@ class BrokenMinority:
         if way == "dead":
             world.kill(machine)
             return
-        if way == "hangs":
+        if way == ROLLED_BACK:
+            world.kill(machine)
+            machine.release = OLD
+            self._ends.append(partial(setattr, machine, "release", NEW))
+        elif way == "hangs":
             machine.disk.hang(FOREVER_NS)
         elif way == "paused" and process is not None:
             process.life.paused_until = FOREVER_NS
@@ -139,7 +147,7 @@ class Ending:
             if not self._converges():
                 return
             self._minority.repair()
-        if self._converges() and self._hand_over() and self._are_clients_served():
+        if self._converges() and self._level_rises() and self._hand_over() and self._are_clients_served():
             self._finals()
 
     def _recover_if_most_are_wrong(self) -> None:
@@ -251,6 +259,18 @@ class Ending:
                 f"answers from {list(answers)}, {self._why_not()}"
             )
             world.violation("liveness", detail)
+        return not world.violations
+
+    def _level_rises(self) -> bool:
+        """Whether the cluster reaches the highest protocol level that all members support, without an operator."""
+        world, bound_ms = self.world, self._recovery_bound_ms()
+        level = min(machine.release for machine in self._healthy())
+
+        def behind() -> list[str]:
+            return [process.node_id for process in self._working() if process.core.replica.machine.level < level]
+
+        if not self._comes_right(behind, bound_ms):
+            world.violation("level", f"all members support level {level}, but {behind()} lack it after {bound_ms} ms")
         return not world.violations
 
     def _hand_over(self) -> bool:

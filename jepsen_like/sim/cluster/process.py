@@ -72,6 +72,7 @@ class MachineWorld(Protocol):
     on_assigned: Callable[[Process, Session], object]
     on_leader: Callable[[Process], object]
     on_vote: Callable[[Process], object]
+    on_rise: Callable[[Process], object]
 
     def record(self, process: Any, kind: str, f: str, **fields: Any) -> object: ...
 
@@ -402,6 +403,7 @@ class Process:
             self._maps_changed(*maps)
             if raft.role == LEADER and previous is not None and maps[0].level > previous.level:
                 self._check_raised(maps[0])
+                self.world.on_rise(self)
             if raft.role == LEADER and previous is not None and maps[0].version == previous.version + 1:
                 self.world.certificates.check_change(previous, maps[0])
         applied = self.core.replica.machine.index
@@ -416,11 +418,13 @@ class Process:
             self.world.map_appended(newest)
 
     def _check_raised(self, cluster_map: ClusterMap) -> None:
-        """Check that the leader raised the protocol level only after every member advertised support for it."""
+        """Check that the leader raised the protocol level only while every member announced support for it."""
         assert self.links is not None
-        for node_id in self.links.too_old(cluster_map.level):
-            if cluster_map.member(node_id) is not None:
-                detail = f"{self.node_id} raised the level to {cluster_map.level}, which {node_id} does not support"
+        announced = self.links.announced_levels() | {self.node_id: self.release}
+        for node_id in cluster_map.node_ids:
+            if announced.get(node_id, 0) < cluster_map.level:
+                why = "does not support it" if node_id in announced else "is not connected"
+                detail = f"{self.node_id} raised the level to {cluster_map.level}, although {node_id} {why}"
                 self.world.violation("level", detail)
 
     def _attach(self) -> None:

@@ -49,7 +49,8 @@ def _shared_gateway(process: Process) -> SimGateway:
 class World:
     """Everything that makes up one run.
 
-    `on_started`, `on_assigned`, `on_leader` and `on_vote` are called when the corresponding event happens to a process.
+    `on_started`, `on_assigned`, `on_leader`, `on_vote` and `on_rise` are called when the corresponding event happens to
+    a process. The last one means that a leader has proposed a higher protocol level.
     Every callback in `on_events` is called with the audit events of each entry that a process applies.
     """
 
@@ -73,6 +74,7 @@ class World:
         self.on_assigned: Callable[[Process, Session], object] = _ignore
         self.on_leader: Callable[[Process], object] = _ignore
         self.on_vote: Callable[[Process], object] = _ignore
+        self.on_rise: Callable[[Process], object] = _ignore
         self.on_events: list[Callable[[Process, list[Event]], object]] = []
         self.rng = Random(f"world:{plan.seed}")
         self.network = SimNetwork(self.scheduler, Random(f"net:{plan.seed}"))

@@ -19,6 +19,7 @@ from jepsen_like.sim.faults.machine import KEEPS, MachineFaults
 from jepsen_like.sim.faults.network import NetworkFaults
 from jepsen_like.sim.faults.restore import RestoreFaults
 from jepsen_like.sim.faults.stalls import StallFaults
+from jepsen_like.sim.faults.upgrades import UpgradeFaults
 from jepsen_like.sim.faults.workers import WorkerFaults
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.store.raft.seams import LEADER
@@ -49,6 +50,7 @@ class Faults(
     NetworkFaults,
     MachineFaults,
     RestoreFaults,
+    UpgradeFaults,
     AilmentFaults,
     CertificateFaults,
     StallFaults,

@@ -17,16 +17,12 @@ from jepsen_like.sim.cluster.process import SimMachine
 from jepsen_like.sim.faults.operator import SPREAD_OPS, OperatorFaults, difference, other_values
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import address_of
-from jepsen_like.sim.releases import NEW, OLD
 from raftstore.members import LEARNER, SHORT_LEASE, VOTER, WITNESS, ClusterMap, Member
 
 MEMBERS_MAX = 7
 MACHINES_MAX = 9  # including those of removed nodes
 ASKS_MAX = 12  # how many times an operator retries one change
 COMES_BACK_MS = 12_000  # a removed node or an old disk returns within this time
-UPGRADE_MS = 15_000  # all nodes are upgraded within this time
-RAISES = 30  # attempts to raise the protocol level, spread over twice that time
-GOES_BACK = 0.3  # probability that a node is rolled back during such an attempt
 WORK = ("add", "add", "remove", "remove", "replace", "replace", "disk", "disk", "update", "promote")
 
 Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the desired map, or None if there is nothing left to do
@@ -60,39 +56,6 @@ class MemberFaults(OperatorFaults):
             done.append(f"{what}: {getattr(self, f'_{what}')(rng, target)}")
             target = rng.choice(self.world.machine_list)
         return ", ".join(done)
-
-    def _upgrade(self, rng: Random, target: SimMachine) -> str | None:
-        """Upgrade the nodes one by one, while repeatedly trying to raise the protocol level."""
-        for machine in self.world.machine_list:
-            self._upgrade_later(rng, machine, UPGRADE_MS)
-
-        def raised(now: ClusterMap) -> ClusterMap | None:
-            if now.level == NEW:
-                return None
-            if rng.random() < GOES_BACK:  # The request reaches the leader at about the same time.
-                self.world.later(rng.randint(0, 30) * MS, self._go_back, rng, rng.choice(self.world.machine_list))
-            return now._replace(version=now.version + 1, level=NEW)
-
-        for _ in range(RAISES):
-            self.world.later(rng.randint(0, 2 * UPGRADE_MS) * MS, self._ask, rng, raised, _nothing, 0)
-        return "all nodes"
-
-    def _upgrade_later(self, rng: Random, machine: SimMachine, within_ms: int) -> None:
-        """Install the new release at a random time, or when the run ends."""
-        self._until(rng, "upgrade", machine, lambda: self.install(machine, NEW), rng.randint(0, within_ms))
-
-    def _go_back(self, rng: Random, machine: SimMachine) -> None:
-        """Temporarily roll a node back to the old release."""
-        if not self.world.is_ending and machine.release == NEW:
-            self.install(machine, OLD)
-            self._upgrade_later(rng, machine, UPGRADE_MS // 3)
-
-    def install(self, machine: SimMachine, release: int) -> None:
-        """Restart a node with this release."""
-        machine.release = release
-        if machine.is_up:
-            self.world.kill(machine)
-            self.world.start(machine)
 
     # --- one change ------------------------------------------------------------------------------------------
     def _ask(self, rng: Random, edit: Edit, then: Callable[[], None] = _nothing, tries: int = ASKS_MAX) -> None:

@@ -192,9 +192,9 @@ class SimLinks:
             return None
         return LinkInfo(end.peer.incarnation, peer_id, None, end.queued)
 
-    def too_old(self, level: int) -> list[str]:
-        """Return the connected peers whose release does not support this protocol level."""
-        return [peer_id for peer_id, end in self._current.items() if end.peer and end.peer.level_max < level]
+    def announced_levels(self) -> dict[str, int]:
+        """Return the highest protocol level that each connected peer has announced on its current connection."""
+        return {peer_id: end.peer.level_max for peer_id, end in self._current.items() if end.peer}
 
     def _doom(self, end: End, reason: LinkEvent) -> None:
         if end.doomed is None:

@@ -28,6 +28,7 @@ from jepsen_like.sim.mutants.gateway import GATEWAY_MUTANTS
 from jepsen_like.sim.mutants.health import HEALTH_MUTANTS, MODE_OF_HEALTH
 from jepsen_like.sim.mutants.host import CLAIM_MUTANTS, END_MUTANTS, HOST_MUTANTS
 from jepsen_like.sim.mutants.leadership import LEADERSHIP_MUTANTS
+from jepsen_like.sim.mutants.levels import LEVEL_MUTANTS
 from jepsen_like.sim.mutants.members import MEMBER_MUTANTS
 from jepsen_like.sim.mutants.modes import MODE_MUTANTS, MODE_OF
 from jepsen_like.sim.mutants.node import NODE_MUTANTS
@@ -57,6 +58,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "Health": HEALTH_MUTANTS,
     "Leader placement": LEADERSHIP_MUTANTS,
     "Changes of the cluster map": MEMBER_MUTANTS,
+    "The protocol level": LEVEL_MUTANTS,
     "Cloned machines": CLONE_MUTANTS,
     "Restored clusters": RESTORE_MUTANTS,
     "Elections, replication and reads": RAFT_MUTANTS,

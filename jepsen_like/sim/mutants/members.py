@@ -37,27 +37,6 @@ def _any_seats(original: Any) -> Any:
     return why_not_change
 
 
-def _any_release(original: Any) -> Any:
-    """The leader raises the protocol level without checking which releases the members run."""
-
-    def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> str | None:
-        levels = dict.fromkeys(wanted.node_ids, (now.level, wanted.level))
-        return original(now, wanted, leader._replace(levels=levels))  # type: ignore[no-any-return]
-
-    return why_not_change
-
-
-def _highest_release(original: Any) -> Any:
-    """A level advertised on an earlier connection still counts, although the node may have been rolled back."""
-
-    def peer_connected(self: Any, peer_id: str, hello: Any) -> None:
-        original(self, peer_id, hello)
-        known = vars(self).setdefault("highest", {})
-        known[peer_id] = self.levels[peer_id] = max(self.levels[peer_id], known.get(peer_id, (0, 0)))
-
-    return peer_connected
-
-
 def _promises_as_at_start(original: Any) -> Any:
     """A voter uses the election timeout that was in effect when its process started."""
 
@@ -116,6 +95,7 @@ def _drops_revocations(original: Any) -> Any:
     return lambda wanted, former: original(wanted, former.with_revoked({}) if former.revoked else former)
 
 
+_LEADS = "raft.leader_id == self._core.node_id"
 _APPEND_UNCHECKED = f"raft._append_own({NEW_MAP!r} + "  # `propose_map` checks the same rules again.
 
 MEMBER_MUTANTS: dict[str, Defect] = {
@@ -123,13 +103,9 @@ MEMBER_MUTANTS: dict[str, Defect] = {
         "A leader changes the map before an entry of its own term is committed.",
         "dual_owner",
         several(
-            edit(
-                Membership._change,
-                "not raft.takes_proposals or not core.cluster_clock.is_live",
-                "raft.leader_id != core.node_id",
-            ),
+            edit(Membership.may_propose, "raft.takes_proposals and self._core.cluster_clock.is_live", _LEADS),
             edit(Membership._change, "raft.is_leader_ready", "True"),
-            edit(Membership._change, "raft.propose_map(", _APPEND_UNCHECKED),
+            edit(Membership.propose, "raft.propose_map(", _APPEND_UNCHECKED),
         ),
     ),
     "seats-given-before-the-last": Defect(
@@ -137,7 +113,8 @@ MEMBER_MUTANTS: dict[str, Defect] = {
         "dual_owner",
         several(
             edit(Membership._change, "raft.journal.map_index <= raft.commit_index", "True"),
-            edit(Membership._change, "raft.propose_map(", _APPEND_UNCHECKED),
+            edit(Membership.may_propose, "raft.journal.map_index <= raft.commit_index", "True"),
+            edit(Membership.propose, "raft.propose_map(", _APPEND_UNCHECKED),
         ),
     ),
     "two-seats-at-once": Defect(
@@ -146,16 +123,6 @@ MEMBER_MUTANTS: dict[str, Defect] = {
         several(
             attribute(membership, "next_seat_change", _all_seats), attribute(membership, "why_not_change", _any_seats)
         ),
-    ),
-    "level-raised-too-early": Defect(
-        "A leader raises the protocol level before all members have the new release.",
-        "level",
-        attribute(membership, "why_not_change", _any_release),
-    ),
-    "level-of-a-former-release": Defect(
-        "A member counts as upgraded, although it was rolled back to the old release.",
-        "level",
-        attribute(Core, "peer_connected", _highest_release),
     ),
     "forgotten-process-stays": Defect(
         "A node that was removed and re-added while it was isolated keeps running without a lease.",

@@ -65,13 +65,13 @@ def _can_be_upgraded(plan: Plan) -> bool:
 
 EXTRAS = {
     "short-stalls": Extra(0.15, lambda plan: not plan.has_gateways, _with_short_stalls),
+    UPGRADE: Extra(0.0, _can_be_upgraded, _with_upgrade),
     "host": Extra(0.3, _can_host, with_host),
     "workers": Extra(0.12, _can_host, with_workers),
     OVERLOAD: Extra(0.15, lambda plan: plan.host is not None and plan.host.workers > 0, with_overload),
     CLAIMS: Extra(0.4, _has_host_clients, with_claims),
     ENDS: Extra(0.0, _has_host_clients, with_ends),
     CLONE: Extra(0.0, lambda plan: not plan.is_sticky, _with_clones),
-    UPGRADE: Extra(0.0, _can_be_upgraded, _with_upgrade),
 }
 
 

@@ -11,6 +11,7 @@ from jepsen_like.sim.run import Options, Result, run_plan
 from jepsen_like.sim.schedules.gateways import GATEWAY_SCHEDULES
 from jepsen_like.sim.schedules.hosts import HOST_SCHEDULES
 from jepsen_like.sim.schedules.leadership import LEADERSHIP_SCHEDULES
+from jepsen_like.sim.schedules.levels import LEVEL_SCHEDULES
 from jepsen_like.sim.schedules.losses import LOSS_SCHEDULES
 from jepsen_like.sim.schedules.members import MEMBER_SCHEDULES
 from jepsen_like.sim.schedules.nodes import NODE_SCHEDULES
@@ -29,6 +30,7 @@ SCHEDULES: dict[str, Schedule] = {
     **GATEWAY_SCHEDULES,
     **HOST_SCHEDULES,
     **LEADERSHIP_SCHEDULES,
+    **LEVEL_SCHEDULES,
     **LOSS_SCHEDULES,
     **MEMBER_SCHEDULES,
     **NODE_SCHEDULES,

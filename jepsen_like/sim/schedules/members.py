@@ -6,12 +6,9 @@ of nodes and compare what each group believes.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import address_of
-from jepsen_like.sim.releases import NEW, OLD
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, Setting
 from raftstore.store.raft.seams import LEADER
@@ -264,26 +261,6 @@ def added_again_unheard(run: ScriptedRun) -> None:
     heal()
 
 
-def old_release_comes_back(run: ScriptedRun) -> None:
-    """All nodes run the new release. One is rolled back before an operator raises the protocol level."""
-
-    def raised(now: ClusterMap) -> ClusterMap:
-        return now._replace(version=now.version + 1, level=NEW)
-
-    run.until_ready()
-    for machine in run.world.machine_list:
-        run.faults.install(machine, NEW)
-        run.until_ready()
-    machine = run.others(run.leader)[0].machine
-    run.faults.install(machine, OLD)
-    run.until_ready()
-    run.ask_for_map(run.leader, raised)
-    run.wait(500)
-    run.faults.install(machine, NEW)
-    run.until_ready()
-    run.change(raised)
-
-
 MEMBER_SCHEDULES: dict[str, Schedule] = {
     "seats-given-before-the-last": Schedule(quiet_plan(), seats_for_two_at_once),
     "two-seats-at-once": Schedule(quiet_plan(), seats_for_two_at_once),
@@ -296,6 +273,4 @@ MEMBER_SCHEDULES: dict[str, Schedule] = {
     "forgotten-process-stays": Schedule(quiet_plan(), added_again_unheard),
     "removal-ends-the-lease": Schedule(quiet_plan(), removed_owner),
     "lease-by-other-terms": Schedule(quiet_plan(), lease_of_a_later_map),
-    "level-of-a-former-release": Schedule(replace(quiet_plan(), is_upgraded=True), old_release_comes_back),
-    "level-raised-too-early": Schedule(replace(quiet_plan(), is_upgraded=True), old_release_comes_back),
 }

@@ -29,12 +29,15 @@ class Cluster:
         self.directory = directory
         self.node_ids = ["n1", "n2"]
         self.upgraded = {"n1"}
-        self.may_go_back = False
+        self.level_may_rise = False
         self.changing = {"n2"}
+        self.removed: set[str] = set()
         self.surprises: list[str] = []
         (directory / "n2.log").write_text(f"{upgrade.NEEDED}, it said the last time\n")
 
     def note_ends(self) -> None: ...
+
+    def note_members(self, members: set[str]) -> None: ...
 
     def start(self, node: str) -> None: ...
 
@@ -92,6 +95,17 @@ def test_a_level_that_rises_too_early_is_a_surprise(tmp_path: Path, monkeypatch:
     assert surprises(tmp_path, raise_too_early) == []
 
 
+def test_a_level_that_rises_unasked_beside_an_old_member_is_a_surprise(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Leader(Client):
+        async def cluster_map(self) -> ClusterMap:
+            return MAP.with_level(NEW)
+
+    monkeypatch.setattr(upgrade, "Client", Leader)
+    assert surprises(tmp_path, raise_too_early) == ["the protocol level rose, although n2 does not support it"]
+
+
 def test_an_old_release_that_logs_nothing_is_a_surprise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What the node logged before this start does not count."""
     monkeypatch.setattr(fault, "REFUSED_WAIT_S", 0.2)
@@ -101,7 +115,12 @@ def test_an_old_release_that_logs_nothing_is_a_surprise(tmp_path: Path, monkeypa
 
 def test_an_old_release_that_serves_is_a_surprise(tmp_path: Path) -> None:
     """It must not serve after the level is raised. When the fault stops, the node gets the next release."""
-    (found,) = surprises(tmp_path, lambda cluster: Upgrade().stop(cluster, {}))
+
+    async def stop_after_the_rise(cluster: Any) -> None:
+        cluster.level_may_rise = True
+        await Upgrade().stop(cluster, {})
+
+    (found,) = surprises(tmp_path, stop_after_the_rise)
     assert found == f"n2 serves with the old release at protocol level {NEW}"
 
 

@@ -103,16 +103,15 @@ def test_members_and_timing_change_under_load(light: None, short_tmp: Path, tmp_
 
 
 def test_the_cluster_is_upgraded_under_load(light: None, short_tmp: Path, tmp_path: Path) -> None:
-    """All nodes get the next release, one of them is rolled back along the way, and then the protocol level is raised.
+    """All nodes get the next release, one of them is rolled back along the way, and the level rises by itself.
 
-    From then on a node with the old release reports which one it needs, whether or not it was running when the level
-    was raised.
+    From then on a node with the old release reports which one it needs.
     """
     plan = Plan("ownership", ["upgrade"], 3, 10, 6, 40, seed=163, store=tmp_path)
     results = finish(run := Run(plan, lambda _line: None))
     assert results["valid"] is True, results["checkers"]
     first, second = faults_of(run)
-    assert len(first["installed"]) == 3 and first["misses_it"] and not second["misses_it"]
+    assert len(first["installed"]) == 3 and first["rolled_back"] and not second["installed"]
     for fault in (first, second):
         assert "install a release on" in fault["said"] and NEEDED in fault["said"]
 
