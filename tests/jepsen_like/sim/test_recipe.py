@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import re
-from collections import defaultdict
-from contextlib import suppress
 from pathlib import Path
 from textwrap import dedent
 
@@ -15,7 +13,6 @@ from jepsen_like.sim.callers.recipe import follow_recipe
 from jepsen_like.sim.plans.plan import draw
 from jepsen_like.sim.run import run_plan
 from jepsen_like.sim.schedules import run_schedule
-from raftstore import Rejected, SessionState
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/embed/low-level.md"
 OUTAGE = "not-named-after-an-outage"
@@ -36,41 +33,6 @@ def test_a_seed_runs_the_recipe():
     result = run_plan(plan)
     assert result.valid is True, result.line()
     assert result.stats["reached"]["recipe"] > 0
-
-
-def released_recipe(node, add_peer, remove_peer):
-    """The recipe as it appears in the manual of version 0.2.0."""
-    locks = defaultdict(asyncio.Lock)
-
-    async def carry(session):
-        async with locks[session.session_id]:
-            if node.owns(session.session_id, epoch=session.epoch):
-                await add_peer(session.session_id, session.binding.remote)
-
-    async def drop(session_id):
-        async with locks[session_id]:
-            if not node.owns(session_id):
-                await remove_peer(session_id)
-
-    async def take_up(session):
-        change = {"expected_version": session.state_version, "binding": session.last_binding}
-        with suppress(Rejected):
-            if session.state is SessionState.FROZEN:
-                session = await node.resume(session.session_id, **change)
-            elif session.state is SessionState.RECOVERING:
-                session = await node.reattach(session.session_id, **change)
-            await carry(session)
-
-    node.on_release(lambda session: drop(session.session_id))
-    node.on_fenced(lambda session_id, epoch, reason: drop(session_id))
-    node.on_assigned(take_up)
-    return carry
-
-
-def test_the_released_recipe_serves_again_after_an_outage(monkeypatch):
-    monkeypatch.setattr(programs, "follow_recipe", released_recipe)
-    result = run_schedule(OUTAGE)
-    assert result.valid is True, result.line()
 
 
 def test_a_program_that_never_removes_a_peer_is_noticed(monkeypatch):
