@@ -165,7 +165,7 @@ def renewal_that_commits_after_the_ttl(run: ScriptedRun) -> None:
 BRIEF = quiet_plan(lease_ttl_ms=1_200)
 DRIFTING = replace(quiet_plan(lease_ttl_ms=1_200, max_clock_drift_ppm=DRIFT_PPM), drift_ppm=DRIFT_PPM * 99 // 100)
 IMPATIENT = quiet_plan(op_timeout_ms=TIMEOUT_MS)
-COMPACTING = replace(IMPATIENT, snapshot_every_entries=1, keep_entries=0)
+COMPACTING = replace(quiet_plan(), snapshot_every_entries=1, keep_entries=0)
 EXPIRING = replace(quiet_plan(), sessions=SESSIONS | {"ttl_default_ms": TTL_MS})
 AGAIN = replace(BRIEF, begins_again=1.0)
 OWNERSHIP_SCHEDULES: dict[str, Schedule] = {
