@@ -64,9 +64,6 @@ FATAL_KINDS: Mapping[str, Severity] = {
     "STATE_DIVERGENCE": Severity.PAGE,
     # A disk write failed. See "The disk is full or failing".
     "STORAGE_FAILED": Severity.TICKET,
-    # The node has not joined a cluster yet, and has met a node whose release uses data format 1. Stop all nodes, and
-    # convert their data with `raftstore upgrade`.
-    "UPGRADE_NEEDED": Severity.TICKET,
 }
 
 # The node keeps running after these.

@@ -564,15 +564,6 @@ class Core:
         self.raft.lacks_address = is_waiting
         self.known_refusal = None
 
-    def upgrade_needed(self, detail: str) -> None:
-        """Stop permanently if this node belongs to no cluster, because the cluster that it found cannot accept it.
-
-        A node that belongs to a cluster keeps running, because one forgotten node of an old release must not stop that
-        cluster.
-        """
-        if not self.raft.cluster_id:
-            self.fail("UPGRADE_NEEDED", detail)
-
     def fail(self, reason: str, detail: str) -> None:
         """Stop serving permanently. From now on this node owns nothing, promises nothing and responds to nothing."""
         if self.stopped is not None:

@@ -247,15 +247,3 @@ def test_an_operation_of_a_higher_level_is_refused_until_the_level_has_risen(
     caller = node.submit(request)
     assert world.run_until(lambda: caller.answer is not None)
     assert node.cor.replica.machine.table.entries == {"name": b"value"}
-
-
-def test_only_a_node_without_a_cluster_stops_when_it_encounters_data_format_1() -> None:
-    world = Cluster(11)
-    member, empty = world.nodes["vpn-1"], world.nodes["vpn-2"]
-    empty.crash()
-    empty.disk.wipe()
-    empty.start()
-    core = empty.cor
-    for node in (member, empty):
-        node.cor.upgrade_needed("upgrade")
-    assert (member.cor.stopped, core.stopped) == (None, "UPGRADE_NEEDED: upgrade")
