@@ -16,6 +16,7 @@ from raftstore.manage.views import Unanswered
 from raftstore.store.admin.metrics import ApiMetrics, describe_metrics
 from raftstore.testing.waiting import until
 from tests.support.prometheus import METRICS_IN_RULES, RULES, Recording, promtool
+from tests.support.statuses import lease_status, peer_status
 
 pytestmark = pytest.mark.real_clock
 
@@ -39,7 +40,6 @@ GATEWAY = {
     "probed": PASSING,
     "traffic": {"is_answering": False, "unanswered_clients": 0, "silent_clients": 0},
 }
-NEW_METRICS = re.compile(r"raftstore_(ready|draining|gateway_|virtual_ip|sessions_waiting|\w+(?<!node)_info).*\n")
 
 AWAY = None  # used instead of the changes to a node's status
 ALONE = {"quorum": False, "role": "candidate", "ready": False, "lease_remaining_ms": 0}
@@ -52,7 +52,7 @@ LEAVES_CLIENTS = {"ready": False, "not_ready": "it is broken", "warnings": []}
 REFUSES = {"clients": {"alice": {"problem": "wrong key"}}, "client_counts": {"connected": 0, "refused": 1}}
 FULL_TABLE = {
     "conntrack_full": ["vpn-3"],
-    "nodes": [{"node": "vpn-3", "live": True, "draining": False, "sessions": 2}],
+    "nodes": [lease_status("vpn-3", sessions=2)],
 }
 FULL_DISK = {"name": "disk", "verdict": "problem", "detail": "it is full", "remedy": ""}
 
@@ -70,13 +70,13 @@ def events(*kinds):
 
 
 def apart_from(node_id):
-    return {"peers": [{"node": "vpn-1", "connected": True}, {"node": node_id, "connected": False}]}
+    return {"peers": [peer_status("vpn-1"), peer_status(node_id, connected=False)]}
 
 
 def without(node_id, sessions):
     """What the others report about a node that is gone."""
-    peers = [{"node": node_id, "connected": False}]
-    return {"peers": peers, "nodes": [{"node": node_id, "live": False, "draining": False, "sessions": sessions}]}
+    peers = [peer_status(node_id, connected=False)]
+    return {"peers": peers, "nodes": [lease_status(node_id, live=False, sessions=sessions)]}
 
 
 @pytest.fixture(scope="module")
@@ -361,14 +361,6 @@ def test_two_clusters_in_one_job_raise_nothing(tmp_path, gateways, changes):
     recorded(tmp_path, gateways, changed(gateways, changes), LONGEST_WAIT_S).assert_raised([])
 
 
-def test_a_gateway_of_an_earlier_release_may_hold_the_virtual_ip_and_serve(tmp_path, gateways):
-    pages = pages_of(changed(gateways, ({}, UNABLE, UNABLE)))
-    recording = Recording(tmp_path)
-    recording.scrape(pages | {"vpn-1": NEW_METRICS.sub("", pages["vpn-1"])})
-    recording.hold(PAGE_WITHIN_S)
-    recording.assert_raised([], only=PAGES)
-
-
 def test_a_leader_that_only_prometheus_misses_is_a_ticket(tmp_path, real):
     recorded(tmp_path, real, changed(real, (AWAY, {}, {})), PAGE_WITHIN_S).assert_raised(["ticket"], by="severity")
 
@@ -406,8 +398,8 @@ def test_a_silent_sticky_node_pages_unless_it_was_drained(tmp_path, real, sessio
 
 @pytest.mark.parametrize(
     ("renew_ms", "alerts"),
-    [(20 * 3_600_000, []), (1, ["RaftstoreCertificateEnds"]), (None, ["RaftstoreCertificateEnds"])],
-    ids=["fresh", "due", "an earlier release"],
+    [(20 * 3_600_000, []), (1, ["RaftstoreCertificateEnds"])],
+    ids=["fresh", "due"],
 )
 def test_a_one_day_certificate_alerts_only_when_it_is_due(tmp_path, real, renew_ms, alerts):
     views = changed(real, ({}, {}, {"certificate_end_ms": 86_400_000, "certificate_renew_ms": renew_ms}))

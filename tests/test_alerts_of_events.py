@@ -1,4 +1,4 @@
-"""Alerts for events depend on their severity and their time, also for nodes of c71e050, which export only counters."""
+"""Alerts for events depend on their severity and their time."""
 
 import re
 from collections import Counter
@@ -8,6 +8,7 @@ import pytest
 from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.store.event_kinds import SEVERITIES, Severity
 from tests.support.prometheus import RULES, Recording
+from tests.support.statuses import node_status
 
 pytestmark = pytest.mark.real_clock
 
@@ -22,9 +23,8 @@ GRAVE_ALERTS = ["RaftstoreHistoriesDiffer", "RaftstoreSecurityEvent", "Raftstore
 class Scraped:
     """One node scraped by Prometheus."""
 
-    def __init__(self, directory, is_earlier_release):
+    def __init__(self, directory):
         self.recording = Recording(directory, INTERVAL_S)
-        self._is_earlier_release = is_earlier_release
         self._incarnation = 0
         self.restart()
 
@@ -46,34 +46,29 @@ class Scraped:
         return (CLOCK_OFFSET_S + self.recording.now_s + INTERVAL_S) * 1_000
 
     def _status(self):
-        status = {"cluster": "c", "node": "vpn-1", "incarnation": self._incarnation, "role": "leader", "quorum": True}
-        status |= {"peers": [], "histograms": {}, "counters": self._counters}
-        if not self._is_earlier_release:
-            events = {kind: wall_ms for kind, wall_ms in self._times.items() if kind != FENCED}
-            status |= {"wall_ms": self._wall_ms(), "last_event_ms": events, "last_fenced_ms": self._times.get(FENCED)}
-        return status
+        return node_status(
+            incarnation=str(self._incarnation),
+            role="leader",
+            counters=self._counters,
+            wall_ms=self._wall_ms(),
+            last_event_ms={kind: wall_ms for kind, wall_ms in self._times.items() if kind != FENCED},
+            last_fenced_ms=self._times.get(FENCED),
+        )
 
 
-@pytest.fixture(params=[False, True], ids=["current", "c71e050"])
-def node(request, tmp_path):
-    node = Scraped(tmp_path, is_earlier_release=request.param)
+@pytest.fixture
+def node(tmp_path):
+    node = Scraped(tmp_path)
     node.run(2)
     return node
 
 
 def test_each_kind_raises_the_severity_of_the_table(tmp_path):
-    node = Scraped(tmp_path, is_earlier_release=False)
+    node = Scraped(tmp_path)
     node.report(*SEVERITIES)
     node.run(1)
     wanted = [f"{kind} {severity}" for kind, severity in SEVERITIES.items() if severity is not Severity.INFO]
     node.recording.assert_raised(wanted, by="kind,severity")
-
-
-def test_the_rules_for_an_earlier_release_agree_with_the_table():
-    lists = dict(re.findall(r'"severity", "(page|info)", "kind",\s+"([A-Z_|]+)"', RULES.read_text()))
-    assert lists.keys() == {"page", "info"}
-    for severity, kinds in lists.items():
-        assert {SEVERITIES[kind] for kind in kinds.split("|")} == {severity}
 
 
 def test_good_news_and_a_paused_witness_do_not_page(node):
@@ -117,9 +112,8 @@ def test_a_page_outlives_the_process_that_caused_it(node):
     node.recording.assert_raised(GRAVE_ALERTS, only=PAGES, since_s=node.recording.now_s - 60)
 
 
-@pytest.mark.parametrize("is_earlier_release", [False, True])
-def test_a_new_prometheus_does_not_page_for_old_events(tmp_path, is_earlier_release):
-    node = Scraped(tmp_path, is_earlier_release)
+def test_a_new_prometheus_does_not_page_for_old_events(tmp_path):
+    node = Scraped(tmp_path)
     node.report(*GRAVE, minutes_ago=60)
     node.run(3)
     node.recording.assert_raised([], only=PAGES)

@@ -14,11 +14,6 @@ groups:
       - record: raftstore:down
         # A program with its own metrics still responds to scrapes while its node has stopped or is blocked.
         expr: 'up == 0 or raftstore_up == 0'
-      - record: raftstore:earlier_release
-        # Such a node reports nothing about its gateway, which may well be serving.
-        expr: >-
-          raftstore:node and on (job, instance) raftstore_lease_remaining_seconds > 0
-          unless on (job, instance) raftstore_ready
       - record: raftstore:unscraped
         # Prometheus cannot reach this node, but a node with a majority can, so it may well be serving.
         expr: >-
@@ -34,28 +29,6 @@ groups:
         # The gateways of a cluster, or all its nodes if it has none.
         expr: '(raftstore:node and on (job, instance) raftstore_gateway_fitness) or on (job, cluster) raftstore:node'
 
-      # Nodes up to 0.3.0 export only the counts of their events. The next three rules derive times and severities.
-      - record: raftstore:counting_node
-        expr: 'raftstore:node unless on (job, instance) raftstore_clock_timestamp_seconds'
-      - record: raftstore:event_count
-        # The incarnation label makes a restart begin a new series.
-        expr: >-
-          (raftstore_event_total or label_replace(raftstore_fenced_sessions_total, "kind", "fenced_sessions", "", ""))
-          * on (job, instance) group_left (incarnation) raftstore_node_info
-          and on (job, instance) raftstore:counting_node
-      - record: raftstore:counted_event_time
-        # Compare with the last known count, however long the gap. A newly scraped node's counts are treated as old.
-        expr: >-
-          label_replace(label_replace(label_replace(
-            time() * group without (incarnation) (
-              raftstore:event_count unless raftstore:event_count <= last_over_time(raftstore:event_count[1d] offset 1m)
-            ) and on (job, instance) last_over_time(raftstore:counting_node[1d] offset 1m),
-            "severity", "ticket", "kind", "[A-Z_]+"),
-            "severity", "page", "kind",
-            "AUDIT_MISMATCH|CLUSTER_REPLACED|INVARIANT_VIOLATION|NODE_DUPLICATE|NODE_FENCED|STATES_DIFFER|STATE_DIVERGENCE"),
-            "severity", "info", "kind",
-            "AUDIT_BACKLOG_RECOVERED|AUDIT_DISK_RECOVERED|AUDIT_GAP|AUDIT_TORN_LINE|DISK_SHORT_OVER|DISK_STALLED_OVER|NODE_REMOVED|SNAPSHOT_INSTALLED")
-
       - record: raftstore:event_time
         # The time of the last event of each kind, on Prometheus's clock, because the node's clock may be wrong.
         expr: >-
@@ -64,7 +37,6 @@ groups:
             or label_replace(raftstore_last_fenced_timestamp_seconds, "kind", "fenced_sessions", "", "")
           )
           + on (job, instance) group_left () (timestamp(raftstore_clock_timestamp_seconds) - raftstore_clock_timestamp_seconds)
-          or raftstore:counted_event_time
       - record: raftstore:new_events
         # An event is new for 15 minutes, even if its node has stopped or restarted since. The value is its age.
         expr: 'time() - max_over_time(raftstore:event_time[15m]) < 15 * 60'
@@ -120,7 +92,6 @@ groups:
             raftstore:node and on (job, instance) raftstore_gateway_fitness{fitness=~"healthy|strained"} == 1
             and on (job, instance) raftstore_ready == 1
           )
-          unless on (job, cluster) raftstore:earlier_release
           unless on (job, cluster) (
             raftstore:unscraped and on (job, instance) last_over_time(raftstore_gateway_fitness{fitness=~"healthy|strained"}[1d]) == 1
           )
@@ -135,7 +106,6 @@ groups:
             raftstore:node and on (job, instance) raftstore_virtual_ip and on (job, instance) raftstore_quorum == 1
           )
           unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_virtual_ip{state!="failed"} == 1)
-          unless on (job, cluster) raftstore:earlier_release
           unless on (job, cluster) (
             raftstore:unscraped and on (job, instance) last_over_time(raftstore_virtual_ip[1d])
             unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_virtual_ip{state="failed"} == 1)
@@ -373,7 +343,6 @@ groups:
           unless on (job, cluster) count by (job, cluster) (
             (raftstore:possible_owner or raftstore:unscraped) and on (job, instance) last_over_time(raftstore_ready[1d]) == 1
             unless on (job, instance) raftstore_draining == 1
-            or raftstore:earlier_release
           ) > 1
         for: 15m
         labels: { severity: ticket, cause: no_standby }
@@ -515,7 +484,7 @@ groups:
           summary: '{{ $labels.instance }} is refusing peer connections'
           description: 'Unauthenticated hosts are connecting, or a certificate is wrong. See the log for details.'
       - alert: RaftstoreCertificateEnds
-        expr: 'raftstore_certificate_end_timestamp_seconds - time() < 30 * 86400 unless raftstore_certificate_renew_timestamp_seconds > time()'
+        expr: 'raftstore_certificate_end_timestamp_seconds - time() and raftstore_certificate_renew_timestamp_seconds <= time()'
         labels: { severity: ticket, cause: certificate_due }
         annotations:
           summary: 'The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
