@@ -25,8 +25,8 @@ def gone_owners(status: Status, sessions: Iterable[Session]) -> list[str]:
     if not status["quorum"]:
         return []
     owners = {session.owner for session in sessions if session.state is not SessionState.TERMINATED}
-    leases = [lease for lease in status.get("nodes", []) if lease["node"] in owners]
-    return [lease["node"] for lease in leases if not lease.get("may_act_ms", lease["live"])]
+    leases = [lease for lease in status["nodes"] if lease["node"] in owners]
+    return [lease["node"] for lease in leases if not lease["may_act_ms"]]
 
 
 def warn_of_gone_owners(owners: Iterable[str]) -> None:

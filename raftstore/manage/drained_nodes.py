@@ -26,6 +26,6 @@ def drained_standbys(views: Views) -> list[str]:
 
 def drained_survivors(status: Status) -> list[str]:
     """Return the members that hold a lease if all of them are drained, and otherwise an empty list."""
-    members = status.get("members")
+    members = status["members"]
     live = [lease for lease in status["nodes"] if lease["live"] and (not members or lease["node"] in members)]
-    return [lease["node"] for lease in live] if all(lease.get("draining") for lease in live) else []
+    return [lease["node"] for lease in live] if all(lease["draining"] for lease in live) else []

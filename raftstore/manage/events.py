@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping
 
 from raftstore.status import Status
@@ -24,11 +23,8 @@ def about_events(name: str, status: Status) -> Iterator[str]:
 
 
 def _ages_ms(status: Status) -> dict[str, int]:
-    """Return the time since the last event of each kind, by the node's own clock if it reports that."""
-    now_ms = status.get("wall_ms", round(time.time() * 1_000))
-    # An earlier release has only the list, from which frequent events push out rare ones.
-    listed = {event["kind"]: event.get("wall_ms", now_ms) for event in status.get("security_events", [])}
-    return {kind: max(0, now_ms - wall_ms) for kind, wall_ms in (listed | status.get("last_event_ms", {})).items()}
+    """Return the time since the last event of each kind, by the node's own clock."""
+    return {kind: max(0, status["wall_ms"] - wall_ms) for kind, wall_ms in status["last_event_ms"].items()}
 
 
 def _is_current(kind: str, ages_ms: Mapping[str, int]) -> bool:

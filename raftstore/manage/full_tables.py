@@ -13,8 +13,8 @@ from raftstore.system import conntrack
 
 
 def with_full_table(views: Views) -> set[str]:
-    """Return those gateways. An earlier release names none."""
-    return {name for status in answers(views).values() for name in status.get("conntrack_full", [])}
+    """Return those gateways."""
+    return {name for status in answers(views).values() for name in status["conntrack_full"]}
 
 
 def about_full_owners(views: Views) -> Iterator[str]:

@@ -16,7 +16,7 @@ Statuses = Mapping[str, Status]
 def about_differences(statuses: Statuses) -> Iterator[str]:
     """Yield a sentence for each setting on which the gateways must agree but do not.
 
-    An earlier release reports only its mode. A gateway whose API is unreachable is known through the others.
+    A gateway whose API is unreachable is known through the others.
     """
     values: defaultdict[str, dict[str, str]] = defaultdict(dict)
     for node_id, status in statuses.items():
@@ -54,7 +54,7 @@ def remarks_on_machines(statuses: Statuses) -> Iterator[str]:
     """Yield everything that `raftstore doctor` would report on the gateways. Shared findings appear once."""
     nodes_by_text: defaultdict[str, list[str]] = defaultdict(list)
     for node_id, status in statuses.items():
-        reported = [*status.get("warnings", []), status.get("not_ready") or ""]
+        reported = [*status.get("warnings", []), status["not_ready"] or ""]
         for found in status.get("doctor", []):
             if not any(found["detail"] in text for text in reported):
                 nodes_by_text[_in_words(found)].append(node_id)
@@ -74,7 +74,7 @@ def _about_connections(node_id: str, statuses: Statuses) -> Iterator[str]:
 
     Two nodes may both serve while they reach only a third. Nodes that do not serve get their own remarks.
     """
-    for peer in statuses[node_id].get("peers", []):
+    for peer in statuses[node_id]["peers"]:
         other = peer["node"]
         if not peer["connected"] and other in statuses and statuses[other]["quorum"] and statuses[node_id]["quorum"]:
             yield f"there is no connection to {other}. Run `raftstore doctor` there."
@@ -88,7 +88,7 @@ def _about_clocks(node_id: str, statuses: Statuses) -> Iterator[str]:
     origins_ms = {
         name: status["wall_ms"] - status["cluster_time_ms"]
         for name, status in statuses.items()
-        if "wall_ms" in status and status["quorum"] and status["cluster_time_ms"] and status["strategy"] != "sticky"
+        if status["quorum"] and status["cluster_time_ms"] and status["strategy"] != "sticky"
     }
     for other, origin_ms in origins_ms.items():
         ahead_s = (origin_ms - origins_ms.get(node_id, origin_ms)) / 1_000

@@ -36,8 +36,8 @@ def about_missing_links(views: Views) -> str:
     best = best_of(views)
     if best is None or is_sticky(best):
         return ""
-    voters = best.get("voters", [])  # Early releases list none.
-    foreign = {name for name, status in answers(views).items() if status.get("cluster_id") != best.get("cluster_id")}
+    voters = best["voters"]
+    foreign = {name for name, status in answers(views).items() if status["cluster_id"] != best["cluster_id"]}
     running = {row.node for row in rows(views) if row.state in (SERVES, DRAINING, NOT_READY)}
     running = running.intersection(voters) - foreign
     missing = _missing_links(views)
@@ -60,7 +60,7 @@ def _missing_links(views: Views) -> set[Link]:
     return {
         Link((name, peer["node"]))
         for name, status in answers(views).items()
-        for peer in status.get("peers", [])
+        for peer in status["peers"]
         if not peer["connected"]
     }
 

@@ -5,23 +5,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 
 from raftstore.client import Client, NoAnswer
-from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
+from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import current_map, was_removed
-from raftstore.manage.drained_nodes import drained_survivors
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
-from raftstore.members import why_level_too_low
-from raftstore.protocol import ops
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer, UndrainAnswer
 from raftstore.system.moving_timeout import moving_timeout
-from raftstore.system.wording import counted, is_a_witness, sessions_wait, undrain_first
+from raftstore.system.wording import counted, is_a_witness, sessions_wait
 from raftstore.types import Reason
 
 POLL_S = 0.2
@@ -75,7 +72,7 @@ class _DrainWatch:
 
     async def look(self) -> str | None:
         """Ask the node, and describe what is left."""
-        drain = (await self._client.status()).get("drain")
+        drain = (await self._client.status())["drain"]
         if not drain or not drain.get("running"):
             return None
         if self._remaining not in (None, drain["remaining"]):
@@ -102,7 +99,7 @@ async def _is_refused_as_witness(client: Client, refusal: Unavailable) -> bool:
 
     A witness never has a lease. Any other refusal, such as for a missing majority, still counts.
     """
-    return refusal.reason is Reason.LEASE_LOST and bool((await client.status()).get("is_witness"))
+    return refusal.reason is Reason.LEASE_LOST and bool((await client.status())["is_witness"])
 
 
 async def _drain_in_turn(client: Client, watch: _DrainWatch, end_in_ms: int | None, force: bool) -> DrainAnswer:
@@ -118,13 +115,9 @@ async def _drain_in_turn(client: Client, watch: _DrainWatch, end_in_ms: int | No
 async def undrain_node(cluster: Cluster, node_id: str, *, progress: Progress = silent) -> UndrainAnswer:
     """Cancel a node's drain, even while it is in progress. Sessions that have already moved stay where they are.
 
-    Raises Unavailable below protocol level 3, where only a restart ends a drain. The call is idempotent.
+    The call is idempotent.
     """
     async with cluster.at(node_id).connect() as client:
-        # A node of an earlier release would only answer that the route does not exist.
-        now = await client.cluster_map()
-        if now is not None and (too_low := why_level_too_low(now, ops.undrain.level, ops.undrain.name)):
-            raise Unavailable(too_low.reason, f"{too_low.detail}. Until then, restart {node_id} to end the drain")
         try:
             return await client.undrain()
         except Unavailable as refusal:
@@ -155,22 +148,13 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
             await _wait_for_lease_expiry(client, owner)
         try:
             async with reporting(progress, remaining):
-                return await _explained(client, await client.failover_all(owner))
+                return await client.failover_all(owner)
         except InvalidArgument:
             # The cluster forgets a removed node once nothing of it is left, and then no longer knows its id.
             if not await was_removed(cluster, client, await current_map(client, progress), owner):
                 raise
         progress(f"{owner} is not a member, and any sessions that it had were already taken over.")
         return {"outcome": "taken over", "taken": {}, "refused": 0, "last_problem": None}
-
-
-async def _explained(client: Client, done: FailoverAnswer) -> FailoverAnswer:
-    """Add the reason that nodes up to 0.6.0 omit. In a rolling upgrade, the drained node is the one that is older."""
-    if done["refused"] and done["last_problem"] is None:
-        with suppress(RaftstoreError):  # The result stands without its reason.
-            if drained := drained_survivors(await client.status()):
-                done["last_problem"] = undrain_first(drained)
-    return done
 
 
 async def _wait_for_lease_expiry(client: Client, owner: str) -> None:

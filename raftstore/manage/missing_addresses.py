@@ -1,8 +1,7 @@
-"""Finds members that have joined without the address to which they bind, as releases up to 0.5.0 let them.
+"""Finds members that are connected to their peers, but cannot be reached at their own address.
 
-Such a member works over the connections that it opens itself, and would stop working when it is upgraded. Those
-releases report nothing about it, so this asks the member's address. A name that still leads to a previous address
-looks much the same from here, and needs different advice.
+Such a member works over the connections that it opens itself. Its machine may have lost the address, or its name may
+still lead to a previous one. A node reports that itself, so this tries only the addresses of those that do not answer.
 
 It also finds nodes whose API may lack its address, because only their peer port is set up for NAT.
 """
@@ -16,7 +15,6 @@ from contextlib import suppress
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.manage.full_tables import with_full_table
 from raftstore.manage.views import Views, answers
-from raftstore.status import Status
 from raftstore.system.lookups import host_name
 
 ACCEPT_WAIT_S = 1.0  # how long `raftstore status` waits for a connection to a member's peer address
@@ -51,17 +49,10 @@ def _about_silent_apis(views: Views, config: ClusterConfig) -> list[str]:
 
 
 def _remark(node: NodeConfig, views: Views) -> str:
-    """Explain why the member's address may be closed. Its release is known only if it has answered."""
-    statuses = answers(views)
+    """Explain why the member's address may be closed."""
     finding = f"{node.id} is connected to its peers, but does not accept connections at {node.peer}."
-    advice = "If its log says that it cannot listen, give its machine that address, or set bind"
-    if node.id in statuses:
-        return f"{finding} {advice}. From 0.6.0 on, it would wait for its address."
-    if stale_name := _about_stale_name(node, views):
-        finding = f"{finding} {stale_name}"
-        if all(map(_waits_for_address, statuses.values())):  # Nothing suggests that an older release is running.
-            return finding
-    return f"{finding} {advice}, before you upgrade it."
+    advice = "If its log says that it cannot listen, give its machine that address, or set bind."
+    return f"{finding} {_about_stale_name(node, views) or advice}"
 
 
 def _about_stale_name(node: NodeConfig, views: Views) -> str:
@@ -78,14 +69,9 @@ def _about_stale_name(node: NodeConfig, views: Views) -> str:
     )
 
 
-def _waits_for_address(status: Status) -> bool:
-    return "duplicates" in status  # This key came with the release that waits.
-
-
 def _may_lack_address(node: NodeConfig, views: Views) -> bool:
-    """Return whether the member has opened all its connections itself, and may run an older release."""
-    status = answers(views).get(node.id)
-    if status is not None and _waits_for_address(status):
+    """Return whether the member does not answer, and has opened all its connections itself."""
+    if node.id in answers(views):
         return False
     if node.id in with_full_table(views):  # That explains why it accepts no connection.
         return False
@@ -95,8 +81,8 @@ def _may_lack_address(node: NodeConfig, views: Views) -> bool:
 
 def _far_ends(node_id: str, views: Views) -> Iterator[str]:
     for status in answers(views).values():
-        for peer in status.get("peers", []):
-            if peer["node"] == node_id and (address := peer.get("address")):
+        for peer in status["peers"]:
+            if peer["node"] == node_id and (address := peer["address"]):
                 yield address
 
 

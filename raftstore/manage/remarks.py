@@ -98,8 +98,8 @@ def remarks(views: Views) -> list[str]:
 
 def _about_missing_majority(status: Status, statuses: Mapping[str, Status]) -> str:
     """Report why this node is not ready, unless it only lacks the nodes that the verdict names."""
-    reason = status.get("not_ready") or ""
-    lost = {peer["node"] for peer in status.get("peers", []) if not peer["connected"]}
+    reason = status["not_ready"] or ""
+    lost = {peer["node"] for peer in status["peers"] if not peer["connected"]}
     is_explained = reason.startswith(Reason.NO_QUORUM) and lost and lost.isdisjoint(statuses)
     return "" if is_explained else reason
 
@@ -143,8 +143,8 @@ def _about_faults(views: Views, members: list[str], verdict_text: str, *, has_ma
                 refusing.setdefault(str(reason), []).append(name)
         for text in (
             *(status.get("warnings", []) if has_majority else []),
-            *status.get("revoked_problems", []),
-            *status.get("link_problems", []),
+            *status["revoked_problems"],
+            *status["link_problems"],
         ):
             if text != reason and not DISPUTE.match(text) and not _is_in_verdict(text, name, status, verdict_text):
                 warning.setdefault(_without_futile_move(text, statuses), []).append(name)
@@ -174,11 +174,11 @@ def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     """What a node reports about itself that deserves attention even if it serves."""
     if is_current(status) and (unserved := about_unserved(name, status)):
         yield f"{unserved}."
-    for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
+    for kept in status["unreleased"][:UNRELEASED_SHOWN]:
         yield f"{name} keeps session {kept['session_id']}, because its program did not release it: {kept['problem']}"
     if is_current(status):
         yield from _about_refused_sessions(name, status)
-    drain = status.get("drain")
+    drain = status["drain"]
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
         empty_in = format_duration(drain["empty_in_ms"])
         yield f"{name} is draining: {counted(drain['remaining'], 'session')} left, empty in {empty_in} at the latest"
@@ -237,21 +237,19 @@ def _about_awaited_gateways(status: Status) -> str:
 
 
 def _about_revoked(statuses: Mapping[str, Status]) -> Iterator[str]:
-    """Report which names the nodes reject. Each has its own file, so one may lack a name. Old releases report none."""
+    """Report which names the nodes reject. Each has its own file, so one may lack a name."""
     nodes_by_names: dict[str, list[str]] = {}
     for name, status in statuses.items():
-        if "revoked" in status:
-            nodes_by_names.setdefault(_refused_by(status), []).append(name)
+        nodes_by_names.setdefault(_refused_by(status), []).append(name)
     if any(nodes_by_names):
         for names, nodes in nodes_by_names.items():
             yield f"Revoked at {', '.join(nodes)}: {names or 'none'}."
 
 
 def _refused_by(status: Status) -> str:
-    """The names that a node rejects, with their sources if it reports them."""
-    sources = {"cluster map": status.get("revoked_by_cluster"), "file": status.get("revoked_by_file")}
-    listed = [f"{', '.join(names)} ({source})" for source, names in sources.items() if names]
-    return "; ".join(listed) or ", ".join(status["revoked"])
+    """The names that a node rejects, with their sources."""
+    sources = {"cluster map": status["revoked_by_cluster"], "file": status["revoked_by_file"]}
+    return "; ".join(f"{', '.join(names)} ({source})" for source, names in sources.items() if names)
 
 
 def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
@@ -279,8 +277,8 @@ def _about_levels(views: Views, members: list[str]) -> Iterator[str]:
     best = best_of(views)
     if best is not None and is_sticky(best):
         for name, status in statuses.items():
-            level = status.get("level", 0)
-            speaks = status.get("level_max", 0)
+            level = status["level"]
+            speaks = status["level_max"]
             if 0 < level < speaks:
                 yield (
                     f"{name} runs a release that supports protocol level {speaks}, but uses level {level}. Once you "
@@ -289,8 +287,8 @@ def _about_levels(views: Views, members: list[str]) -> Iterator[str]:
         return
     if not statuses.keys() >= set(members):
         return  # The release of a silent node is unknown.
-    level = min(statuses[name].get("level", 0) for name in members)
-    speaks = min(statuses[name].get("level_max", 0) for name in members)
+    level = min(statuses[name]["level"] for name in members)
+    speaks = min(statuses[name]["level_max"] for name in members)
     if 0 < level < speaks:
         yield (
             f"All nodes run a release that supports protocol level {speaks}, but the cluster uses level {level}. "
@@ -300,9 +298,9 @@ def _about_levels(views: Views, members: list[str]) -> Iterator[str]:
 
 def _about_capacity(status: Status) -> str:
     """Warn well before the cluster reaches its session limit."""
-    stored = status.get("sessions_total", 0)
-    ended = status.get("sessions_ended", 0)
-    most = status.get("sessions_max", 0)
+    stored = status["sessions_total"]
+    ended = status["sessions_ended"]
+    most = status["sessions_max"]
     if stored - ended > CAPACITY_WARNING_SHARE * most:
         return (
             f"There are {stored - ended} live sessions, and sessions.sessions_max is {most}. The cluster refuses new "

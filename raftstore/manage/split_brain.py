@@ -5,15 +5,11 @@ Both happen only after a guarantee was violated, such as when old nodes come bac
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
-from contextlib import suppress
 
-from raftstore.errors import RaftstoreError
-from raftstore.manage.cluster import PROBE_TIMEOUT_S, Cluster
+from raftstore.manage.cluster import Cluster
 from raftstore.manage.views import View, Views, answers, is_sticky
 from raftstore.members.lineage import is_successor
-from raftstore.status import Status
 
 ID_SHOWN = 8  # digits of a cluster id, as in the logs
 
@@ -32,22 +28,7 @@ async def ask_and_confirm(cluster: Cluster) -> dict[str, View]:
         if len(before.items() & now.items()) < 2:
             for name in _all_but_newest(now):  # The address has moved again.
                 del answers(views)[name]["address"]
-    statuses = answers(views)
-    if len({status["leader"] for status in statuses.values()}) > 1:
-        without_id = [name for name, status in statuses.items() if "cluster_id" not in status and not is_sticky(status)]
-        await asyncio.gather(*(_add_cluster_id(cluster, name, statuses[name]) for name in without_id))
     return views
-
-
-async def _add_cluster_id(cluster: Cluster, node_id: str, status: Status) -> None:
-    """Add the cluster id to a status that lacks it.
-
-    An older release reports its cluster id only in the map. Such a node does not stop for a successor either.
-    """
-    with suppress(RaftstoreError):
-        async with cluster.client(cluster.config.node(node_id), PROBE_TIMEOUT_S) as client:
-            cluster_map = await client.cluster_map()
-        status["cluster_id"] = "" if cluster_map is None else cluster_map.cluster_id
 
 
 def about_two_clusters(views: Views) -> str:
@@ -55,7 +36,7 @@ def about_two_clusters(views: Views) -> str:
     statuses = answers(views)
     clusters: dict[str, list[str]] = {}
     for name, status in statuses.items():
-        if status.get("cluster_id") and not is_sticky(status):
+        if status["cluster_id"] and not is_sticky(status):
             clusters.setdefault(status["cluster_id"], []).append(name)
     if len(clusters) < 2:
         return ""

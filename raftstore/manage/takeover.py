@@ -84,10 +84,10 @@ def _holder(views: Views, gateways: list[Row]) -> str | None:
 
 
 def _has_majority_without(status: Status, holder: str) -> bool:
-    """Whether this node is connected to a majority of the voters if the holder fails. Early releases list no voters."""
-    voters = set(status.get("voters", []))
+    """Whether this node is connected to a majority of the voters if the holder fails."""
+    voters = set(status["voters"])
     reached = {status["node"], *(peer["node"] for peer in status["peers"] if peer["connected"])} - {holder}
-    return not voters or len(voters & reached) > len(voters) // 2
+    return len(voters & reached) > len(voters) // 2
 
 
 def _is_gateway(row: Row, views: Views) -> bool:
@@ -115,13 +115,11 @@ def _judge(row: Row, view: View, holder: str | None, *, is_alone: bool) -> Takeo
     if fitness in ("doubtful", "unable"):
         return Takeover(Readiness.DOUBTFUL if fitness == "doubtful" else Readiness.NO, _shortened(view.get("trouble")))
     if row.state != SERVES:
-        return Takeover(Readiness.NO, _shortened(view.get("not_ready")) or row.state)
+        return Takeover(Readiness.NO, _shortened(view["not_ready"]) or row.state)
     if "announce_problem" in view:  # Its rank is unaffected, so it would still try.
         return Takeover(Readiness.DOUBTFUL, "the check of its announce program fails")
     if "vpn_problem" in view:  # likewise
         return Takeover(Readiness.DOUBTFUL, "its VPN does not answer, or admits nobody")
-    if fitness is None:
-        return Takeover(Readiness.UNKNOWN, "earlier release")
     if differing := view.get("differs_in"):  # It is unknown which gateway is right.
         return Takeover(Readiness.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
     if disputed := _steps(view, "disputed"):
@@ -137,7 +135,7 @@ def _judge(row: Row, view: View, holder: str | None, *, is_alone: bool) -> Takeo
 
 def full_reason(takeover: Takeover, status: Status) -> str:
     """Return the reason without the truncation that the table needs."""
-    for text in (status.get("trouble"), status.get("not_ready")):
+    for text in (status.get("trouble"), status["not_ready"]):
         if text and takeover.reason == _shortened(text):
             return text
     return takeover.reason

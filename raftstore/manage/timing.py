@@ -33,7 +33,7 @@ def _about_closures(node_id: str, closures: GateClosures) -> str:
 
 def _advice_for_closures(status: Status) -> str:
     longest_ms = status["gate_closures"]["longest_ms"]
-    slower = slower_timing(status["timing"], overrun_ms=longest_ms) if "timing" in status else None
+    slower = slower_timing(status["timing"], overrun_ms=longest_ms)
     if slower is None:
         return "Unless an outage explains that, look for overloaded CPUs, swapping, stalled disks or packet loss."
     return f"If its machine or its network only paused, choose a slower timing: {_command(slower)}"
@@ -42,11 +42,11 @@ def _advice_for_closures(status: Status) -> str:
 def _slow_links(statuses: Statuses) -> Iterator[tuple[int, str, str]]:
     """Yield the round-trip time in milliseconds, and both ends. Links to learners cause no elections."""
     for node_id, status in statuses.items():
-        voters = status.get("voters", [])
-        if "timing" not in status or node_id not in voters:
+        voters = status["voters"]
+        if node_id not in voters:
             continue
         for peer in status["peers"]:
-            round_trip_ms = ceil((peer.get("rtt_min_us") or 0) / 1_000)
+            round_trip_ms = ceil((peer["rtt_min_us"] or 0) / 1_000)
             if peer["node"] in voters and round_trip_ms > round_trip_max_ms(status["timing"]):
                 yield round_trip_ms, node_id, peer["node"]
 

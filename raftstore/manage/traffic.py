@@ -82,13 +82,13 @@ def _unanswered_at(status: Status) -> int:
 
 
 def _silent_at(status: Status) -> int:
-    return status["traffic"].get("silent_clients", 0) if "traffic" in status else 0
+    return status["traffic"]["silent_clients"] if "traffic" in status else 0
 
 
 def _what_to_check(statuses: Mapping[str, Status]) -> Iterator[str]:
     """Yield advice for the unanswered clients.
 
-    The two kinds of unanswered client have different causes. An earlier release does not name them.
+    The two kinds of unanswered client have different causes.
     """
     traffic = [status["traffic"] for status in statuses.values() if "traffic" in status]
     without_handshake = _some(name for each in traffic for name in each.get("without_handshake", []))

@@ -49,11 +49,10 @@ from raftstore.manage.views import (
 )
 from raftstore.status import LeaseStatus, ProbeStep, Status
 from raftstore.system.shell import shell_command
-from raftstore.system.wording import are_drained, counted, sessions_wait, stop_vpn_first
+from raftstore.system.wording import are_drained, counted, sessions_wait
 
 # Clients can be connected to a gateway that fails these steps of the probe, and still reach nothing.
 STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
-CERTIFICATE_SOON_MS = 30 * 86_400_000  # for nodes of earlier releases, which do not report when a renewal is due
 ROTATE_CA = "raftstore cert rotate-ca"
 JUST_STARTED = "the gateway has just started"  # the start of the reason that such a gateway gives
 RULE_OUT_SLOWNESS = "rule out a slow network with a longer --timeout"
@@ -121,7 +120,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     if missing_links := about_missing_links(views):
         yield Problem(Cause.LINK_MISSING, missing_links)
     for name, status in answered.items():
-        if why := status.get("worker_group_problem"):
+        if why := status["worker_group_problem"]:
             yield Problem(Cause.WORKER_GROUP_REFUSED, f"{name} cannot admit the group of its workers: {why}")
     yield from (Problem(Cause.CLIENTS_REFUSED, sentence) for sentence in about_refused_clients(current))
     yield from (Problem(Cause.DOCTOR_OBJECTS, sentence) for sentence in about_machines(answered))
@@ -143,13 +142,13 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
 def _incomplete_trails(views: Views) -> Iterator[Problem]:
     """Yield a problem for each node whose audit files have lost events, or are not being written."""
     for name, status in answers(views).items():
-        if why := status.get("audit_problem"):
+        if why := status["audit_problem"]:
             yield Problem(Cause.AUDIT_INCOMPLETE, f"The audit trail of {name} is incomplete: {why}")
 
 
 def duplicate_nodes(views: Views) -> list[Problem]:
     """A problem for each claim of a member's id that a node has recently refused."""
-    claims = dict.fromkeys(claim for status in answers(views).values() for claim in status.get("duplicates", []))
+    claims = dict.fromkeys(claim for status in answers(views).values() for claim in status["duplicates"])
     remedy = "Find out which machine is the copy, and disable its service. The refused one may be the real node"
     return [Problem(Cause.DUPLICATE_NODE, f"{claim[0].upper()}{claim[1:]}. {remedy}") for claim in claims]
 
@@ -171,8 +170,7 @@ def due_certificates(views: Views) -> Iterator[Problem]:
     ends_ms = {
         name: end_ms
         for name, status in statuses.items()
-        if (end_ms := status.get("certificate_end_ms"))
-        and (status.get("certificate_renew_ms") or end_ms - CERTIFICATE_SOON_MS) <= time.time() * 1_000
+        if (end_ms := status["certificate_end_ms"]) and _has_come(status["certificate_renew_ms"])
     }
     if with_due_ca := [name for name in ends_ms if _is_authority_due(statuses[name])]:
         yield Problem(
@@ -190,14 +188,18 @@ def due_certificates(views: Views) -> Iterator[Problem]:
 
 
 def _is_authority_due(status: Status) -> bool:
-    return 0 < (status.get("authority_renew_ms") or 0) <= time.time() * 1_000
+    return _has_come(status["authority_renew_ms"])
+
+
+def _has_come(wall_ms: int | None) -> bool:
+    """Whether this time of a certificate has come. A node without TLS reports None."""
+    return wall_ms is not None and 0 < wall_ms <= time.time() * 1_000
 
 
 def _certificate_has_expired(view: View) -> bool:
     if isinstance(view, Unanswered):
         return view.certificate_expired
-    end_ms = view.get("certificate_end_ms")
-    return end_ms is not None and 0 < end_ms < time.time() * 1_000
+    return _has_come(view["certificate_end_ms"])
 
 
 def _divergence(views: Views) -> Iterator[Problem]:
@@ -207,9 +209,9 @@ def _divergence(views: Views) -> Iterator[Problem]:
     """
     seen: dict[int, tuple[str, str]] = {}
     for name, status in answers(views).items():
-        index = status.get("chain_index")
-        head = status.get("chain_head")
-        if index is None or head is None or is_sticky(status):
+        index = status["chain_index"]
+        head = status["chain_head"]
+        if is_sticky(status):
             continue
         first, first_head = seen.setdefault(index, (name, head))
         if head != first_head:
@@ -256,7 +258,7 @@ def _about_fallback(views: Views) -> str:
 
 def _linked(views: Views) -> set[str]:
     """The nodes to which a node that answers is connected."""
-    peers = (peer for status in answers(views).values() for peer in status.get("peers", []))
+    peers = (peer for status in answers(views).values() for peer in status["peers"])
     return {peer["node"] for peer in peers if peer["connected"]}
 
 
@@ -275,16 +277,16 @@ def _way_to_majority(views: Views) -> str:
     statuses = answers(views)
     best = best_of(views)
     assert best is not None
-    voters = best.get("voters") or member_ids(views)
+    voters = best["voters"] or member_ids(views)
     linked = _linked(views)
     absent = [
         name for name in dict.fromkeys((*member_ids(views), *voters)) if name not in statuses and name not in linked
     ]
-    absent += [name for name, status in statuses.items() if status.get("stopped")]
+    absent += [name for name, status in statuses.items() if status["stopped"]]
     able = [name for name in voters if name in absent]
     emptied = [name for name, status in statuses.items() if status["role"] in ("new", "learner")]
     ends = log_ends(statuses)
-    unseated = statuses[max(ends, key=ends.__getitem__)].get("unseated", [])  # An older log may name previous seats.
+    unseated = statuses[max(ends, key=ends.__getitem__)]["unseated"]  # An older log may name previous seats.
     lacking = len(voters) // 2 + 1 - len(set(voters) - {*absent, *emptied, *unseated})
     if lacking > len(able) and unseated:
         return _about_unseated(unseated, statuses)
@@ -300,7 +302,7 @@ def _way_to_majority(views: Views) -> str:
 
 
 def _about_unseated(unseated: list[str], statuses: Mapping[str, Status]) -> str:
-    paths = {name: status["data_dir"] for name, status in statuses.items() if "data_dir" in status}
+    paths = {name: status["data_dir"] for name, status in statuses.items()}
     directories = ", ".join(f"{paths.get(name, 'that')} of {name}" for name in unseated)
     return (
         f"The cluster does not recognize these data directories, so they have no seat: {directories}. Look for a "
@@ -311,7 +313,7 @@ def _about_unseated(unseated: list[str], statuses: Mapping[str, Status]) -> str:
 def not_rejoined(views: Views) -> list[str]:
     """The members that do not answer, and have not joined the cluster since it was restored."""
     best = best_of(views)
-    return [] if best is None else [name for name in best.get("not_rejoined", []) if name not in answers(views)]
+    return [] if best is None else [name for name in best["not_rejoined"] if name not in answers(views)]
 
 
 def about_absent_since_restore(name: str) -> str:
@@ -320,7 +322,7 @@ def about_absent_since_restore(name: str) -> str:
 
 def about_unserved(name: str, status: Status) -> str:
     """Report sessions that are bound to this node while nothing acts for them, or return an empty string."""
-    count = status.get("sessions_unserved", 0)
+    count = status["sessions_unserved"]
     if not count:
         return ""
     what = f"{name} is not serving {counted(count, 'session')} still bound to it"
@@ -387,7 +389,7 @@ def may_drop_packets(status: Status | None) -> bool:
 def at_removed_nodes(views: Views) -> list[Problem]:
     """A problem for each node that has left the cluster map and still owns sessions."""
     best = best_of(views)
-    if best is None or not best["quorum"] or not best.get("members") or is_sticky(best):
+    if best is None or not best["quorum"] or not best["members"] or is_sticky(best):
         return []
     removed = [lease for lease in best["nodes"] if lease["node"] not in best["members"]]
     return [_needs_failover(lease, "was removed", best) for lease in removed if lease["sessions"]]
@@ -427,7 +429,7 @@ def _stranded_lease(row: Row, best: Status) -> LeaseStatus | None:
     lease = lease_of(best, row.node)
     if row.state != NO_QUORUM or lease is None or lease["live"] or not lease["sessions"]:
         return None
-    is_cut_off = any(peer["node"] == row.node and not peer["connected"] for peer in best.get("peers", []))
+    is_cut_off = any(peer["node"] == row.node and not peer["connected"] for peer in best["peers"])
     return lease if is_cut_off else None
 
 
@@ -459,8 +461,8 @@ def _about_old_release(name: str, views: Views) -> str:
     best = best_of(views)
     if isinstance(view, Unanswered) or best is None or is_sticky(view):
         return ""
-    supported = view.get("level_max", 0)
-    level = best.get("level", 0)
+    supported = view["level_max"]
+    level = best["level"]
     if not 0 < supported < level:
         return ""
     return (
@@ -471,7 +473,7 @@ def _about_old_release(name: str, views: Views) -> str:
 
 def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
     """Whether a revocation may be why the others cannot reach this node. The name stays listed after a renewal."""
-    return row.state in (GONE, NO_ANSWER) and any(row.node in status.get("revoked", []) for status in statuses.values())
+    return row.state in (GONE, NO_ANSWER) and any(row.node in status["revoked"] for status in statuses.values())
 
 
 def _needs_start(row: Row, *, as_service: bool) -> Problem:
@@ -532,8 +534,6 @@ def _needs_failover(lease: LeaseStatus, fate: str, best: Status) -> Problem:
         return Problem(Cause.SESSIONS_WAIT, sentence, _undrain(drained[0]))
     if not any(other["live"] for other in best["nodes"] if other["node"] != node_id):  # Witnesses may be the majority.
         return Problem(Cause.SESSIONS_WAIT, f"{sentence}. No node can take over, because no other node has a lease")
-    if "is_ungated" not in lease:
-        sentence += f". {stop_vpn_first(node_id)} Then run"
-    elif lease["is_ungated"]:
+    if lease["is_ungated"]:
         sentence += ". It has no gate, so stop its VPN first, and then run"
     return Problem(Cause.SESSIONS_WAIT, sentence, f"raftstore failover --from {node_id}")

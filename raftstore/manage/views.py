@@ -104,47 +104,37 @@ def best_of(views: Views) -> Status | None:
 
 
 def log_ends(statuses: Mapping[str, Status]) -> dict[str, tuple[int, int]]:
-    """Return the term and the index of each node's last entry, so that the newest log has the greatest pair.
-
-    If an older release does not report the term, only the indexes can be compared, so all terms are 0.
-    """
-    has_terms = all("last_term" in status for status in statuses.values())
-    return {
-        name: (status["last_term"] if has_terms else 0, status.get("last_index", 0))
-        for name, status in statuses.items()
-    }
+    """Return the term and the index of each node's last entry, so that the newest log has the greatest pair."""
+    return {name: (status["last_term"], status["last_index"]) for name, status in statuses.items()}
 
 
 def is_sticky(status: Status) -> bool:
     """Whether the node is a separate cluster, and so knows nothing about the others."""
-    return status.get("strategy") == "sticky"
+    return status["strategy"] == "sticky"
 
 
 def member_ids(views: Views) -> list[str]:
     """The members in the newest cluster map, or all nodes if there is none. Sticky nodes have none in common."""
-    newest = max(answers(views).values(), key=lambda status: status.get("map_version", 0), default=None)
+    newest = max(answers(views).values(), key=lambda status: status["map_version"], default=None)
     if newest is None or is_sticky(newest):
         return list(views)
-    return newest.get("members") or list(views)
+    return newest["members"] or list(views)
 
 
 def lease_of(status: Status | None, node_id: str) -> LeaseStatus | None:
     """What a status says about a node's lease. A witness has none, and neither does a node that never ran."""
-    leases = [] if status is None else status.get("nodes", [])
+    leases = [] if status is None else status["nodes"]
     return next((lease for lease in leases if lease["node"] == node_id), None)
 
 
 def releases(views: Views) -> dict[str, str]:
-    """The release of each node that answered. It is empty if none of them reports its release."""
-    statuses = answers(views)
-    if not any("release" in status for status in statuses.values()):
-        return {}
-    return {name: status.get("release", "earlier") for name, status in statuses.items()}
+    """The release of each node that answered."""
+    return {name: status["release"] for name, status in answers(views).items()}
 
 
 def is_lost_to_majority(node_id: str, statuses: Collection[Status]) -> bool:
     """Whether a node with a majority has no connection to this member, and no other node reports one."""
-    links = [(status, peer) for status in statuses for peer in status.get("peers", []) if peer["node"] == node_id]
+    links = [(status, peer) for status in statuses for peer in status["peers"] if peer["node"] == node_id]
     return any(status["quorum"] for status, _ in links) and not any(peer["connected"] for _, peer in links)
 
 
@@ -154,9 +144,9 @@ def why_not_serving(name: str, view: View) -> str:
         return f"{name} cannot be asked: {view.reason}"
     if isinstance(view, Unanswered):
         return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if isinstance(view, NobodyAtSocket) else "")
-    if view.get("stopped"):
+    if view["stopped"]:
         return f"{name} has stopped serving: {view['stopped']}"
-    if view.get("not_ready") and not (view.get("is_witness") and view["quorum"]):
+    if view["not_ready"] and not (view["is_witness"] and view["quorum"]):
         return f"{name} cannot serve now: {view['not_ready']}"
     return ""
 
@@ -164,7 +154,7 @@ def why_not_serving(name: str, view: View) -> str:
 def rows(views: Views) -> list[Row]:
     """A row for each node. Nodes that do not answer are described as the others see them."""
     best = best_of(views)
-    peers = {} if best is None else {peer["node"]: peer for peer in best.get("peers", [])}
+    peers = {} if best is None else {peer["node"]: peer for peer in best["peers"]}
     members = member_ids(views)
     current = current_answers(views)
     found = []
@@ -174,7 +164,7 @@ def rows(views: Views) -> list[Row]:
         if isinstance(view, Unanswered):
             role = None
             state = _state_by_others(best, lease, peer) if name in members else NO_MEMBER
-            lease_ms = lease.get("lease_remaining_ms") if lease else None
+            lease_ms = lease["lease_remaining_ms"] if lease else None
         else:
             lease = lease or lease_of(view, name)
             role = view["role"]
@@ -197,22 +187,22 @@ def in_words(text: str) -> str:
 
 
 def _own_state(status: Status, lease: LeaseStatus | None) -> str:
-    if status.get("stopped"):
+    if status["stopped"]:
         return "stopped"
     if not status["quorum"]:
         return NO_QUORUM
-    if lease is not None and lease.get("draining"):
+    if lease is not None and lease["draining"]:
         return DRAINING
-    return SERVES if status.get("ready") or status.get("is_witness") else NOT_READY
+    return SERVES if status["ready"] or status["is_witness"] else NOT_READY
 
 
 def _state_by_others(best: Status | None, lease: LeaseStatus | None, peer: PeerStatus | None) -> str:
     """The state of a member that does not answer."""
     if best is None or not best["quorum"] or is_sticky(best):
         return NO_ANSWER
-    if peer is not None and peer.get("connected") and (lease is None or lease["live"]):
+    if peer is not None and peer["connected"] and (lease is None or lease["live"]):
         # Perhaps only its API is unreachable from here, as with a Unix socket on another machine.
-        return DRAINING if lease is not None and lease.get("draining") else SERVES
+        return DRAINING if lease is not None and lease["draining"] else SERVES
     if lease is None and peer is not None and not peer.get("voter", True):
         return NOT_STARTED  # It has neither a lease nor a vote. A witness has a vote, and nothing else.
     return GONE

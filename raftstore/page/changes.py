@@ -140,9 +140,9 @@ async def _at_a_gateway(cluster: Cluster) -> Cluster:
     """
     async with cluster.connect() as client:
         status = await client.status()
-    if not status.get("is_witness"):
+    if not status["is_witness"]:
         return cluster.at(status["node"])
-    linked = {peer["node"] for peer in status.get("peers", []) if peer["connected"]}
+    linked = {peer["node"] for peer in status["peers"] if peer["connected"]}
     for node in cluster.config.nodes:
         if node.id in linked and node.role != WITNESS:
             return cluster.at(node.id)

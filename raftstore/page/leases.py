@@ -118,7 +118,7 @@ class LeaseHistory:
             if node not in answered:
                 if timeline.current is LeaseState.HELD:
                     timeline.doubt(now_ms)
-            elif not answered[node].get("is_witness"):
+            elif not answered[node]["is_witness"]:
                 timeline.find(LeaseState.HELD if answered[node]["lease_remaining_ms"] else LeaseState.LOST, now_ms)
 
     def _observe_with_majority(self, status: Status, now_ms: int, events: Iterable[Event]) -> None:
@@ -130,10 +130,9 @@ class LeaseHistory:
             if lease["live"]:
                 timeline.find(LeaseState.HELD, now_ms)
                 continue
-            until_ms = lease.get("lease_until_ms")
-            if until_ms is not None and (timeline.current is not LeaseState.LOST or timeline.is_end_guessed):
+            if timeline.current is not LeaseState.LOST or timeline.is_end_guessed:
                 clocks = [(event["at_ms"], event["wall_ms"]) for event in events]
-                timeline.end(_time_of_day(until_ms, [*clocks, (status["cluster_time_ms"], now_ms)]))
+                timeline.end(_time_of_day(lease["lease_until_ms"], [*clocks, (status["cluster_time_ms"], now_ms)]))
             timeline.find(LeaseState.LOST, now_ms)
 
     def nodes(self) -> list[str]:

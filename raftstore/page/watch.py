@@ -216,7 +216,7 @@ class ClusterWatch:
         """The nodes that only vote. For a node that does not answer, cluster.conf decides."""
         answered = answers(self._views)
         by_file = {node.id for node in self._cluster.config.nodes if node.role == WITNESS}
-        return (by_file - answered.keys()) | {name for name, status in answered.items() if status.get("is_witness")}
+        return (by_file - answered.keys()) | {name for name, status in answered.items() if status["is_witness"]}
 
     def _nodes(self) -> list[str]:
         """The members that can own sessions, followed by the removed nodes."""

@@ -252,7 +252,7 @@ class LocalProcesses(ProcessCluster):
         async def ready_leader() -> str | None:
             for node_id in among or self.running():
                 status = await self.status(node_id)
-                if status is not None and status.get("role") == "leader" and status["ready"]:
+                if status is not None and status["role"] == "leader" and status["ready"]:
                     return node_id
             return None
 
@@ -267,9 +267,7 @@ def _stays_ready(status: Status) -> bool:
 
     A lease counts from its request. If a fault has delayed that, the node may be ready for only milliseconds.
     """
-    if not status.get("ready"):
+    if not status["ready"]:
         return False
-    if "timing" not in status:  # An earlier release does not report the length of its lease.
-        return True
     lease_ms = status["timing"]["short_lease_ms"] or status["timing"]["lease_ttl_ms"]
     return status["lease_remaining_ms"] > FRESH_LEASE_SHARE * lease_ms

@@ -137,15 +137,6 @@ def test_a_node_that_is_down_is_named(desk, command):
     assert desk.audit(*command, "--node", "vpn-1").exit_code == 0
 
 
-def test_a_node_of_an_older_release_is_named(desk, monkeypatch):
-    desk.cluster.stop("vpn-2")
-    monkeypatch.setattr(audit_files.AuditFileHandlers, "routes", lambda self: [])
-    desk.cluster.start("vpn-2")
-    for command in (("verify",), OWNER, ("head",)):
-        result = desk.audit(*command)
-        assert (result.exit_code, f"vpn-2 could not be queried: {audit_trails.TOO_OLD}" in result.output) == (6, True)
-
-
 @pytest.mark.parametrize("with_new_chain", [False, True])
 @pytest.mark.parametrize("name", ["vpn-1", "vpn-3"])
 def test_an_edited_node_is_named_with_the_first_event(desk, name, with_new_chain):

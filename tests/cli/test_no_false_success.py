@@ -107,11 +107,6 @@ def test_sessions_that_wait_at_a_removed_node_are_named(begun):
     assert "If vpn-3 is a gateway without a gate, stop its VPN first." in removal.stdout
     rows[-1]["is_ungated"] = True
     assert "2 sessions are waiting. It has no gate, so stop its VPN first, and then run: " in begun.run("status").stdout
-    del rows[-1]["is_ungated"]  # A node of an earlier release does not report this.
-    assert (
-        "are waiting. If vpn-3 is a gateway without a gate, stop its VPN first. Then run: "
-        in begun.run("status").stdout
-    )
     rows[-1]["sessions"] = 0
     assert begun.run("status").exit_code == 0
 

@@ -20,28 +20,30 @@ from raftstore.store.transport.tls import server_context
 from raftstore.system.times import format_timestamp
 from raftstore.testing.waiting import until
 from raftstore.types import OpId
+from raftstore.version import __version__
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import FakeNode, first_map
 from tests.support.serving import Api, Pki
+from tests.support.statuses import WALL_MS, peer_status
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster
 
 
 def test_status_fits_into_80_columns(cluster: FakeCluster) -> None:
-    """A row shows six fields of a node. `--wide` adds what the leader knows about it, and the chain head."""
+    """A row shows seven fields of a node. `--wide` adds what the leader knows about it, and the chain head."""
     result = cluster.run("status")
     assert result.exit_code == 0
     lines = result.stdout.splitlines()
     assert max(map(len, lines)) <= 80
     assert [line.split() for line in lines[:3]] == [
-        ["NODE", "ROLE", "STATE", "SESSIONS", "LEASE", "LAG"],
-        ["vpn-1", "leader", "serves", "1", "2500", "ms", "0"],
-        ["vpn-2", "follower", "serves", "2", "2500", "ms", "1"],
+        ["NODE", "ROLE", "STATE", "SESSIONS", "LEASE", "LAG", "RELEASE"],
+        ["vpn-1", "leader", "serves", "1", "2500", "ms", "0", __version__],
+        ["vpn-2", "follower", "serves", "2", "2500", "ms", "1", __version__],
     ]
     assert lines[-1] == "The cluster serves."
     wide = cluster.run("status", "--wide").stdout.splitlines()
-    assert wide[2].split()[7:] == ["0", "7", "41", "41", "12", "ms", "yes", "abababababab", "@41"]
+    assert wide[2].split()[7:-1] == ["0", "7", "41", "41", "12", "ms", "yes", "abababababab", "@41"]
 
 
 def test_status_names_the_command_for_the_sessions_of_a_dead_node(cluster: FakeCluster) -> None:
@@ -49,7 +51,7 @@ def test_status_names_the_command_for_the_sessions_of_a_dead_node(cluster: FakeC
     cluster.stop("vpn-3")
     result = cluster.run("status")
     assert result.exit_code == 6
-    assert ["vpn-3", "-", "gone", "3", "0", "ms", "-"] in [line.split() for line in result.stdout.splitlines()]
+    assert ["vpn-3", "-", "gone", "3", "0", "ms", "-", "-"] in [line.split() for line in result.stdout.splitlines()]
     socket = ClusterConfig.load(cluster.path).node("vpn-3").api.path
     assert f"vpn-3 does not answer: No such file or directory at the socket {socket}. " in result.stdout
     assert "An embedded node answers only if it was created with api=True." in result.stdout
@@ -65,7 +67,9 @@ def test_a_node_may_be_serving_although_it_is_unreachable_from_here(cluster: Fak
     cluster.stop("vpn-2")
     result = cluster.run("status")
     assert result.exit_code == 0
-    assert ["vpn-2", "-", "serves", "2", "2500", "ms", "1"] in [line.split() for line in result.stdout.splitlines()]
+    assert ["vpn-2", "-", "serves", "2", "2500", "ms", "1", "-"] in [
+        line.split() for line in result.stdout.splitlines()
+    ]
 
 
 def test_status_names_a_node_that_refuses(cluster: FakeCluster) -> None:
@@ -89,13 +93,16 @@ def test_status_distinguishes_lost_quorum_from_no_response(cluster: FakeCluster)
 
 def test_status_says_whom_each_node_refuses(cluster: FakeCluster) -> None:
     """The file has not reached all nodes, and one copy has an ambiguous line."""
-    for node in cluster.nodes.values():
-        node.extra_status = {"revoked": []}
     assert "Revoked" not in cluster.run("status").stdout
-    cluster.nodes["vpn-1"].extra_status = {"revoked": ["alice", "bob"], "revoked_problems": ["revoked: line 2: why"]}
+    cluster.nodes["vpn-1"].extra_status = {
+        "revoked_by_file": ["alice", "bob"],
+        "revoked_problems": ["revoked: line 2: why"],
+    }
     output = cluster.run("status").stdout
     assert (
-        "Revoked at vpn-1: alice, bob." in output and ": none." in output and "vpn-1 warns: revoked: line 2" in output
+        "Revoked at vpn-1: alice, bob (file)." in output
+        and ": none." in output
+        and "vpn-1 warns: revoked: line 2" in output
     )
 
 
@@ -111,7 +118,7 @@ def test_status_shows_divergence_and_problems(cluster: FakeCluster) -> None:
     """Different chain heads at the same log index are an error."""
     cluster.nodes["vpn-2"].extra_status = {"chain_head": "cd" * 32, "stopped": "STATE_DIVERGENCE"}
     kept = [{"session_id": "s", "problem": "the device is busy"}]
-    cluster.nodes["vpn-3"].extra_status = {"security_events": [{"kind": "PARTIAL_WRITE"}], "unreleased": kept}
+    cluster.nodes["vpn-3"].extra_status = {"last_event_ms": {"PARTIAL_WRITE": WALL_MS}, "unreleased": kept}
     cluster.nodes["vpn-3"].extra_status["not_ready"] = "eth1 has no link"
     cluster.nodes["vpn-3"].extra_status["clients"] = {"c": {"arrived_at": 1}, "d": {"problem": "there is no route"}}
     cluster.nodes["vpn-3"].extra_status["waits_for"] = ["vpn-2"]
@@ -251,14 +258,11 @@ def test_a_drain_is_forced_only_with_the_flag(cluster: FakeCluster) -> None:
         assert cluster.nodes["vpn-1"].calls[-1] == ("drain", "", {"force": bool(flags)})
 
 
-def test_undrain_needs_a_node_and_level_3(cluster: FakeCluster) -> None:
+def test_undrain_needs_a_node(cluster: FakeCluster) -> None:
     cluster.maps.append(first_map())
     cluster.run("drain", "-n", "vpn-1")
     assert cluster.run("undrain").exit_code == 2
-    refused = cluster.run("undrain", "-n", "vpn-1")
-    assert refused.exit_code == 1 and "config set level 3" in refused.stderr and "restart vpn-1" in refused.stderr
     assert cluster.nodes["vpn-1"].drained
-    cluster.maps.append(first_map()._replace(level=3))
     assert cluster.json("undrain", "-n", "vpn-1") == {"outcome": "undrained"}
     assert not cluster.nodes["vpn-1"].drained
 
@@ -274,14 +278,6 @@ def test_failover_reports_how_many_sessions_each_node_took(cluster: FakeCluster)
     result = cluster.run("failover", "--from", "vpn-3")
     expected = "12 taken over by vpn-1 and vpn-2, 1 refused: s: SESSION_EXPIRED"
     assert (result.exit_code, expected in result.stderr) == (1, True)
-
-
-def test_failover_names_undrain_even_if_an_earlier_release_gives_no_reason(cluster: FakeCluster) -> None:
-    for node in cluster.nodes.values():
-        node.taken_over |= {"taken": {}, "refused": 2, "last_problem": None}
-        node.extra_status = {"nodes": [{"node": "vpn-1", "live": True, "draining": True}]}
-    result = cluster.run("failover", "--from", "vpn-3")
-    assert (result.exit_code, "`raftstore undrain --node vpn-1`" in result.stderr) == (1, True), result.output
 
 
 def test_failover_waits_for_the_lease_to_expire(cluster: FakeCluster) -> None:
@@ -391,7 +387,11 @@ def test_an_incompatible_response_is_reported_in_one_sentence(
 def test_status_warns_before_a_certificate_expires(cluster: FakeCluster) -> None:
     """It names the node and the command."""
     for name, days in (("vpn-1", 29), ("vpn-2", 31)):
-        cluster.nodes[name].extra_status = {"certificate_end_ms": (time.time() + 86_400 * days) * 1_000}
+        end_ms = (time.time() + 86_400 * days) * 1_000
+        cluster.nodes[name].extra_status = {
+            "certificate_end_ms": end_ms,
+            "certificate_renew_ms": end_ms - 30 * 86_400_000,
+        }
     shown = " ".join(cluster.run("status").stdout.split())
     assert "install the new bundles: raftstore cert renew vpn-1" in shown
     assert "renew vpn-2" not in shown
@@ -418,10 +418,10 @@ def test_a_node_that_was_added_but_never_started_is_not_reported_as_gone(cluster
     """It has no vote yet, and the cluster has never heard from it. A witness that is gone has a vote."""
     cluster.stop("vpn-3")
     status = cluster.nodes["vpn-1"].status()
-    away = {"node": "vpn-3", "connected": False, "voter": False}
+    away = peer_status("vpn-3", connected=False, voter=False)
     cluster.nodes["vpn-1"].extra_status = {"peers": [away], "nodes": status["nodes"][:2]}
     result = cluster.run("status")
-    assert ["vpn-3", "-", "not", "started", "-", "-", "-"] in [line.split() for line in result.stdout.splitlines()]
+    assert ["vpn-3", "-", "not", "started", "-", "-", "-", "-"] in [line.split() for line in result.stdout.splitlines()]
     assert (result.exit_code, result.stdout.endswith("machine: raftstore run --node vpn-3\n")) == (6, True)
     away["voter"] = True
     assert "vpn-3 is gone" in cluster.run("status").stdout
@@ -430,7 +430,7 @@ def test_a_node_that_was_added_but_never_started_is_not_reported_as_gone(cluster
 def test_expired_certificates_are_reported(cluster: FakeCluster, tmp_path: Path) -> None:
     """Their nodes are running, so advice to start them would not help."""
     ended_ms = (time.time() - 86_400) * 1_000
-    cluster.nodes["vpn-2"].extra_status = {"certificate_end_ms": ended_ms}
+    cluster.nodes["vpn-2"].extra_status = {"certificate_end_ms": ended_ms, "certificate_renew_ms": ended_ms - 1}
     result = cluster.run("status")
     assert (result.exit_code, result.stdout.endswith("nodes: raftstore cert renew vpn-2\n")) == (6, True)
     assert (

@@ -277,7 +277,6 @@ def test_a_program_restores_and_recovers_without_the_command_line(conf, saved, c
     [
         ({"last_term": 2, "last_index": 50}, {"last_term": 2, "last_index": 49}, "vpn-2"),
         ({"last_term": 2, "last_index": 50}, {"last_term": 3, "last_index": 45}, "vpn-3"),
-        ({"last_index": 50}, {"last_term": 3, "last_index": 45}, "vpn-2"),  # An older release reports no term.
     ],
 )
 def test_a_local_backup_without_a_majority_uses_the_newest_log(cluster, saved, monkeypatch, second, third, newest):

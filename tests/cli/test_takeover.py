@@ -4,11 +4,11 @@ import json
 
 import pytest
 
+from raftstore.version import __version__
 from tests.support.fake_node import first_map
 
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
-EARLIER = {"clients": {}}
-UNPROBED = EARLIER | {"fitness": "healthy", "trouble": None}
+UNPROBED = {"clients": {}, "fitness": "healthy", "trouble": None}
 FIT = UNPROBED | {"probed": PASSING}
 DROPS = "the firewall drops the packets of the clients in the chain FORWARD of the table filter"
 
@@ -50,7 +50,6 @@ def status_with(cluster, first, second):
             "doubtful: its VPN does not answer, or admits nobody",
             ["gateway_warns"],
         ),
-        (EARLIER, "unknown: earlier release", []),
         (troubled("strained", "its disk is slow"), "yes: but its disk is slow", ["gateway_warns"]),
         (
             left_to_others(troubled("doubtful", "probes fail", tunnel="fails", forwarding="fails")),
@@ -81,8 +80,8 @@ def test_nodes_without_gateways_have_no_such_column(cluster):
 
 
 def test_different_releases_are_shown_without_an_alarm(cluster):
-    lines, report = status_with(cluster, {"release": "0.3.0"}, {"release": "0.3.1"})
-    assert [line.split()[-1] for line in lines[:4]] == ["RELEASE", "0.3.0", "0.3.1", "earlier"]
+    lines, report = status_with(cluster, {"release": "0.10.0"}, {"release": "0.10.1"})
+    assert [line.split()[-1] for line in lines[:4]] == ["RELEASE", "0.10.0", "0.10.1", __version__]
     assert report["causes"] == []
 
 
@@ -91,8 +90,8 @@ def test_workers_are_shown_only_if_there_are_any(cluster):
     lines, _ = status_with(cluster, idle, idle)
     assert "WORKERS" not in lines[0]
     lines, report = status_with(cluster, {"workers_connected": 2, "counters": {"workers_lost": 1}}, idle)
-    assert lines[0].split()[-1] == "WORKERS"
-    assert lines[1].strip().endswith(" 2 (1 lost)") and lines[2].split()[-1] == "0"
+    assert lines[0].split()[-2] == "WORKERS"
+    assert lines[1].split()[-4:-1] == ["2", "(1", "lost)"] and lines[2].split()[-2] == "0"
     assert report["causes"] == []
 
 
@@ -120,7 +119,8 @@ def test_a_healthy_gateway_that_is_drained_does_not_help(cluster):
 
 
 def test_a_gateway_of_unknown_state_may_be_serving(cluster):
-    _, report = status_with(cluster, troubled("unable", "eth0 has no link"), EARLIER)
+    unreached = FIT | {"probed": dict.fromkeys(PASSING, "unknown")}
+    _, report = status_with(cluster, troubled("unable", "eth0 has no link"), unreached)
     assert report["causes"] == ["gateway_warns"]
 
 

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.support.fake_node import first_map
+from tests.support.statuses import lease_status, peer_status
 
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
 UNMEASURED = {"clients": {}, "fitness": "healthy", "trouble": None, "probed": PASSING}
@@ -30,8 +31,8 @@ def arrange(cluster, first, second, *, sessions=(2, 2), second_is_live=True):
     """Create a witness and two gateways that own the given numbers of sessions."""
     cluster.maps.append(first_map())
     leases = [
-        {"node": "vpn-1", "live": True, "draining": False, "sessions": sessions[0]},
-        {"node": "vpn-2", "live": second_is_live, "draining": False, "sessions": sessions[1]},
+        lease_status("vpn-1", sessions=sessions[0]),
+        lease_status("vpn-2", live=second_is_live, sessions=sessions[1]),
     ]
     for node, status in zip(cluster.nodes.values(), (first, second, {"is_witness": True}), strict=True):
         node.extra_status = status | {"nodes": leases}
@@ -68,7 +69,7 @@ def lines_of(cluster):
         pytest.param(gateway(silent=4, tunnel="closed"), gateway(), False, id="silence and a closed step"),
         pytest.param(gateway(silent=4, forwarding="disputed"), gateway(), False, id="silence and an unrelated step"),
         pytest.param(gateway(silent=4), gateway(handshake="fails"), False, id="silence and a broken standby"),
-        pytest.param(gateway(2), UNMEASURED, False, id="an earlier release may be answering"),
+        pytest.param(gateway(2), UNMEASURED, False, id="a gateway that does not measure may be answering"),
     ],
 )
 def test_clients_that_no_gateway_answers_are_an_outage(cluster, first, second, is_outage):
@@ -86,7 +87,7 @@ def test_clients_that_no_gateway_answers_are_an_outage(cluster, first, second, i
 )
 def test_an_unreachable_gateway_may_be_answering_only_its_own_clients(cluster, sessions, is_live, is_outage):
     arrange(cluster, gateway(2), gateway(), sessions=(2, sessions), second_is_live=is_live)
-    cluster.nodes["vpn-1"].extra_status["peers"] = [{"node": "vpn-2", "connected": is_live}]
+    cluster.nodes["vpn-1"].extra_status["peers"] = [peer_status("vpn-2", connected=is_live)]
     cluster.stop("vpn-2")
     assert ("clients_unanswered" in causes_of(cluster)) == is_outage
 

@@ -102,15 +102,6 @@ def test_two_clusters_are_the_worst_verdict(begun, first, advice):
     assert code == 1 and sentence.startswith("TWO CLUSTERS") and advice in sentence
 
 
-def test_old_nodes_on_an_older_release_are_a_second_cluster_too(begun):
-    """Their status has no cluster id."""
-    begun.maps[-1] = begun.maps[-1]._replace(cluster_id=OLD)
-    begun.nodes["vpn-1"].extra_status = {"cluster_id": NEW, "leader": "vpn-1"}
-    for name in ALL[1:]:
-        begun.nodes[name].extra_status = {"leader": "vpn-2"}
-    assert "Stop vpn-2 and vpn-3, whose cluster was replaced" in verdict_of(begun)[1]
-
-
 @pytest.mark.parametrize("first", [{"cluster_id": "", "role": "new"}, {"cluster_id": NEW, "strategy": "sticky"}])
 def test_an_empty_or_sticky_node_is_not_a_second_cluster(begun, first):
     for name, node in begun.nodes.items():

@@ -9,21 +9,20 @@ from raftstore.manage.health import check_health
 from raftstore.manage.links import ask_until_settled
 from raftstore.manage.verdict import problems, verdict
 from raftstore.manage.views import Unanswered
-
-SERVING = {"quorum": True, "ready": True, "applied_index": 1, "lease_remaining_ms": 400, "stopped": None}
+from tests.support.statuses import node_status, peer_status
 
 
 def views_of(nodes, cuts, voters=None):
     """Each letter is a node, and `a` leads. Each word of `cuts` names two nodes that cannot reach each other."""
     apart = [set(pair) for pair in cuts.split()]
-    common = SERVING | {"voters": list(voters or nodes), "leader": "a"}
     return {
-        node: common
-        | {
-            "node": node,
-            "role": "leader" if node == "a" else "follower",
-            "peers": [{"node": peer, "connected": {node, peer} not in apart} for peer in nodes if peer != node],
-        }
+        node: node_status(
+            node,
+            role="leader" if node == "a" else "follower",
+            leader="a",
+            voters=list(voters or nodes),
+            peers=[peer_status(peer, connected={node, peer} not in apart) for peer in nodes if peer != node],
+        )
         for node in nodes
     }
 

@@ -9,24 +9,21 @@ from raftstore.manage.remarks import remarks
 from raftstore.wireguard.probe.blame import Probe
 from raftstore.wireguard.probe.messages import ProbeMessages
 from raftstore.wireguard.probe.notice import ProbeCheck
+from tests.support.statuses import node_status
 
 MINUTE_MS = 60_000
 NOW_MS = 5_000 * MINUTE_MS  # The node's clock is far from this machine's.
-SERVING = {"role": "follower", "quorum": True, "ready": True, "applied_index": 1, "lease_remaining_ms": 400}
 
 
 def status_of(node, **keys):
-    return SERVING | {"node": node, "stopped": None, "wall_ms": NOW_MS} | keys
+    return node_status(node, wall_ms=NOW_MS, **keys)
 
 
-def remarks_on_events(minutes_ago, *, is_earlier_release):
+def remarks_on_events(minutes_ago):
     times = {kind: NOW_MS - minutes * MINUTE_MS for kind, minutes in minutes_ago.items()}
-    listed = [{"kind": kind, "detail": "", "wall_ms": wall_ms} for kind, wall_ms in times.items()]
-    keys = {"security_events": listed} if is_earlier_release else {"security_events": [], "last_event_ms": times}
-    return [remark.partition(". ")[0] for remark in remarks({"a": status_of("a", **keys)})]
+    return [remark.partition(". ")[0] for remark in remarks({"a": status_of("a", last_event_ms=times)})]
 
 
-@pytest.mark.parametrize("is_earlier_release", [False, True])
 @pytest.mark.parametrize(
     ("minutes_ago", "expected"),
     [
@@ -43,8 +40,8 @@ def remarks_on_events(minutes_ago, *, is_earlier_release):
         ),
     ],
 )
-def test_an_event_is_mentioned_while_it_matters(minutes_ago, expected, is_earlier_release):
-    assert remarks_on_events(minutes_ago, is_earlier_release=is_earlier_release) == expected
+def test_an_event_is_mentioned_while_it_matters(minutes_ago, expected):
+    assert remarks_on_events(minutes_ago) == expected
 
 
 def test_past_events_come_after_current_problems():

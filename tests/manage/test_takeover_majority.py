@@ -4,17 +4,17 @@ import pytest
 
 from raftstore.manage.takeover import takeovers
 from raftstore.manage.views import Unanswered
+from tests.support.statuses import lease_status, node_status, peer_status
 
 NODES = ("holder", "standby", "witness")
 GATEWAY = {"clients": {}, "fitness": "healthy", "mode": "floating"}
 ADDRESS = {"state": "announced", "epoch": 1, "announced_at": 1, "problem": None}
-LEASES = [{"node": "holder", "live": True, "sessions": 3}, {"node": "standby", "live": True, "sessions": 0}]
+LEASES = [lease_status("holder", sessions=3), lease_status("standby")]
 
 
 def status_of(node, voters, cut):
-    peers = [{"node": other, "connected": {node, other} != cut} for other in NODES if other != node]
-    common = {"role": "follower", "quorum": True, "ready": True, "applied_index": 1, "lease_remaining_ms": 400}
-    return common | {"node": node, "voters": list(voters), "peers": peers, "nodes": LEASES}
+    peers = [peer_status(other, connected={node, other} != cut) for other in NODES if other != node]
+    return node_status(node, voters=list(voters), peers=peers, nodes=LEASES)
 
 
 def views_with(voters=NODES, cut=()):
@@ -35,7 +35,6 @@ def views_with(voters=NODES, cut=()):
         (NODES, ("holder", "standby"), "yes: not probed"),
         (("holder", "standby"), (), "no: no majority without holder"),
         (("holder", "witness"), (), "no: no majority without holder"),
-        ((), ("standby", "witness"), "yes: not probed"),
     ],
 )
 def test_the_standby_needs_a_majority_without_the_holder(voters, cut, cell):

@@ -113,7 +113,6 @@ def test_a_link_that_no_named_timing_allows_is_reported_too():
     assert remarks_of(DISTANT, link(400))[0].endswith("Lengthen the election timeouts and the leases.")
 
 
-def test_one_slow_ping_a_learner_and_an_older_release_cause_no_remark():
-    assert remarks_of(DEDICATED, link(30), link(None), link(500, "learner"), {"node": "witness"}) == []
+def test_one_slow_ping_and_a_learner_cause_no_remark():
+    assert remarks_of(DEDICATED, link(30), link(None), link(500, "learner")) == []
     assert remarks_of(DISTANT, link(200)) == []
-    assert list(remarks_on_timing({"vpn-1": {"voters": VOTERS, "peers": [link(500)]}})) == []

@@ -6,6 +6,7 @@ from raftstore.manage.views import Unanswered
 from raftstore.page.lanes import Mark, Phase, TrailCache, lane
 from raftstore.page.leases import LeaseHistory
 from tests.support.page_events import T0, event
+from tests.support.statuses import node_status
 
 NODES = ["vpn-1", "vpn-2"]
 
@@ -31,7 +32,7 @@ class Past:
         self.answer(at_s, quorum=True, nodes=leases, cluster_time_ms=at_s * 1000)
 
     def answer(self, at_s, **status):
-        views = {"vpn-1": Unanswered("refused"), "vpn-2": {"role": "leader", "applied_index": 1, **status}}
+        views = {"vpn-1": Unanswered("refused"), "vpn-2": node_status("vpn-2", role="leader", **status)}
         self.leases.look(views, T0 + at_s * 1000, self.trail.events)
 
     def shown(self, now_s, listed=()):

@@ -14,6 +14,7 @@ from raftstore.routing import Placement
 from raftstore.session_ops import PROMISE_MS, SessionOps
 from raftstore.status import Ownership
 from raftstore.types import OpId, Reason, Session, SessionState, Table, with_value
+from tests.support.statuses import lease_status, node_status, peer_status
 
 NOW_MS = 1_000_000
 
@@ -229,49 +230,38 @@ class FakeNode(SessionOps):
         gone = self.gone if self.maps else {"vpn-3"}
         here = {"connected": True, "match_index": 41, "lag": 1, "last_contact_ms": 12}
         away = {"connected": False, "match_index": None, "lag": None, "last_contact_ms": None}
-        return [{"node": other} | (away if other in gone else here) for other in others]
+        return [peer_status(other) | (away if other in gone else here) for other in others]
 
     def status(self) -> dict[str, Any]:
-        return {
-            "members": list(self.maps[-1].node_ids) if self.maps else [],
-            "map_version": len(self.maps),
-            "cluster": "test",
-            "node": self.node_id,
-            "incarnation": "00000000000000a1",
-            "role": "leader" if self.leader == self.node_id else "follower",
-            "leader": self.leader,
-            "term": 7,
-            "commit_index": 41,
-            "applied_index": 41,
-            "last_index": 42,
-            "quorum": self.leader is not None,
-            "ready": self.leader is not None,
-            "lease_remaining_ms": 2500,
-            "cluster_time_ms": NOW_MS,
-            "sessions_owned": sum(s.owner == self.node_id for s in self.sessions.values()),
-            "sessions_total": len(self.sessions),
-            "chain_head": "ab" * 32,
-            "chain_index": 41,
-            "event_seq": len(self.log),
-            "peers": self._peers(),
-            "nodes": [
-                {"node": "vpn-1", "live": True, "draining": self.drained, "left": False, "sessions": 1},
-                {"node": "vpn-2", "live": True, "draining": False, "sessions": 2, "lease_remaining_ms": 2500},
-                {
-                    "node": "vpn-3",
-                    "live": False,
-                    "draining": False,
-                    "sessions": 3,
-                    "lease_remaining_ms": 0,
-                    "is_ungated": False,
-                },
+        status = node_status(
+            self.node_id,
+            members=list(self.maps[-1].node_ids) if self.maps else [],
+            voters=sorted(self.maps[-1].seats) if self.maps else [],
+            map_version=len(self.maps),
+            role="leader" if self.leader == self.node_id else "follower",
+            leader=self.leader,
+            term=7,
+            commit_index=41,
+            applied_index=41,
+            last_index=42,
+            quorum=self.leader is not None,
+            ready=self.leader is not None,
+            lease_remaining_ms=2500,
+            cluster_time_ms=NOW_MS,
+            sessions_owned=sum(s.owner == self.node_id for s in self.sessions.values()),
+            sessions_total=len(self.sessions),
+            chain_index=41,
+            event_seq=len(self.log),
+            peers=self._peers(),
+            nodes=[
+                lease_status("vpn-1", draining=self.drained, sessions=1),
+                lease_status("vpn-2", sessions=2),
+                lease_status("vpn-3", live=False, sessions=3),
             ],
-            "counters": {"ops:create:committed": 3, "ops:create:SESSION_EXISTS": 1, "fenced": 2, "pending_ops": 4},
-            "histograms": {"commit_seconds": {"le": [0.001, 0.01], "counts": [5, 2, 1], "sum": 0.05}},
-            "security_events": [],
-            "stopped": None,
-            "strategy": "shared",
-        } | self.extra_status
+            counters={"ops:create:committed": 3, "ops:create:SESSION_EXISTS": 1, "fenced": 2, "pending_ops": 4},
+            histograms={"commit_seconds": {"le": [0.001, 0.01], "counts": [5, 2, 1], "sum": 0.05}},
+        )
+        return status | self.extra_status
 
     def explain(self, session_id: str) -> dict[str, Any]:
         session = self.sessions.get(session_id)

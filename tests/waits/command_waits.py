@@ -22,6 +22,7 @@ from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.resolver import addresses_of
 from raftstore.wireguard.server_files.of_client import ClientFile
+from tests.support.statuses import node_status, peer_status
 from tests.waits.outages import NEVER_S, SLOW_S, NameServer, answering, named_cluster, run, silent_at
 
 WIREGUARD = {"address": "198.51.100.10", "clients": ["10.8.0.0/24"], "networks": ["10.0.0.0/24"]}
@@ -121,7 +122,7 @@ async def conflicts_with_named_hosts_are_still_found(tmp_path, monkeypatch):
 
 async def only_a_closed_peer_port_is_reported(tmp_path, monkeypatch):
     config = named_cluster(tmp_path).config
-    views = {"vpn-1": {"peers": [{"node": "vpn-2", "address": "127.0.0.1:1"}]}}
+    views = {"vpn-1": node_status(peers=[peer_status("vpn-2", address="127.0.0.1:1")])}
     with NameServer(monkeypatch, SLOW_S) as names, silent_at(config.node("vpn-1").peer):
         await host_name("vpn-1.test").resolve()
         names.error = socket.EAI_AGAIN
@@ -129,21 +130,16 @@ async def only_a_closed_peer_port_is_reported(tmp_path, monkeypatch):
         names.error = None
         [remark] = await about_missing_addresses(views, config)
         assert remark.startswith("vpn-2 is connected to its peers, but")
-        assert "0.6.0" not in remark, "its release is unknown"
 
 
 async def a_stale_name_is_not_taken_for_a_missing_address(tmp_path, monkeypatch):
     config = named_cluster(tmp_path).config
-    older = {"peers": [{"node": "vpn-2", "address": "127.0.0.9:1"}]}
-    current = older | {"duplicates": []}
+    views = {"vpn-1": node_status(peers=[peer_status("vpn-2", address="127.0.0.9:1")])}
     with NameServer(monkeypatch, 0), silent_at(config.node("vpn-1").peer):
-        [remark] = await about_missing_addresses({"vpn-1": current}, config)
+        [remark] = await about_missing_addresses(views, config)
         assert "leads to 127.0.0.1 here, but the peers see vpn-2 at 127.0.0.9" in remark
-        assert "bind" not in remark and "0.6.0" not in remark
-        [remark] = await about_missing_addresses({"vpn-1": older}, config)  # It may be an old node behind NAT.
-        assert "DNS record" in remark and "set bind" in remark and "0.6.0" not in remark
-        [remark] = await about_missing_addresses({"vpn-1": current, "vpn-2": {"peers": []}}, config)
-        assert "set bind. From 0.6.0 on" in remark
+        assert "bind" not in remark
+        assert await about_missing_addresses(views | {"vpn-2": node_status("vpn-2")}, config) == [], "it would say so"
 
 
 async def a_recovery_names_what_it_could_not_rule_out(tmp_path, monkeypatch):
@@ -195,7 +191,7 @@ WAITS = {
     **{f"{each}: a slow name server": partial(a_command_is_only_delayed, each) for each in COMMANDS},
     **{f"{each}: a silent name server": partial(a_command_blames_the_name_server, each) for each in COMMANDS},
     **{f"{each}: silent nodes": partial(a_command_gives_up_on_silent_nodes, each) for each in COMMANDS},
-    "status: the peer ports of older nodes": only_a_closed_peer_port_is_reported,
+    "status: the peer ports of silent nodes": only_a_closed_peer_port_is_reported,
     "status: a name that leads to a previous address": a_stale_name_is_not_taken_for_a_missing_address,
     "wireguard remove: a slow name server": a_removal_has_time_left_to_end_the_session,
     "wireguard add and member add: a slow name server": conflicts_with_named_hosts_are_still_found,

@@ -32,8 +32,6 @@ T = TypeVar("T")
 # The copies must leave this much free in the temporary directory, or the command asks for another TMPDIR.
 SPARE_BYTES_MIN = 32 << 20
 
-TOO_OLD = "its release does not serve audit files; upgrade it, or run this on its machine"
-
 
 @dataclass
 class Trails:
@@ -170,8 +168,6 @@ def _close(runner: asyncio.Runner, client: Client) -> None:
 
 def _in_words(problem: Exception) -> str:
     match problem:
-        case InvalidArgument(field="path"):
-            return TOO_OLD
         case InvalidArgument():
             return problem.problem
         case OSError() if problem.filename:

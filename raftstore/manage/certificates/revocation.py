@@ -21,7 +21,7 @@ from raftstore.manage.cluster import LOST_TO_MAJORITY, Cluster, ask_each
 from raftstore.manage.cluster_map import change_map
 from raftstore.manage.errors import ProcedureError, RefusedError
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import REVOKED_LEVEL, ClusterMap, why_level_too_low
+from raftstore.members import ClusterMap
 from raftstore.members.revoked_names import REVOKED_AHEAD_MAX_S, REVOKED_NAMES_MAX, beyond
 from raftstore.status import Status
 from raftstore.store.transport import certs
@@ -243,8 +243,6 @@ async def _commit(cluster: Cluster, wanted: Mapping[str, int], progress: Progres
     def edit(now: ClusterMap) -> ClusterMap | None:
         nonlocal based_on
         based_on = now.version
-        if too_low := why_level_too_low(now, REVOKED_LEVEL, "a revocation through the cluster"):
-            raise _FinalRefusalError(too_low.detail)
         revoked = {**now.revoked, **beyond(wanted, now.revoked)}
         if len(revoked) > REVOKED_NAMES_MAX:
             raise _FinalRefusalError(

@@ -30,7 +30,7 @@ from raftstore.manage.members.removal import probe, take_out
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import Unanswered, Views, answers, best_of, lease_of
 from raftstore.manage.wireguard.hosts import check_no_client_covers
-from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed, why_no_public_addresses
+from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed
 from raftstore.system.shell import quoted, shell_command
 
 FOUNDERS_POLL_S = 0.5
@@ -121,7 +121,7 @@ def _missing_founders(cluster: Cluster, views: Views) -> list[str]:
     has_expired = any(isinstance(view, Unanswered) and view.certificate_expired for view in views.values())
     if has_expired or any(status["role"] != "new" for status in statuses):
         return []
-    linked = {peer["node"] for status in statuses for peer in status.get("peers", []) if peer["connected"]}
+    linked = {peer["node"] for status in statuses for peer in status["peers"] if peer["connected"]}
     return [name for name in cluster.config.node_ids if name not in answers(views) and name not in linked]
 
 
@@ -153,8 +153,8 @@ async def add_member(
     voting once it has caught up. This also appends the node's table to cluster.conf, and issues its certificate if the
     CA's key is on this machine.
 
-    `public_address` is where VPN clients reach the node, and needs protocol level 3. It defaults to the address in the
-    node's table, if cluster.conf already has that table.
+    `public_address` is where VPN clients reach the node. It defaults to the address in the node's table, if
+    cluster.conf already has that table.
     """
     refuse_empty(public_address=public_address)
     public_address = _checked_public_address(public_address)
@@ -233,7 +233,7 @@ async def update_member(
     """Change a member's addresses or weight, in the cluster and in cluster.conf. None leaves a value unchanged.
 
     In the node's table, `bind`, `api` and `api_bind` follow `address` if they had the same host. `public_address` is
-    where VPN clients reach the node, and needs protocol level 3. An empty string removes it.
+    where VPN clients reach the node. An empty string removes it.
     """
     peer = None if address is None else _checked_address(address)
     public_address = _checked_public_address(public_address)
@@ -279,8 +279,6 @@ def _with_public_address(wanted: ClusterMap, node_id: str, address: str | None) 
     """Return the map with this public address for a node. None changes nothing, and an empty string removes it."""
     if address is None:
         return wanted
-    if address and (too_low := why_no_public_addresses(wanted)):
-        raise too_low  # A node of an earlier release would ignore the address and report success.
     addresses = {**wanted.public_addresses, node_id: address}
     return addressed(wanted, {other: public for other, public in addresses.items() if public})
 
