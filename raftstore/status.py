@@ -29,7 +29,7 @@ class PeerStatus(PeerReplication):
     incarnation: str | None  #: The random id of the peer's process, or None if disconnected.
     address: str | None  #: The address of the connection, or None without one.
     rtt_us: int | None  #: The last round-trip time in microseconds, or None before the first one is measured.
-    rtt_min_us: NotRequired[int | None]  #: The minimum of the last five, or None. Not in older releases.
+    rtt_min_us: int | None  #: The minimum of the last five, or None.
     queued_bytes: int | None  #: Bytes queued for the peer, or None if disconnected.
 
 
@@ -46,7 +46,7 @@ class LeaseStatus(TypedDict):
     may_act_ms: int  #: How long the node, or a previous process of it, may still act for a session.
     sessions: int  #: How many sessions it owns.
     attached: int  #: How many of them have a binding.
-    is_ungated: NotRequired[bool]  #: Whether it is a gateway without a gate. Nodes before 0.3.0 omit it.
+    is_ungated: bool  #: Whether it is a gateway without a gate.
 
 
 class HistogramStatus(TypedDict):
@@ -98,15 +98,18 @@ AddressState = Literal["announcing", "announced", "failed"]
 
 
 class AddressStatus(TypedDict):
-    """The virtual IP at the gateway that holds it, in `floating` mode."""
+    """The virtual IP at the gateway that holds it, in `floating` mode.
+
+    A gateway of 0.10.0 omits `home`, `tried` and `held_ms` while its cluster is below protocol level 4.
+    """
 
     state: AddressState  #: The gateway serves clients once it is "announced". It retries after "failed".
     epoch: int  #: The epoch of the address's session, as passed to the announce program.
     announced_at: int | None  #: When it was last announced here, as Unix time in seconds.
     problem: str | None  #: Why the last attempt failed.
-    home: NotRequired[str | None]  #: The gateway that last served clients, where the address returns. From level 4 on.
-    tried: NotRequired[list[str]]  #: The gateways tried without success since the last reply. From level 4 on.
-    held_ms: NotRequired[int]  #: How long this gateway has held it without interruption. From level 4 on.
+    home: NotRequired[str | None]  #: The gateway that last served clients, where the address returns.
+    tried: NotRequired[list[str]]  #: The gateways tried without success since the last reply.
+    held_ms: NotRequired[int]  #: How long this gateway has held it without interruption.
 
 
 class TrafficStatus(TypedDict):
@@ -115,8 +118,8 @@ class TrafficStatus(TypedDict):
     is_answering: bool  #: Whether it has sent data to some client in the last 10 s.
     unanswered_clients: int  #: How many clients have been sending for at least 8 s without a reply.
     silent_clients: int  #: How many other clients were active recently and ignore handshakes. They may be offline.
-    without_reply: NotRequired[list[str]]  #: Some unanswered clients that have a tunnel. Not in older releases.
-    without_handshake: NotRequired[list[str]]  #: Some that complete no handshake. Not in older releases.
+    without_reply: NotRequired[list[str]]  #: Some unanswered clients that have a tunnel. Only if there are any.
+    without_handshake: NotRequired[list[str]]  #: Some that complete no handshake. Only if there are any.
 
 
 class GateClosures(TypedDict):
@@ -148,8 +151,8 @@ class GatewayStatus(TypedDict, total=False):
 
     clients: dict[str, ClientStatus]  #: This gateway's most recently used or added clients, by session id.
     waits_for: list[str]  #: The lost gateways without a gate whose clients wait for `raftstore failover`.
-    warnings: list[str]  #: Problems on the machine that do not move clients. Not in older releases.
-    mode: str  #: How clients reach the gateways: "shared", "floating" or "balanced". Not with hooks or older releases.
+    warnings: list[str]  #: Problems on the machine that do not move clients.
+    mode: str  #: How clients reach the gateways: "shared", "floating" or "balanced". Not with hooks.
     client_counts: dict[str, int]  #: How many clients are in each state, as `/metrics` shows them. Only with WireGuard.
     routers: dict[str, list[str]]  #: The machine's routers and their destinations. Clients cannot use these addresses.
     address: AddressStatus  #: The virtual IP. Only on its holder, in "floating" mode.
@@ -157,13 +160,13 @@ class GatewayStatus(TypedDict, total=False):
     settings: dict[str, str]  #: Its `public_key`, and the settings that all gateways must share. Only with WireGuard.
     announce_problem: str  #: Why the check of a standby's announce program fails. Only while it does.
     vpn_problem: str  #: Why the VPN behind its hook does not answer, or cannot admit clients. Only while that lasts.
-    differs_in: list[str]  #: The settings in which another running gateway differs. From level 3 on.
+    differs_in: list[str]  #: The settings in which another running gateway differs.
     doctor: list[Objection]  #: `raftstore doctor` findings not in `warnings`. Any node reports missing inodes here.
-    fitness: str  #: "healthy", "strained", "doubtful" or "unable". Not in older releases.
-    trouble: str | None  #: Why it is not healthy, or None. Not in older releases.
+    fitness: str  #: "healthy", "strained", "doubtful" or "unable".
+    trouble: str | None  #: Why it is not healthy, or None.
     probed: dict[ProbeStep, ProbeResult]  #: Results of other gateways' probes. Only with WireGuard and probes.
-    gate_closures: GateClosures  #: The outages of the last hour. Only with a gate, and not in older releases.
-    traffic: TrafficStatus  #: Whether its clients get replies. Only with WireGuard, and not in older releases.
+    gate_closures: GateClosures  #: The outages of the last hour. Only with a gate.
+    traffic: TrafficStatus  #: Whether its clients get replies. Only with WireGuard.
 
 
 class Status(GatewayStatus):
@@ -171,15 +174,15 @@ class Status(GatewayStatus):
 
     cluster: str  #: The name of the cluster.
     members: list[str]  #: The ids of all members in the cluster map. It is empty before the bootstrap.
-    cluster_id: NotRequired[str]  #: The id of its cluster, or "" before the bootstrap. Not in older releases.
-    voters: NotRequired[list[str]]  #: The members whose votes count, per its latest map. Not in older releases.
-    unseated: NotRequired[list[str]]  #: The voters whose data directory has no seat. Not in older releases.
-    data_dir: NotRequired[str]  #: The path of its data directory. Not in older releases.
-    not_rejoined: NotRequired[list[str]]  #: The members that have not rejoined since a restore. Not in older releases.
+    cluster_id: str  #: The id of its cluster, or "" before the bootstrap.
+    voters: list[str]  #: The members whose votes count, per its latest map.
+    unseated: list[str]  #: The voters whose data directory has no seat.
+    data_dir: str  #: The path of its data directory.
+    not_rejoined: list[str]  #: The members that have not rejoined since a restore.
     map_version: int  #: The version of the cluster map, or 0 before the bootstrap.
     level: int  #: The protocol level at which the cluster operates, or 0 before the bootstrap.
     level_max: int  #: The highest protocol level that this node's release supports.
-    release: NotRequired[str]  #: The release that it runs, such as "0.3.0". Not in older releases.
+    release: str  #: The release that it runs, such as "0.11.0".
     node: str  #: The id of this node.
     incarnation: str  #: The random id that this process chose at startup.
     role: Role  #: Its role in Raft. A "learner" has no vote, and a "new" node has not joined a cluster yet.
@@ -189,17 +192,17 @@ class Status(GatewayStatus):
     commit_index: int  #: The last log index that this node knows to be committed.
     applied_index: int  #: The last log index that it has applied.
     last_index: int  #: The last index of its log.
-    last_term: NotRequired[int]  #: The term of that entry. Not in older releases.
+    last_term: int  #: The term of that entry.
     quorum: bool  #: Whether it knows of a leader with a majority.
     ready: bool  #: Whether it accepts operations now, and its gateway, if it has one, can serve clients.
     not_ready: str | None  #: Why it is not ready, or None.
     lease_remaining_ms: int  #: The time until its logged lease or its short lease expires, whichever is first, or 0.
     cluster_time_ms: int  #: The cluster time, which starts at bootstrap and is not wall-clock time.
-    wall_ms: NotRequired[int]  #: The Unix time on its machine at that moment. Not in older releases.
+    wall_ms: int  #: The Unix time on its machine at that moment.
     sessions_owned: int  #: How many sessions this node may act for.
-    sessions_unserved: NotRequired[int]  #: How many are bound here but not served. Not in older releases.
-    workers_connected: NotRequired[int]  #: How many worker processes are connected. Not in older releases.
-    worker_group_problem: NotRequired[str | None]  #: Why `worker_group` is refused, or None. Not in older releases.
+    sessions_unserved: int  #: How many are bound here but not served.
+    workers_connected: int  #: How many worker processes are connected.
+    worker_group_problem: NotRequired[str | None]  #: Why `worker_group` is refused, or None.
     sessions_total: int  #: How many sessions the cluster has, including tombstones.
     sessions_ended: int  #: How many of them are tombstones: sessions that have ended and are still remembered.
     sessions_max: int  #: The limit for `sessions_total`.
@@ -207,30 +210,30 @@ class Status(GatewayStatus):
     chain_head: str  #: The head of the hash chain over all applied entries, in hexadecimal.
     chain_index: int  #: The log index of that head. Nodes with the same index must have the same head.
     event_seq: int  #: The number of the newest audit event.
-    audit_problem: NotRequired[str | None]  #: Why its audit files lose events, or None. Not in older releases.
+    audit_problem: str | None  #: Why its audit files lose events, or None.
     peers: list[PeerStatus]  #: The other members, and the connections to them.
     nodes: list[LeaseStatus]  #: All nodes that have had a lease, including this one.
     counters: dict[str, int]  #: Counters since this process started. `/metrics` exports the same ones.
     histograms: dict[str, HistogramStatus]  #: The latencies by name, such as "host_call_seconds:login:ok".
     certificate_end_ms: int | None  #: When this node's certificate expires, as Unix time. None without TLS.
-    certificate_renew_ms: NotRequired[int | None]  #: When it or a CA above it is due for renewal, as Unix time.
-    authority_renew_ms: NotRequired[int | None]  #: The same for the trusted CA alone.
-    link_problems: NotRequired[list[str]]  #: Links that keep stalling, and sockets that cannot be reached.
-    duplicates: NotRequired[list[str]]  #: The second processes with a member's id that were recently refused.
-    conntrack_full: NotRequired[list[str]]  #: The gateways whose conntrack table is full. Not in older releases.
+    certificate_renew_ms: int | None  #: When it or a CA above it is due for renewal, as Unix time.
+    authority_renew_ms: int | None  #: The same for the trusted CA alone.
+    link_problems: list[str]  #: Links that keep stalling, and sockets that cannot be reached.
+    duplicates: list[str]  #: The second processes with a member's id that were recently refused.
+    conntrack_full: list[str]  #: The gateways whose conntrack table is full.
     authority: str | None  #: The CA that signed this node's certificate. None without TLS.
     authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
-    revoked: NotRequired[list[str]]  #: The names whose certificates it refuses. A long list is cut off with a count.
-    revoked_by_file: NotRequired[list[str]]  #: Those listed in its `revoked` file.
-    revoked_by_cluster: NotRequired[list[str]]  #: Those listed in the latest cluster map in its log.
-    revoked_problems: NotRequired[list[str]]  #: The lines of its `revoked` file that it cannot parse.
+    revoked: list[str]  #: The names whose certificates it refuses. A long list is cut off with a count.
+    revoked_by_file: list[str]  #: Those listed in its `revoked` file.
+    revoked_by_cluster: list[str]  #: Those listed in the latest cluster map in its log.
+    revoked_problems: list[str]  #: The lines of its `revoked` file that it cannot parse.
     security_events: list[SecurityEvent]  #: The newest unusual events.
-    last_event_ms: NotRequired[dict[str, int]]  #: When each kind last happened, as Unix time. Not in older releases.
-    last_fenced_ms: NotRequired[int | None]  #: When it was last fenced, as Unix time. Not in older releases.
+    last_event_ms: dict[str, int]  #: When each kind last happened, as Unix time.
+    last_fenced_ms: int | None  #: When it was last fenced, as Unix time.
     unreleased: list[UnreleasedSession]  #: The sessions that the program could not release.
     drain: DrainProgress | None  #: The progress of the last drain, or None if there was none.
     stopped: str | None  #: Why this node has permanently stopped serving, or None.
-    timing: NotRequired[dict[str, int]]  #: The lease and Raft timings in effect. Not in older releases.
+    timing: dict[str, int]  #: The lease and Raft timings in effect.
     strategy: str  #: "shared" or "sticky".
 
 
@@ -334,7 +337,7 @@ class AuditEvent(_Gap):
     reason: NotRequired[str | None]  #: A code for why it happened, or why it was refused.
     detail: NotRequired[str | None]  #: Human-readable details.
     asked_by: NotRequired[str | None]  #: On whose behalf the node asked, or None if it acted on its own.
-    remote: NotRequired[str | None]  #: The client's address after the event. Requires protocol level 2.
+    remote: NotRequired[str | None]  #: The client's address after the event.
     head: NotRequired[str]  #: The chain head after it. Only on a log entry's last event, when read from a file.
 
 

@@ -40,8 +40,7 @@ def status(target: Target, watch: bool, wide: bool) -> None:
 
     SESSIONS counts the sessions that a node owns, even if the node is gone. It is unknown unless a node with a majority
     answers. Each WireGuard client is one session, and so is the virtual IP. LEASE is how much longer the node may serve
-    without a renewal. LAG is the number of log entries by which it is behind the leader. The RELEASE "earlier" means
-    0.2.0 or earlier. Mixed releases raise no alarm.
+    without a renewal. LAG is the number of log entries by which it is behind the leader. Mixed releases raise no alarm.
 
     With --wide, BOUND counts the sessions that the node may act for right now. Equal CHAIN HEADs at the same index
     (after the @) prove equal histories.
@@ -142,9 +141,8 @@ def _workers(health: Health) -> dict[str, str]:
     """The cells by node. Empty if no node has, or has lost, a worker."""
     cells = {}
     for name, status in answers(health.views).items():
-        if "workers_connected" in status:
-            lost = status["counters"].get("workers_lost")
-            cells[name] = str(status["workers_connected"]) + (f" ({lost} lost)" if lost else "")
+        lost = status["counters"].get("workers_lost")
+        cells[name] = str(status["workers_connected"]) + (f" ({lost} lost)" if lost else "")
     return cells if any(cell != "0" for cell in cells.values()) else {}
 
 
@@ -152,6 +150,6 @@ def _wide_cells(view: View, row: Row) -> list[object]:
     last_contact = format_duration(row.last_contact_ms)
     if isinstance(view, Unanswered):
         return [None, None, None, None, last_contact, None, None]
-    head = f"{view['chain_head'][:HEAD_SHOWN]} @{view['chain_index']}" if "chain_head" in view else None
+    head = f"{view['chain_head'][:HEAD_SHOWN]} @{view['chain_index']}"
     numbers = [view["sessions_owned"], view["term"], view["commit_index"], view["applied_index"]]
     return [*numbers, last_contact, view["quorum"], head]

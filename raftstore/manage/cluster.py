@@ -80,14 +80,14 @@ class _Flaws(NamedTuple):
     @classmethod
     def of(cls, status: Status, *, is_avoided: bool, has_newest_log: bool = True) -> _Flaws:
         lease = lease_of(status, status["node"])
-        has_no_majority = not status.get("quorum") or bool(status.get("stopped"))
+        has_no_majority = not status["quorum"] or bool(status["stopped"])
         return cls(
             has_no_majority=has_no_majority,
             is_avoided=is_avoided,
             is_behind=has_no_majority and not has_newest_log,
-            is_witness=bool(status.get("is_witness")),
+            is_witness=status["is_witness"],
             is_draining=lease is not None and lease["draining"],
-            is_not_ready=not status.get("ready"),
+            is_not_ready=not status["ready"],
         )
 
 

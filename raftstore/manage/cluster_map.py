@@ -114,7 +114,7 @@ async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterM
 
 async def why_waiting(client: Client) -> str:
     """Explain why the node has not answered yet."""
-    refusal = (await client.status()).get("not_ready")
+    refusal = (await client.status())["not_ready"]
     return refusal.partition(": ")[2] if refusal else "the cluster has not stored the change yet"
 
 

@@ -141,7 +141,7 @@ async def _check_download(
             # local backup includes entries that the node has not applied, so it can have any level that the node
             # supports.
             status = await client.status()
-            level = status.get("level_max", 0) if local else status.get("level", 0)
+            level = status["level_max"] if local else status["level"]
             check_level(source, level, LEVEL_MAX)
             raise
     except FormatError as other_release:

@@ -49,7 +49,7 @@ def rotated_key(table: Table) -> str | None:
 
 def key_digests(statuses: Mapping[str, Status], table: Table) -> dict[str, str]:
     """Return the digest of each running gateway's key. If its API is unreachable, use its report in the table."""
-    live = {lease["node"] for status in statuses.values() for lease in status.get("nodes", []) if lease["live"]}
+    live = {lease["node"] for status in statuses.values() for lease in status["nodes"] if lease["live"]}
     reported = {node_id: unpack(GatewayReport.read(table, node_id).terms) for node_id in live - statuses.keys()}
     digests = {node_id: terms[PUBLIC_KEY] for node_id, terms in reported.items() if PUBLIC_KEY in terms}
     return digests | {

@@ -97,7 +97,7 @@ def _gauges(status: Mapping[str, object]) -> Iterator[Metric]:
         if isinstance(value := status.get(key), int | float):
             yield GaugeMetricFamily(name, text, value=value * factor)
     info = GaugeMetricFamily("raftstore_node_info", "Identity of this node", labels=["cluster", "node", "incarnation"])
-    info.add_metric([str(status.get(k, "")) for k in ("cluster", "node", "incarnation")], 1)
+    info.add_metric([str(status[key]) for key in ("cluster", "node", "incarnation")], 1)
     yield info
 
 
@@ -106,44 +106,39 @@ def _identity(status: Status) -> Iterator[Metric]:
 
     These are not labels of `raftstore_node_info`, because its series would change whenever they do.
     """
-    if "release" in status:
-        release = GaugeMetricFamily("raftstore_release_info", "The release that this node runs", labels=["release"])
-        release.add_metric([status["release"]], 1)
-        yield release
-    if status.get("cluster_id") and status.get("strategy") != "sticky":  # Each sticky node has its own cluster id.
+    release = GaugeMetricFamily("raftstore_release_info", "The release that this node runs", labels=["release"])
+    release.add_metric([status["release"]], 1)
+    yield release
+    if status["cluster_id"] and status["strategy"] != "sticky":  # Each sticky node has its own cluster id.
         cluster = GaugeMetricFamily("raftstore_cluster_info", "The id of this node's cluster", labels=["cluster_id"])
         cluster.add_metric([status["cluster_id"]], 1)
         yield cluster
 
 
-def _worker_group(status: Status) -> Iterator[Metric]:
-    if "worker_group_problem" in status:
-        text = "1 if this node cannot admit its worker_group, otherwise 0"
-        is_refused = status["worker_group_problem"] is not None
-        yield GaugeMetricFamily("raftstore_worker_group_refused", text, value=float(is_refused))
+def _worker_group(status: Status) -> Metric:
+    text = "1 if this node cannot admit its worker_group, otherwise 0"
+    is_refused = status["worker_group_problem"] is not None
+    return GaugeMetricFamily("raftstore_worker_group_refused", text, value=float(is_refused))
 
 
-def _audit(status: Status) -> Iterator[Metric]:
-    if "audit_problem" in status:
-        text = "1 if an audit file of this node was truncated or removed, or none can be written, otherwise 0"
-        yield GaugeMetricFamily("raftstore_audit_incomplete", text, value=float(status["audit_problem"] is not None))
+def _audit(status: Status) -> Metric:
+    text = "1 if an audit file of this node was truncated or removed, or none can be written, otherwise 0"
+    return GaugeMetricFamily("raftstore_audit_incomplete", text, value=float(status["audit_problem"] is not None))
 
 
-def _duplicates(status: Status) -> Iterator[Metric]:
-    if "duplicates" in status:
-        text = "Members whose ids a second process has recently claimed at this node"
-        yield GaugeMetricFamily("raftstore_duplicate_nodes", text, value=len(status["duplicates"]))
+def _duplicates(status: Status) -> Metric:
+    text = "Members whose ids a second process has recently claimed at this node"
+    return GaugeMetricFamily("raftstore_duplicate_nodes", text, value=len(status["duplicates"]))
 
 
-def _full_tables(status: Status) -> Iterator[Metric]:
+def _full_tables(status: Status) -> Metric:
     """Every node reports this, because a gateway with a full table may accept no scrape."""
-    if "conntrack_full" in status:
-        text = "Sessions of each gateway whose conntrack table is full. Every node with a majority reports the same"
-        metric = GaugeMetricFamily("raftstore_conntrack_full_sessions", text, labels=["owner"])
-        for lease in status.get("nodes", []):
-            if lease["node"] in status["conntrack_full"]:
-                metric.add_metric([lease["node"]], lease["sessions"])
-        yield metric
+    text = "Sessions of each gateway whose conntrack table is full. Every node with a majority reports the same"
+    metric = GaugeMetricFamily("raftstore_conntrack_full_sessions", text, labels=["owner"])
+    for lease in status["nodes"]:
+        if lease["node"] in status["conntrack_full"]:
+            metric.add_metric([lease["node"]], lease["sessions"])
+    return metric
 
 
 def _leases(status: Status) -> Iterator[Metric]:
@@ -151,12 +146,12 @@ def _leases(status: Status) -> Iterator[Metric]:
 
     Without a majority, the node's view of other nodes' leases may be stale.
     """
-    leases = status.get("nodes", [])
+    leases = status["nodes"]
     is_draining = any(lease["draining"] for lease in leases if lease["node"] == status["node"])
     yield GaugeMetricFamily("raftstore_draining", "1 if this node is drained, otherwise 0", value=float(is_draining))
     text = "Sessions whose owner has no lease, by owner. Every node with a majority reports the same value"
     waiting = GaugeMetricFamily("raftstore_sessions_waiting", text, labels=["owner"])
-    for lease in leases if status.get("quorum") else ():
+    for lease in leases if status["quorum"] else ():
         waiting.add_metric([lease["node"]], 0 if lease["live"] else lease["sessions"])
     yield waiting
 
@@ -212,20 +207,20 @@ def _histograms(histograms: Mapping[str, HistogramStatus]) -> Iterator[Metric]:
 def status_metrics(status: Status) -> Iterator[Metric]:
     """Yield the metrics of a node's status.
 
-    A value that is missing from the status is omitted, because reporting 0 could trigger a false alert.
+    A value that the node does not know is omitted, because reporting 0 could trigger a false alert.
     """
     yield from _gauges(status)
     yield from _identity(status)
-    yield one_of("raftstore_role", "1 for the node's current role", "role", ROLES, status.get("role"))
+    yield one_of("raftstore_role", "1 for the node's current role", "role", ROLES, status["role"])
     yield from _leases(status)
-    yield from _worker_group(status)
-    yield from _audit(status)
-    yield from _duplicates(status)
-    yield from _full_tables(status)
+    yield _worker_group(status)
+    yield _audit(status)
+    yield _duplicates(status)
+    yield _full_tables(status)
     yield from _peers(status["peers"])
     yield from gateway_metrics(status)
     yield from _counters(status["counters"])
-    yield _event_times(status.get("last_event_ms", {}))
+    yield _event_times(status["last_event_ms"])
     yield from _histograms(status["histograms"])
 
 
@@ -266,8 +261,14 @@ def describe_metrics() -> list[Metric]:
     status: dict[str, object] = {
         **{key: 0 for key, *_ in _GAUGES},
         "release": "0",
+        "cluster": "",
         "cluster_id": "0",
+        "strategy": "shared",
+        "incarnation": "",
+        "role": "leader",
         "peers": [],
+        "nodes": [],
+        "last_event_ms": {},
         "worker_group_problem": None,
         "audit_problem": None,
         "duplicates": [],
