@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from raftstore.compat.config import SHORT_STALLS_MS
 from raftstore.config import ClusterConfig, WireguardTable
 from raftstore.errors import ConfigError
 from raftstore.members import CLIENT_ADDRESSES, LATER_SETTINGS, SHORT_LEASE
@@ -196,8 +195,7 @@ def test_node_keys_override_the_defaults() -> None:
 def test_every_number_is_checked_for_range_and_type(spec: Any) -> None:
     """The error gives the key's full name, the bad value and the range."""
     table, name = spec.name.split(".")
-    lowest = SHORT_STALLS_MS.start if name == "loop_stall_max_ms" else spec.low  # Deprecated values still load.
-    for bad in (lowest - 1, spec.high + 1, float(spec.default), str(spec.default), True, [1]):
+    for bad in (spec.low - 1, spec.high + 1, float(spec.default), str(spec.default), True, [1]):
         text = problem_of(three_nodes() | {table: {name: bad}})
         assert f"cluster.conf: {spec.name}: the value {bad!r} is not allowed" in text
         assert f"from {spec.low} to {spec.high}" in text

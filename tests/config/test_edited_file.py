@@ -208,11 +208,23 @@ def test_every_path_may_start_with_a_tilde(file, monkeypatch):
     assert list(map(str, paths)) == [f"/h/{name}" for name in expected]
 
 
-def test_data_that_an_earlier_release_put_under_a_directory_named_tilde_is_still_found(file):
-    former = file.parent / "~" / "raftstore"
-    former.mkdir(parents=True)
-    found = load(file, CLEAN + '[storage]\ndata_dir = "~/raftstore"')
-    assert found.nodes[0].data_dir == former / "vpn-1"
-    assert [each.name for each in found.deprecated] == ["A directory named ~ in storage.data_dir"]
+@pytest.mark.parametrize(
+    ("added", "key", "path"),
+    [
+        ('[storage]\ndata_dir = "~/raftstore"', "storage.data_dir", "~/raftstore"),
+        ('[audit]\ndir = "~/raftstore"', "audit.dir", "~/raftstore"),
+        ('data_dir = "~root/d"', "data_dir", "~root/d"),
+    ],
+)
+def test_a_path_that_exists_with_a_literal_tilde_is_refused(file, added, key, path):
+    """If it were expanded, a node that has its data there would start empty."""
+    (file.parent / path).mkdir(parents=True)
+    problem = problem_of(file, (CLEAN + added).encode())
+    assert f"{key}: {file.parent / path} exists" in problem and 'Write "./" before the "~"' in problem
+
+
+def test_a_leading_dot_keeps_the_tilde_literal(file):
+    literal = file.parent / "~" / "raftstore"
+    literal.mkdir(parents=True)
     found = load(file, CLEAN + '[storage]\ndata_dir = "./~/raftstore"')
-    assert (found.nodes[0].data_dir, found.deprecated) == (former / "vpn-1", ())
+    assert found.nodes[0].data_dir == literal / "vpn-1"
