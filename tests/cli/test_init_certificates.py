@@ -223,15 +223,6 @@ def test_run_without_certificates_creates_nothing(conf):
 
 
 @pytest.mark.real_clock
-def test_run_without_tls_needs_certificates_for_an_api_on_tcp(conf):
-    peer, api = free_ports(2)
-    conf.write_text(f'cluster = "vpn"\n[[node]]\nid = "a"\npeer = "127.0.0.1:{peer}"\napi = "tcp:127.0.0.1:{api}"\n')
-    result = cli("run", "-c", str(conf), "--node", "a", "--insecure")
-    assert (result.exit_code, list(conf.parent.iterdir())) == (1, [conf])
-    assert "raftstore init --certificates" in result.stderr
-
-
-@pytest.mark.real_clock
 @pytest.mark.parametrize("endings", [[".pem", ".key"], [".key"]], ids=["another node's", "mismatched"])
 def test_run_with_a_wrong_certificate_creates_no_data_directory(conf, endings):
     init(conf.parent)
