@@ -8,7 +8,7 @@ import re
 from tests.released.api import binding, until
 from tests.released.cluster import Cluster
 from tests.released.facts import ANY, completed, json_facts
-from tests.released.names import route_facts
+from tests.released.names import has_command, route_facts
 
 SESSION = "/v1/sessions/s1"
 # Each step has a name, an operation and its fields. In order, they make up the life of one session.
@@ -147,9 +147,11 @@ class Observer:
             self.facts.append((*path, f"has the reason {answer.body['reason']}"))
 
     def _type(self, cluster, commands, situation=""):
-        lines = [f"{line} -o json" for line in commands]
-        for line, ending in zip(lines, cluster.type(self._tree, lines), strict=True):
-            path = ("output", f"raftstore {line}{situation}")
+        endings = cluster.type(self._tree, [f"{line} -o json" for line in commands])
+        for line, ending in zip(commands, endings, strict=True):
+            words = line.split()
+            command = words[:2] if has_command(self._tree, " ".join(words[:2])) else words[:1]
+            path = ("output", " ".join(["raftstore", *command]), f"as `{line}`{situation}")
             self.facts.append((*path, f"exits with {ending.status}"))
             for value in ending.values():
                 self.facts += json_facts(path, value)

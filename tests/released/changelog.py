@@ -7,7 +7,8 @@ A name counts only if it fills a pair of backticks. A part, such as a flag or a 
     a Python name                        `raftstore.routing.Mapping`
     a member, or an argument             `mapping` and `Node`
     a command                            `raftstore mapping`
-    a flag, or a key of its output       `--map` and `route`
+    a flag, or a key of its output       `--limit` and `session list`
+    a nested key                         `mapping`, `nodes` and `status`
     a route                              `GET /v1/mapping`
     a field, or a key of its answer      `mapping` and `/v1/status`
     a choice or an exit status           `json`, `--map` and `route`
@@ -45,12 +46,10 @@ def names_of(loss):
         whole, parts = " ".join([whole, *words]), [part for part in parts if part not in words]
     named = {found[1] if (found := NAMING.fullmatch(part)) else part for part in parts}
     named = {name for name in named if " " not in name and name != DEMANDS}  # The others are qualities.
-    return {_short_name(heading, whole), *named} if named else {_full_name(heading, whole)}
+    return {_short_name(heading, whole), *named} if named else {_full_name(whole)}
 
 
-def _full_name(heading, whole):
-    if heading == "output":
-        return f"raftstore {_short_name(heading, whole)}"
+def _full_name(whole):
     return whole.removeprefix("sticky: ").replace("HEAD /", "GET /")
 
 
@@ -59,10 +58,8 @@ def _short_name(heading, whole):
     match heading, whole.split():
         case "python", _:
             return whole.rpartition(".")[2]
-        case "command", ["raftstore", _, *_]:
+        case "command" | "output", ["raftstore", _, *_]:
             return whole.removeprefix("raftstore ")
-        case "output", [_, command, *_]:
-            return command
         case "route" | "answer", ["GET" | "HEAD" | "POST", path]:
             return path
         case "answer", [operation, *_]:

@@ -6,13 +6,15 @@ import tomllib
 
 from tests.released.changelog import names_of
 from tests.released.cluster import Cluster
-from tests.released.facts import completed
+from tests.released.facts import DEMANDS, completed
 
 # The reference prints all of these modules. Of any other, a name is public only if a document shows it.
 PUBLIC_MODULES = ("raftstore", "raftstore.client", "raftstore.manage")
 LOGGER_TABLE = re.compile(r"^\| logger \|.*\n(?:\|.*\n)+", re.MULTILINE)  # in docs/reference/reasons.md
+EXCLUDED_MEMBERS = re.compile(r":exclude-members:(.*)")
 
 
+@functools.cache
 def python_facts(tree, released):
     """Return facts about the Python names that the user documents of a release name, as far as the tree has them."""
     text = _documents(released)
@@ -25,6 +27,10 @@ def python_facts(tree, released):
 def is_documented(fact, released):
     """Return whether the user documents of the release show this. Most of the reference is generated, and complete."""
     match fact:
+        case ("unprinted", *_):
+            return False
+        case ("python", dotted, part, *_) if _is_left_out(dotted, part, released):
+            return False
         case ("python", dotted, *_):
             module, _, name = dotted.rpartition(".")
             return module in PUBLIC_MODULES or name in _documented_words(released)
@@ -33,9 +39,28 @@ def is_documented(fact, released):
     return True
 
 
+def _is_left_out(dotted, part, released):
+    """Return whether the reference omits this argument of a class, or no page shows this member."""
+    if part == DEMANDS or part.startswith("argument "):
+        return dotted in _classes_without_signature(released)
+    is_unprinted = ("unprinted", dotted, part) in python_facts(released, released)
+    return (is_unprinted or part in _excluded_members(released)) and part not in _documented_words(released)
+
+
+@functools.cache
+def _classes_without_signature(released):
+    return set(re.findall(r"autoclass:: ([\w.]+)\(\)", _documents(released)))
+
+
+@functools.cache
+def _excluded_members(released):
+    return {name for line in EXCLUDED_MEMBERS.findall(released.user_documents()) for name in re.findall(r"\w+", line)}
+
+
 @functools.cache
 def _documents(released):
-    return LOGGER_TABLE.sub("", released.user_documents())  # The name of a logger makes no module public.
+    text = EXCLUDED_MEMBERS.sub("", released.user_documents())
+    return LOGGER_TABLE.sub("", text)  # The name of a logger makes no module public.
 
 
 @functools.cache

@@ -5,7 +5,7 @@ import pytest
 from tests.released.changelog import unannounced
 
 MEMBER = ("python", "raftstore.Node", "mapping")
-STATUS = "raftstore status -o json, when one node of three is dead"
+STATUS = ("output", "raftstore status", "as `status`, when one node of three is dead")
 # Each loss, and a first cell that announces it.
 CELLS = {
     MEMBER: "`mapping()` of `Node` and `Client`",
@@ -16,8 +16,10 @@ CELLS = {
     ("command", "raftstore", "session", "list", "--limit"): "`--limit` of `session list`",
     ("command", "raftstore", "route", "--map", "may be json"): "`json` as the `--map` of `route`",
     ("command", "raftstore", "route", "demands", "--node"): "`route` without `--node`",
-    ("output", STATUS, "nodes", "mapping"): "`mapping` in the `nodes` of `status`",
-    ("output", STATUS, "exits with 6"): "the exit status `6` of `status`",
+    (*STATUS, "nodes", "mapping"): "`mapping` in the `nodes` of `status`",
+    (*STATUS, "exits with 6"): "the exit status `6` of `status`",
+    ("output", "raftstore config check", "as `config check`", "digest"): "`digest` of `config check`",
+    ("output", "raftstore config show", "as `config show`", "digest"): "`digest` of `config show`",
     ("route", "GET /v1/status"): "`GET /v1/status`",
     ("route", "POST /v1/failover", "takes owner"): "`owner` in `/v1/failover`",
     ("answer", "sticky: GET /v1/status", "mapping"): "`mapping` in `/v1/status`",

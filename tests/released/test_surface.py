@@ -52,6 +52,24 @@ def test_only_what_users_were_shown_is_pinned(last_release):
     assert not pinned & {"raftstore.cli.boot", "raftstore.hook.PAGE", "raftstore.gate.OPEN_MAX_NS"}
 
 
+@pytest.mark.parametrize(
+    ("name", "part", "is_pinned"),
+    [
+        ("Node", "owns", True),
+        ("Node", "__aenter__", True),
+        ("Node", "argument config", True),
+        ("Node", "more_status", False),  # It has no docstring.
+        ("Node", "is_converted", False),  # The reference excludes it.
+        ("ClusterConfig", "load", True),
+        ("ClusterConfig", "argument socket_dir", False),  # The reference prints no signature.
+    ],
+)
+def test_only_the_shown_parts_of_a_class_are_pinned(name, part, is_pinned, last_release):
+    fact = ("python", f"raftstore.{name}", part)
+    assert fact in python_facts(last_release, last_release)
+    assert is_documented(fact, last_release) == is_pinned
+
+
 # Each has a text in the source, what replaces it, and the line that must report this.
 BREAKS = [
     (
@@ -66,12 +84,12 @@ BREAKS = [
     (
         "**result._asdict()}",
         '**{key: value for key, value in result._asdict().items() if key != "public_key"}}',
-        "output: raftstore wireguard add alice --config gateways.conf -o json > public_key",
+        "output: raftstore wireguard add > as `wireguard add alice --config gateways.conf` > public_key",
     ),
     (
         "DEGRADED = 6",
         "DEGRADED = 7",
-        "output: raftstore status -o json, when one node of three is dead > exits with 6",
+        "output: raftstore status > as `status`, when one node of three is dead > exits with 6",
     ),
 ]
 

@@ -1,6 +1,7 @@
 """Prints facts about Python names: that they exist, their arguments, their members and their values.
 
-It reads a list of dotted names. A module stands for its public names.
+It reads a list of dotted names. A module stands for its public names. The heading "unprinted" marks the members that
+Sphinx leaves out.
 """
 
 import dataclasses
@@ -63,6 +64,12 @@ def signature_facts(path, function):
             yield (*argument, f"has the default {parameter.default!r}")
 
 
+def is_unprinted(member):
+    """Return whether this is a method or a property that has no docstring for users."""
+    text = inspect.getdoc(member)
+    return (inspect.isfunction(member) or isinstance(member, property)) and (not text or ":meta private:" in text)
+
+
 def class_facts(path, cls):
     for base in cls.__mro__[1:]:
         if issubclass(base, BaseException) or base in (int, str, tuple):
@@ -80,6 +87,8 @@ def class_facts(path, cls):
         is_public = not name.startswith("_") or name in PUBLIC_DUNDERS
         if is_public and (member is not MISSING or name in fields):
             yield (*path, name)
+            if name not in PUBLIC_DUNDERS and is_unprinted(member):
+                yield ("unprinted", path[1], name)
             if callable(member) and is_ours(member):
                 yield from signature_facts((*path, name), member)
 
