@@ -150,9 +150,8 @@ def test_every_command_that_is_shown_is_valid(page: Path, tmp_path: Path, monkey
     monkeypatch.setattr("time.time_ns", lambda: int(datetime(2026, 12, 17, 23, 59).timestamp()) * 10**9)
     (tmp_path / "hook").touch(0o700)  # Examples name programs that their reader has written.
     text = page.read_text().replace("\\\n", " ").replace("--announce /etc/raftstore/announce", "--announce hook")
-    for table in re.findall(
-        r"^### Removed\n\n((?:\|.*\n)+)", text, re.MULTILINE
-    ):  # Its first column names what is gone.
+    # The first column of this table names what is gone.
+    for table in re.findall(r"^### Removed\n\n((?:\|.*\n)+)", text, re.MULTILINE):
         text = text.replace(table, re.sub(r"^\|[^|]*", "", table, flags=re.MULTILINE))
     lines = re.findall(r"^ {4,}(?:\S*/)?raftstore ([a-z].*)", text, re.MULTILINE)
     for line in lines + re.findall(r"`raftstore ([a-z][^`]*)`", text):
