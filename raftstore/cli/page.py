@@ -52,7 +52,7 @@ def page(target: Target, port: int, manage: bool) -> None:
     if manage:
         gateways_of(target)  # This raises ConfigError if there is no VPN to manage.
     login = login_address()
-    changes = Changes(target, explain, login) if manage else None
+    changes = Changes(target, explain) if manage else None
     token = secrets.token_urlsafe(24)
     with _listen(port) as server, tempfile.NamedTemporaryFile("w", suffix=".html") as redirect:
         address = f"http://{HOSTS[0]}:{server.getsockname()[1]}/{token}/"

@@ -24,15 +24,13 @@ from raftstore.manage.wireguard.clients import (
     enable_wireguard_client,
     remove_wireguard_client,
 )
-from raftstore.manage.wireguard.login import is_login_client
 from raftstore.manage.wireguard.moves import move_wireguard_address
 from raftstore.members import WITNESS
 from raftstore.page.file_names import file_name
 from raftstore.system.programs import CommandError
-from raftstore.system.shell import shell_command
 from raftstore.system.time_options import ComingTime
 from raftstore.wireguard.clients.client_file import qr_modules
-from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, Host, check_name
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, check_name
 
 RUNNING_MAX = 8  # changes at a time, from all browsers
 GENERATE = "generate"  # in place of a preshared key
@@ -83,12 +81,11 @@ Explain = Callable[[RaftstoreError | OSError], Result]  # describes an error as 
 
 
 class Changes:
-    """Carries out the orders of all browsers. `login` is the address from which the operator has logged in."""
+    """Carries out the orders of all browsers."""
 
-    def __init__(self, cluster: Cluster, explain: Explain, login: Host | None = None) -> None:
+    def __init__(self, cluster: Cluster, explain: Explain) -> None:
         self._cluster = cluster
         self._explain = explain
-        self._login = login
         self._running: set[str] = set()  # what is being changed
 
     async def carry_out(self, order: Order) -> Result:
@@ -101,36 +98,15 @@ class Changes:
         self._running.add(subject)
         try:
             cluster = await _at_a_gateway(self._cluster)
-            await self._check_answer_can_arrive(order)
             result = await _ACTIONS[order.action](cluster, order, notes.append)
         except (RaftstoreError, OSError) as problem:
-            return _with_repair(order, self._explain(problem))
+            return self._explain(problem)
         finally:
             self._running.remove(subject)
         if result.expires_ms:
             in_utc = about_expiry(order.name, result.expires_ms // 1_000)
             notes = [note for note in notes if note != in_utc]
         return result._replace(message=" ".join([result.message, *notes]))
-
-    async def _check_answer_can_arrive(self, order: Order) -> None:
-        """Refuse to replace the key of the client through which the operator is logged in.
-
-        `replace-key` takes one step, so the tunnel of that client is gone before the only copy of its key leaves.
-        """
-        if order.action == "replace-key" and await is_login_client(self._cluster, order.name, self._login):
-            raise RefusedError(
-                f"you are logged in through {order.name}, so its new key could not reach you. Use draft-key, and then "
-                "commit-key. Nothing was changed."
-            )
-
-
-def _with_repair(order: Order, failure: Result) -> Result:
-    """Say how to get a working key if `replace-key` may have taken effect, because its only copy is gone."""
-    if order.action != "replace-key" or failure.outcome != "unknown":
-        return failure
-    repair = shell_command("raftstore wireguard set", order.name, options="--new-key")
-    loss = f"If the key of {order.name} was replaced, the new one is lost. Replace it again, or run: {repair}"
-    return failure._replace(message=f"{failure.message} {loss}")
 
 
 async def _at_a_gateway(cluster: Cluster) -> Cluster:
@@ -170,12 +146,6 @@ async def _update(cluster: Cluster, order: Order, note: Progress) -> Result:
     expires_at = _expires_at(order)
     await set_wireguard_client(cluster, order.name, label=order.label, expires_at=expires_at, progress=note)
     return Result("done", f"Updated {order.name}.", expires_ms=_ms(expires_at))
-
-
-async def _replace_key(cluster: Cluster, order: Order, note: Progress) -> Result:
-    file = await _file_name(cluster, order.name)
-    changed = await set_wireguard_client(cluster, order.name, new_key=True, progress=note)
-    return _with_qr(Result("done", f"{order.name} has a new key.", changed.configuration, file_name=file))
 
 
 async def _draft_key(cluster: Cluster, order: Order, _note: Progress) -> Result:
@@ -248,7 +218,6 @@ def _with_qr(result: Result) -> Result:
 _ACTIONS: Mapping[str, Callable[[Cluster, Order, Progress], Awaitable[Result]]] = {
     "add": _add,
     "update": _update,
-    "replace-key": _replace_key,  # The page no longer uses it, but it was released.
     "draft-key": _draft_key,
     "commit-key": _commit_key,
     "disable": _disable,

@@ -21,7 +21,7 @@ def serve(cluster):  # noqa: F811
 
     async def start(manage, login):
         target = Target(cluster.path)
-        changes = Changes(target, explain, login) if manage else None
+        changes = Changes(target, explain) if manage else None
         app = application(ClusterWatch(target, fresh_s=0, login=login), TOKEN, changes)
         runner = web.AppRunner(app, access_log=None)
         runners.append(runner)

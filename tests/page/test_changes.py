@@ -101,7 +101,9 @@ def test_a_client_goes_through_its_whole_life(gateways, managed):
     wait_until(lambda: listed(managed)["clients"]["rows"][0]["label"] is None)
     assert change(managed, "update", expires="never")["message"] == "Updated alice. alice never expires."
 
-    replaced = change(managed, "replace-key")["configuration"]
+    draft = change(managed, "draft-key")
+    change(managed, "commit-key", ticket=draft["ticket"])
+    replaced = draft["configuration"]
     assert replaced != added["configuration"] and public_key(*value(replaced, "PrivateKey")) == alice(gateways).key
     for action, left in (("disable", [DISABLED + "alice"]), ("enable", [CLIENTS + "alice"]), ("remove", [])):
         assert (change(managed, action)["outcome"], list(table(gateways))) == ("done", left)
@@ -113,7 +115,6 @@ def test_a_client_goes_through_its_whole_life(gateways, managed):
         (("add", "alice"), ("add", "alice")),
         (("add", "Bob's phone"), ("add", "Bob's phone")),
         (("disable", "bob"), ("disable", "bob")),
-        (("replace-key", "bob"), ("set", "bob", "--new-key")),
         (("draft-key", "bob"), ("set", "bob", "--new-key")),
         (("move", "vpn-2"), ("move", "--address", "--to", "vpn-2")),
         (("move", "vpn-9"), ("move", "--address", "--to", "vpn-9")),
@@ -139,17 +140,6 @@ def test_without_a_majority_nothing_is_changed(gateways, managed):
     assert "NO_QUORUM" in result["message"] and "Nothing was changed" in result["message"]
 
 
-def test_a_new_key_that_may_be_lost_names_its_repair(gateways, managed, monkeypatch):
-    async def lose(*_):
-        raise OutcomeUnknown(OpId("vpn-1", 1, 1), Reason.NO_QUORUM)
-
-    change(managed, "add")
-    monkeypatch.setattr(gateways.nodes["vpn-1"], "change_table", lose)
-    result = change(managed, "replace-key")
-    assert (result["outcome"], result["configuration"]) == ("unknown", None)
-    assert result["message"].endswith("Replace it again, or run: raftstore wireguard set alice --new-key")
-
-
 def test_a_private_key_is_sent_once_and_neither_cached_nor_logged(managed, caplog):
     caplog.set_level(logging.DEBUG)
     _, text, headers = post(managed, ADD)
@@ -161,14 +151,16 @@ def test_a_private_key_is_sent_once_and_neither_cached_nor_logged(managed, caplo
 
 def test_a_client_is_not_changed_twice_at_the_same_time(gateways, managed):
     change(managed, "add")
+    draft = change(managed, "draft-key")
     node = gateways.nodes["vpn-1"]
     node.hold = asyncio.Event()
     with ThreadPoolExecutor(1) as thread:
-        first = thread.submit(change, managed, "replace-key")
+        first = thread.submit(change, managed, "commit-key", ticket=draft["ticket"])
         wait_until(lambda: node.running)
-        assert change(managed, "replace-key")["message"].startswith("Another change of alice is still running")
+        assert change(managed, "draft-key")["message"].startswith("Another change of alice is still running")
         gateways.call(node.hold.set)
-        assert public_key(*value(first.result()["configuration"], "PrivateKey")) == alice(gateways).key
+        assert first.result()["outcome"] == "done"
+    assert public_key(*value(draft["configuration"], "PrivateKey")) == alice(gateways).key
 
 
 def test_a_file_too_large_for_a_qr_code_is_not_lost(gateways, serve):

@@ -58,7 +58,7 @@ def test_the_command_never_replaces_the_operators_key_before_it_has_delivered_it
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | login) as process:
         try:
             address = process.stdout.readline().strip()
-            assert (change(address, "replace-key")["outcome"], table(gateways)) == ("failed", before)
+            assert (change(address, "draft-key")["outcome"], table(gateways)) == ("done", before)
             assert listed(address)["clients"]["rows"][0]["is_login"]
         finally:
             process.kill()
@@ -147,7 +147,7 @@ def test_the_dialog_says_whether_its_file_is_in_effect(gateways, managed, page):
     assert table(gateways) == before
 
     draft_in_browser(page)
-    change(managed, "replace-key")
+    commit(managed, change(managed, "draft-key"))
     page.click("#commit")
     page.until("document.querySelector('#file .problem').textContent.includes('alice has changed since')")
     verdict_becomes(page, "This file is not in effect yet.")
