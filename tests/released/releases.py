@@ -29,10 +29,11 @@ RELEASES = [
 LAST_RELEASE = RELEASES[-1]  # Only stored data is tested against the earlier ones.
 WITH_WORKERS = [release for release in RELEASES if release.has_workers]
 
-# Each release, and whether its nodes are killed. A graceful shutdown is tested once for each data format.
+# Each release, and whether its nodes are killed. A graceful shutdown, which also leaves a backup, is tested once for
+# each data format, and for the last release.
 ENDINGS = [
     pytest.param(release, kill, id=f"{release.commit}-{'killed' if kill else 'stopped'}")
     for release in RELEASES
     for kill in (False, True)
-    if kill or release.has_new_data_format
+    if kill or release.has_new_data_format or release is LAST_RELEASE
 ]
