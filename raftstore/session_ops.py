@@ -118,8 +118,7 @@ class SessionOps(ABC):
         about an `attach` that took a single operation. Choose a timeout longer than the owner's `on_release` takes.
         """
         _CREATE.validate(create)
-        may_create = None if create else False  # Nodes of earlier releases reject unknown arguments.
-        fields = (session_id, binding, nonce, may_create, expected_epoch, ttl_ms, policy, value)
+        fields = (session_id, binding, nonce, create, expected_epoch, ttl_ms, policy, value)
         return await self._do(ops.attach, fields, timeout_ms)
 
     async def reattach(
@@ -163,10 +162,9 @@ class SessionOps(ABC):
     ) -> Session:
         """Replace the value that the session carries, or remove it with None. Only the owner may do this.
 
-        A value is at most 512 bytes, and requires protocol level 3. Every later owner finds it in `Session.value`, and
-        it is deleted when the session ends. It never appears in the audit trail, the logs or the status page, and the
-        `read` role cannot see it. However, every node's files and all backups store it unencrypted, so protect secrets
-        with `Seal`.
+        A value is at most 512 bytes. Every later owner finds it in `Session.value`, and it is deleted when the session
+        ends. It never appears in the audit trail, the logs or the status page, and the `read` role cannot see it.
+        However, every node's files and all backups store it unencrypted, so protect secrets with `Seal`.
         """
         return await self._do(ops.set_value, (session_id, expected_version, value), timeout_ms)
 

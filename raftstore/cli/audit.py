@@ -91,7 +91,7 @@ def tail(
                             start = event["from"] - 1
                         else:
                             print_event(event)
-            with suppress(NoAnswer):  # The numbers decide, because an older node ends a partial stream like any other.
+            with suppress(NoAnswer):  # The messages below also say where to resume.
                 async with aclosing(client.events(start, follow=follow)) as events:  # type: ignore[type-var]
                     async for event in events:
                         start = event["number"]

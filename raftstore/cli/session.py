@@ -310,7 +310,6 @@ def create() -> None:
     click.option(
         "--create/--no-create",
         default=True,
-        callback=lambda ctx, param, value: None if value else False,  # Earlier releases support only the default.
         help="Whether to create a session that does not exist, or revive one that has ended.",
     ),
     click.option(

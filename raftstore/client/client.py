@@ -15,7 +15,7 @@ import json
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from types import MappingProxyType
 from typing import Any, Self, cast, overload
 from urllib.parse import quote
@@ -28,13 +28,13 @@ from raftstore.client.reading import (
     Unreachable,
     placed_from,
 )
-from raftstore.client.streams import BACKUP_SILENCE_S, Stream
-from raftstore.client.transport import ANSWER_BYTES_MAX, HttpTransport, Query
+from raftstore.client.streams import BACKUP_SILENCE_S
+from raftstore.client.transport import ANSWER_BYTES_MAX, HttpTransport
 from raftstore.client.writing import check_field
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
-from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
-from raftstore.protocol.ending import FORCE, REASON, too_old_for_end
+from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet
+from raftstore.protocol.ending import FORCE, REASON
 from raftstore.protocol.ops import (
     SESSION_ID,
     Operation,
@@ -42,7 +42,7 @@ from raftstore.protocol.ops import (
     not_bytes,
     revive_with_value,
 )
-from raftstore.protocol.prefixes import PREFIX, start_of_page
+from raftstore.protocol.prefixes import PREFIX
 from raftstore.session_ops import PROMISE_MS, SESSION_OPS, SessionOps
 from raftstore.status import (
     AuditEvent,
@@ -155,12 +155,7 @@ class Client(SessionOps):
         check_field(REASON, reason)
         check_field(FORCE, force)
         body: dict[str, object] = {"reason": reason, "force": force, "timeout_ms": timeout_ms}
-        try:
-            return bool((await self._transport.json("POST", _of(session_id, "/end"), body))["found"])
-        except InvalidArgument as problem:
-            if problem.field != "path":
-                raise
-            raise too_old_for_end(self.endpoint) from None
+        return bool((await self._transport.json("POST", _of(session_id, "/end"), body))["found"])
 
     async def look(
         self, session_id: str, consistency: str = "linearizable", *, timeout_ms: int | None = None
@@ -191,23 +186,15 @@ class Client(SessionOps):
 
     async def _ownership(self, session_id: str, epoch: int | None) -> Ownership:
         """Do not request a promise, because it would delay a move of the session."""
-        try:
-            return await self.promise(session_id, epoch, for_ms=0)
-        except InvalidArgument as problem:
-            if problem.field != "for_ms":
-                raise
-        return await self.promise(session_id, epoch)  # This node runs an earlier release, which makes no promises.
+        return await self.promise(session_id, epoch, for_ms=0)
 
     async def promise(self, session_id: str, epoch: int | None = None, *, for_ms: int = PROMISE_MS) -> Ownership:
         """Whether the node may act for the session, and for how long that is guaranteed. See `Node.promise`.
 
-        Measure `valid_ms` from before this call. A node running an earlier release promises nothing, and refuses
-        `for_ms`.
+        Measure `valid_ms` from before this call.
         """
-        query = {"epoch": epoch, "for_ms": None if for_ms == PROMISE_MS else for_ms}
-        return cast(
-            Ownership, {"valid_ms": 0, **await self._transport.json("GET", _of(session_id, "/owns"), query=query)}
-        )
+        query = {"epoch": epoch, "for_ms": for_ms}
+        return cast(Ownership, await self._transport.json("GET", _of(session_id, "/owns"), query=query))
 
     async def explain(self, session_id: str) -> Explanation:
         """Who owns the session, since when, and why a reattach at this node would be refused."""
@@ -251,19 +238,9 @@ class Client(SessionOps):
         """Like `list_sessions`, but with each session's preferred node."""
         state = state.name if isinstance(state, SessionState) else state
         query = {"owner": owner, "state": state, "limit": limit, "after": after}
-        if prefix is None or prefix == "":
-            return await self._page(query)
-        PREFIX.validate(prefix)
-        try:
-            return await self._page(query | {"prefix": prefix})
-        except InvalidArgument as problem:
-            if problem.field != "prefix":
-                raise
-        # The node runs an earlier release. One request is still enough, because the matching ids are adjacent.
-        found = await self._page(query | {"after": start_of_page(after, prefix)})
-        return [placed for placed in found if placed.session.session_id.startswith(prefix)]
-
-    async def _page(self, query: Query) -> list[Placed]:
+        if prefix is not None and prefix != "":
+            PREFIX.validate(prefix)
+            query["prefix"] = prefix
         body = await self._transport.json("GET", "/v1/sessions", query=query)
         try:
             return [placed_from(item) for item in body["sessions"]]
@@ -288,14 +265,7 @@ class Client(SessionOps):
         This returns once all sessions have moved, so for a large number of sessions, create the client with a longer
         `timeout_s`. With `force`, a working gateway is drained even if no other gateway can serve its clients.
         """
-        body: dict[str, object] = {"end_in_ms": end_in_ms}
-        if force:
-            try:
-                return cast(DrainAnswer, await self._transport.json("POST", "/v1/node/drain", body | {"force": force}))
-            except InvalidArgument as problem:
-                # An earlier release does not recognize the field, and forces every drain.
-                if problem.field != "force" or force is not True:
-                    raise
+        body: dict[str, object] = {"end_in_ms": end_in_ms, "force": force}
         return cast(DrainAnswer, await self._transport.json("POST", "/v1/node/drain", body))
 
     async def undrain(self) -> UndrainAnswer:
@@ -320,7 +290,7 @@ class Client(SessionOps):
         any node before bootstrap.
         """
         if consistency != "local":
-            # After this read, the node's copy includes every change completed before it. All releases support it.
+            # After this read, the node's copy includes every change completed before it.
             await self._transport.json(
                 "GET", "/v1/table", query={"consistency": consistency, "after": AFTER_MOST_NAMES}
             )
@@ -386,9 +356,7 @@ class Client(SessionOps):
 
     async def cluster_id(self) -> str:
         """The id of the node's cluster, to store with a cursor for `events`. See `Node.cluster_id`."""
-        found = (await self.status()).get("cluster_id")
-        if found is None and (cluster_map := await self.cluster_map()):  # The status of an earlier release lacks it.
-            found = cluster_map.cluster_id
+        found = (await self.status())["cluster_id"]
         if not found:
             raise no_cluster_yet(self._transport.who)
         return found
@@ -407,8 +375,7 @@ class Client(SessionOps):
         With `cluster_id`, this raises Rejected with CLUSTER_MISMATCH if the node belongs to another cluster, also when
         it reconnects. `Node.events` explains why that matters, and what an "AuditGap" is.
 
-        Without `follow`, this raises NoAnswer if the stream ends before the node's newest event. Nodes up to 0.7.0 do
-        not report that, so for them compare the last `number` with `event_seq` in an earlier `status`.
+        Without `follow`, this raises NoAnswer if the stream ends before the node's newest event.
 
         A quiet trail looks like a dead connection, so a follower reconnects after each silence, and continues after its
         last event. It raises NoAnswer if that fails, and ends when the node shuts down.
@@ -417,8 +384,9 @@ class Client(SessionOps):
             checked_cluster_id("cluster_id", cluster_id)
         tries_left: int | None = None  # until the first stream is open
         while True:
+            query = {"after": str(after), "follow": "1" if follow else "0", "cluster_id": cluster_id}
             try:
-                async with self._audit_stream(after, follow, cluster_id) as stream:
+                async with self._transport.stream("/v1/audit", query) as stream:
                     tries_left = REOPEN_TRIES
                     with suppress(TimeoutError) if follow else nullcontext():
                         while line := await stream.line():
@@ -433,23 +401,6 @@ class Client(SessionOps):
                 if not tries_left:
                     raise NoAnswer(self.endpoint, f"cannot resume: {problem}", may_have_happened=False) from None
                 await asyncio.sleep(REOPEN_PAUSE_S)
-
-    @asynccontextmanager
-    async def _audit_stream(self, after: int, follow: bool, cluster_id: str | None) -> AsyncIterator[Stream]:
-        """An open stream of audit events, which come from this cluster if one is given."""
-        query = {"after": str(after), "follow": "1" if follow else "0"}
-        async with AsyncExitStack() as stack:
-            try:
-                stream = await stack.enter_async_context(
-                    self._transport.stream("/v1/audit", {**query, "cluster_id": cluster_id})
-                )
-            except InvalidArgument as problem:
-                if cluster_id is None or problem.field != "cluster_id":
-                    raise
-                # The node runs an earlier release. Ask for its id second, or a restore in between would go unnoticed.
-                stream = await stack.enter_async_context(self._transport.stream("/v1/audit", query))
-                require_cluster(cluster_id, await self.cluster_id(), self._transport.who)
-            yield stream
 
     async def audit_files(self) -> dict[str, int]:
         """The names of the node's audit files and their sizes. Archived files end in ".gz"."""

@@ -19,7 +19,6 @@ from typing import NamedTuple
 import pytest
 
 from raftstore.members import Member
-from raftstore.store.admin.callers import ApiConnection
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState
 from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
@@ -241,9 +240,3 @@ def node_fails(desk: Desk, words: Sequence[str]) -> Ended:
 
 def node_stops(desk: Desk, words: Sequence[str]) -> Ended:
     return desk.disturb(words, lambda _: desk.cluster.stop("vpn-1"))
-
-
-def old_node_stops(desk: Desk, words: Sequence[str]) -> Ended:
-    """Up to 0.7.0, a node ends a partial audit stream as it ends a complete one."""
-    desk.monkeypatch.setattr(ApiConnection, "hang_up", lambda _: None)
-    return node_stops(desk, words)

@@ -34,7 +34,6 @@ from tests.cli.ending_rig import (
     lost_answer,
     node_fails,
     node_stops,
-    old_node_stops,
     reader_leaves,
     stdout_fills_up,
     stdout_on_full_disk,
@@ -245,9 +244,8 @@ COMMANDS = {
         (at_answer(SIGINT), 1, "Aborted", nothing_changed),
         (lost_answer, 1, "if a pager", can_be_resumed),
         (node_stops, 1, "incomplete", can_be_resumed),
-        (old_node_stops, 1, "incomplete", can_be_resumed),
     ],
-    "audit tail --session alice": [(old_node_stops, 1, "incomplete", nothing_changed)],
+    "audit tail --session alice": [(node_stops, 1, "incomplete", nothing_changed)],
     "audit tail --follow": [
         QUIET_END,
         (at_answer(SIGINT), 0, SILENCE, nothing_changed),

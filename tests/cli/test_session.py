@@ -49,14 +49,13 @@ def test_a_session_is_moved_through_its_states(cluster: FakeCluster) -> None:
     assert (calls[8][0], calls[8][2]["expected_version"]) == ("revive", 8)
 
 
-def test_attach_sends_only_the_options_that_were_given(cluster: FakeCluster) -> None:
-    """A node of an earlier release refuses unknown fields."""
+def test_attach_passes_its_options_to_the_node(cluster: FakeCluster) -> None:
     cluster.run("session", "create", "s")
     attach = ("session", "attach", "s", "-b", "t1", "udp", "h:1")
     cluster.json(*attach)
     cluster.json(*attach, "--no-create", "--expected-epoch", "1", "--ttl", "90s", "--policy", "terminate")
     plain, with_terms = (arguments for name, _, arguments in cluster.nodes["vpn-1"].calls if name == "attach")
-    assert plain == {"binding": Binding("t1", "udp", "h:1"), "timeout_ms": 5000}
+    assert plain == {"binding": Binding("t1", "udp", "h:1"), "create": True, "timeout_ms": 5000}
     assert with_terms == plain | {"create": False, "expected_epoch": 1, "ttl_ms": 90_000, "policy": "terminate"}
 
 

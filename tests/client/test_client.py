@@ -15,7 +15,6 @@ import pytest
 from raftstore.client import Client, NoAnswer, Placed, RequestFailed, Unreachable
 from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
-from raftstore.session_ops import PROMISE_MS
 from raftstore.store.admin import cluster as cluster_routes
 from raftstore.store.admin.audit_stream import AuditStream
 from raftstore.testing.waiting import until
@@ -360,20 +359,17 @@ def test_sessions_and_op_ids_survive_a_round_trip() -> None:
             session_from(broken)
 
 
-@pytest.mark.parametrize("knows_for_ms", [True, False])
-async def test_reading_the_owner_requests_no_promise(tmp_path: Path, knows_for_ms: bool) -> None:
-    """A move would wait for it. A node of an earlier release refuses the argument, and makes no promise."""
+async def test_reading_the_owner_requests_no_promise(tmp_path: Path) -> None:
+    """A move would wait for it."""
     asked = []
 
     class Asked(FakeNode):
         async def promise(self, session_id, epoch=None, *, for_ms):
             asked.append(for_ms)
-            if for_ms == 0 and not knows_for_ms:
-                raise InvalidArgument("for_ms", "is an unknown field; known: epoch")
             return await super().promise(session_id, epoch, for_ms=for_ms)
 
     async with connected(tmp_path) as (client, node):
         node.__class__ = Asked
         epoch = (await client.create("s", binding=BINDING)).epoch
         assert await client.owns("s", epoch) and await client.owned_epoch("s") == epoch
-    assert asked == ([0, 0] if knows_for_ms else [0, PROMISE_MS] * 2)
+    assert asked == [0, 0]

@@ -23,7 +23,7 @@ from raftstore.client.worker.link import NodeLink
 from raftstore.client.worker.stop import Stop
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
-from raftstore.protocol.ending import REASON, too_old_for_end
+from raftstore.protocol.ending import REASON
 from raftstore.store.node.host.arguments import (
     BINDING,
     MAYBE_VALUE,
@@ -48,8 +48,6 @@ _TIMEOUT_MS = ops.Number("timeout_ms", 1, optional=True)
 _VALUE = ops.Value()
 # After these a handle's life is usually over. It is not if the operation failed, or a renewal was in flight.
 _MAY_END_A_LIFE = (LOGOUT, "NEW_LOGIN", "TTL_EXPIRED")
-# An older node refuses these keys, even if they are null. So each is sent only if the caller has used its option.
-_OPTION_OF_NEW_KEY = {"expected_value": "if_unchanged", "replace": "replace"}
 _LOOP_ENDED = object()
 
 _WORKERS: WeakSet[WorkerClient] = WeakSet()  # all workers in this process, so that a forked child can disable them
@@ -211,9 +209,7 @@ class WorkerClient:
         REPLACE.validate(replace)
         fields = _shared_fields(binding, value, ttl_ms, timeout_ms)
         self._enter()
-        request = {"op": "login", "session_id": session_id, "policy": policy, **fields}
-        if not replace:
-            request["replace"] = False
+        request = {"op": "login", "session_id": session_id, "policy": policy, "replace": replace, **fields}
         return await self._bind(Call(request, session_id))
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
@@ -246,10 +242,8 @@ class WorkerClient:
         ops.SESSION_ID.validate(session_id)
         checked_proof(counter, token)
         of_life = {"session_id": session_id, "created_at_ms": created_at_ms}
-        proof = {"counter": counter, "token": encoded(token)}
+        proof = {"counter": counter, "token": encoded(token), "expected_value": encoded(expected_value)}
         request = {"op": "reconnect", **of_life, **proof, **_shared_fields(binding, value, ttl_ms, timeout_ms)}
-        if expected_value is not None:
-            request["expected_value"] = encoded(expected_value)
         self._enter()
         return await self._bind(Call(request, session_id))
 
@@ -261,23 +255,12 @@ class WorkerClient:
         self._enter()
         await refuse_inside_release(self.dispatcher, session_id)
         request = {"op": "end", "session_id": session_id, "reason": reason, "timeout_ms": timeout_ms}
-        try:
-            answer = await self._awaiting_release(Call(request, session_id))
-        except InvalidArgument as mistake:
-            if mistake.field != "op":
-                raise
-            raise too_old_for_end(self._endpoint) from None
+        answer = await self._awaiting_release(Call(request, session_id))
         return bool(answer["found"])
 
     async def _bind(self, call: Call) -> Any:
         await refuse_inside_release(self.dispatcher, call.session_id)
-        try:
-            return await self._awaiting_release(call)
-        except InvalidArgument as mistake:
-            if mistake.field not in _OPTION_OF_NEW_KEY:
-                raise
-            problem = "needs a node of 0.6.0 or later; upgrade the node first"
-            raise InvalidArgument(_OPTION_OF_NEW_KEY[mistake.field], problem) from None
+        return await self._awaiting_release(call)
 
     async def _awaiting_release(self, call: Call) -> Any:
         """Make a call that may need `on_release` for its session. The caller may be a blocked callback."""
