@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives import hashes
 
 from raftstore.errors import TransportError
 from raftstore.members.revoked_names import NOBODY
-from raftstore.store.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, has_name_of_our_ca, node_uri
+from raftstore.store.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, node_uri
 from raftstore.store.transport.chains import chain_to, extension_of, may_sign
 from raftstore.store.transport.key_modes import advice_on_mode
 from raftstore.store.transport.loading import load_authorities, load_identity, reason_of
@@ -412,18 +412,6 @@ def _chain(files: TlsFiles, authorities: Sequence[x509.Certificate], node_id: st
         *(_ChainLink(f"{files.cert}, intermediate CA {short(link)}", link, renew) for link in intermediates),
         _ChainLink(files.cert, cert, renew),
     ]
-
-
-def is_authority_of_format_1(ca_path: str | Path) -> bool:
-    """Return whether this CA dates from data format 1. Back then, `init` wrote certificates without roles.
-
-    Its CAs have the same name as current ones, but lack the Authority Key Identifier extension.
-    """
-    try:
-        authorities = certificates_in(ca_path)
-    except TransportError:
-        return False
-    return all(has_name_of_our_ca(ca) and extension_of(ca, x509.AuthorityKeyIdentifier) is None for ca in authorities)
 
 
 def check_dates(path: str | Path, cert: x509.Certificate, command: str, now: datetime) -> None:
