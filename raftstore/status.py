@@ -202,7 +202,7 @@ class Status(GatewayStatus):
     sessions_owned: int  #: How many sessions this node may act for.
     sessions_unserved: int  #: How many are bound here but not served.
     workers_connected: int  #: How many worker processes are connected.
-    worker_group_problem: NotRequired[str | None]  #: Why `worker_group` is refused, or None.
+    worker_group_problem: str | None  #: Why `worker_group` is refused, or None.
     sessions_total: int  #: How many sessions the cluster has, including tombstones.
     sessions_ended: int  #: How many of them are tombstones: sessions that have ended and are still remembered.
     sessions_max: int  #: The limit for `sessions_total`.

@@ -521,8 +521,7 @@ class Node(Caller):
     def status(self) -> Status:
         """Return this node's view of itself and the cluster, as plain JSON types."""
         why_not_serving = self._runtime.gateway.why_not_serving()
-        of_node = self._call(lambda runtime: status.node_status(runtime, why_not_serving))
-        of_node["worker_group_problem"] = self._group_problem
+        of_node = self._call(lambda runtime: status.node_status(runtime, why_not_serving, self._group_problem))
         if self._server is not None:
             of_node["link_problems"] += self._server.problems()
         return {**of_node, **self._runtime.gateway.status()}
@@ -639,7 +638,7 @@ class Node(Caller):
         """Undo a drain, so that the node accepts sessions again. Sessions that have moved stay where they are.
 
         A drain in progress is stopped first, and counts the remaining sessions as failed. A sticky node resumes
-        renewing its sessions. Raises Unavailable if the node is stopping, or below protocol level 3 (CHANGE_REFUSED).
+        renewing its sessions. Raises Unavailable if the node is stopping.
         """
         await self._bridge.run(self._opened().drain.undo(self._requests))
 

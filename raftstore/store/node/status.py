@@ -68,8 +68,8 @@ def _why_unready(runtime: Runtime) -> Unavailable | None:
     return None if is_of_disk and runtime.server.kind == "gateway" else refusal
 
 
-def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
-    """Return the node's status. `why_not_serving` comes from the gateway in this process."""
+def node_status(runtime: Runtime, why_not_serving: str | None, group_problem: str | None) -> Status:
+    """Return the node's status. `why_not_serving` comes from the gateway, and `group_problem` from the API."""
     core = runtime.core
     raft = runtime.core.raft
     machine = runtime.machine
@@ -109,6 +109,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "sessions_owned": len(core.owned),
         "sessions_unserved": _count_unserved(runtime),
         "workers_connected": runtime.bindings.workers_connected,
+        "worker_group_problem": group_problem,
         "sessions_total": len(machine.sessions),
         "sessions_ended": machine.tally.ended,
         "sessions_max": int(machine.params["sessions_max"]),
@@ -147,7 +148,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "timing": keys_of(core.config.timing),
         "strategy": runtime.config.strategy,
     }
-    # Older commands know this key too. A gateway that runs all of doctor's checks replaces it with their findings.
+    # A gateway that runs all of doctor's checks replaces it with their findings.
     if shortage := runtime.persistence.watch.inode_shortage:
         status["doctor"] = [shortage]
     return status
