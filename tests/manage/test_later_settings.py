@@ -1,4 +1,4 @@
-"""`audit.client_addresses` is new in protocol level 2. Earlier releases must never see it unless it was set."""
+"""`audit.client_addresses` is in the cluster map only once someone has chosen a value."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from raftstore.config import ClusterConfig
 from raftstore.local import local_cluster
 from raftstore.manage.backup import recovery
 from raftstore.manage.backup.saving import stopped_node
-from raftstore.members import CLIENT_ADDRESSES, Member
+from raftstore.members import CLIENT_ADDRESSES, LEVEL_MAX, Member
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState
 from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
@@ -43,19 +43,11 @@ def test_a_file_that_differs_from_the_effective_default_is_reported(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("more", "level", "changes", "held"),
-    [
-        ("", 1, {"level": 2}, None),
-        (OMITTING, 1, {"level": 2}, "omit"),
-        (OMITTING, 1, {"level": 2, CLIENT_ADDRESSES: "record"}, "record"),
-        (OMITTING, 1, {"takeover": "auto"}, None),
-        (OMITTING, 2, {"takeover": "auto"}, None),
-        ("", 2, {CLIENT_ADDRESSES: "omit"}, "omit"),
-    ],
+    ("more", "changes", "held"), [(OMITTING, {"takeover": "auto"}, None), ("", {CLIENT_ADDRESSES: "omit"}, "omit")]
 )
-async def test_the_value_in_the_file_applies_when_the_level_is_raised(tmp_path, more, level, changes, held):
+async def test_a_change_of_settings_takes_nothing_from_the_file(tmp_path, more, changes, held):
     nodes = FakeCluster(tmp_path)
-    nodes.maps.append(first_map()._replace(level=level))
+    nodes.maps.append(first_map()._replace(level=LEVEL_MAX))
     nodes.path.write_text(nodes.path.read_text() + more)
     nodes.start()
     try:

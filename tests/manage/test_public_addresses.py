@@ -64,32 +64,6 @@ async def test_the_leader_refuses_addresses_that_no_client_can_use(monkeypatch):
                 await nodes["a"].change_map(now.with_public_addresses(wrong))
 
 
-@pytest.mark.parametrize("strategy", ["shared", "sticky"])
-async def test_at_level_2_the_cluster_serves_and_accepts_addresses_when_the_level_is_raised(
-    running, monkeypatch, caplog, strategy
-):
-    monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 2)
-    async with running(1, {"vpn-1": FIRST}, strategy=strategy) as site:
-        node = site.nodes["vpn-1"]
-        await node.create()
-        assert node.cluster_map().public_address("vpn-1") is None
-        await until(lambda: "public_address has no effect" in caplog.text, "the node warns")
-        assert "`raftstore config set level 3`" in (await site.type("config", "check")).stderr
-        with pytest.raises(Unavailable, match="a public address needs protocol level 3"):
-            await node.change_map(node.cluster_map().with_public_addresses({"vpn-1": FIRST}))
-        if strategy == "shared":
-            output = await site.type("member", "update", "vpn-1", "--public-address", SECOND)
-            assert output.exit_code != 0 and "`raftstore config set level 3`" in output.stderr
-            assert in_file(site) == {"vpn-1": FIRST}
-
-        monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 3)
-        await site.stop("vpn-1")
-        await site.start("vpn-1")
-        await site.seated()
-        assert (await site.type("config", "set", "level", "3")).exit_code == 0
-        await all_know(site, {"vpn-1": FIRST})
-
-
 async def test_a_sticky_node_knows_the_addresses_of_all_nodes_and_follows_its_file(running):
     async with running(2, {"vpn-1": FIRST, "vpn-2": SECOND}, strategy="sticky") as site:
         await all_know(site, {"vpn-1": FIRST, "vpn-2": SECOND})

@@ -15,7 +15,6 @@ from raftstore.manage.members.node_files import forget
 from raftstore.members import REVOKED, map_as_dict, map_from_dict
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.store.admin import server
-from raftstore.store.transport.certs import read_revoked
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.site import OperatedCluster
@@ -228,15 +227,6 @@ async def test_each_sticky_node_is_asked(running):
         assert await site.refusing("alice") == ["vpn-1"]
         assert (await manage.share_revocations(site.cluster)).confirmed == ["vpn-1", "vpn-2"]
         assert await site.refusing("alice") == ["vpn-1", "vpn-2"]
-
-
-async def test_at_level_1_only_the_file_is_written(running, monkeypatch):
-    monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 1)
-    async with running(1) as site:
-        done = await manage.revoke_certificates(site.cluster, ["alice"])
-        assert "raftstore config set level 2" in done.problem and done.unconfirmed == ["vpn-1"]
-        assert read_revoked(site.config.ca_path) == done.before and site.nodes["vpn-1"].cluster_map().version == 1
-        assert (await site.type("cert", "revoke", "--from-file", "--require-cluster")).exit_code == 1
 
 
 @pytest.mark.parametrize(

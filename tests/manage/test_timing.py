@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from raftstore import manage
 from raftstore.config.timings import BUSY, DEDICATED, DISTANT
 from raftstore.manage.timing import remarks_on_timing
 from raftstore.testing.waiting import until
@@ -53,15 +52,6 @@ def test_an_unknown_name_is_refused_with_the_known_ones(fake, name):
     result = fake.run("config", "set", "timing", name)
     assert result.exit_code == 2
     assert "Use one of: dedicated, busy, distant" in result.stderr
-
-
-async def test_a_cluster_below_level_3_is_told_the_command_that_works(fake):
-    fake.maps.append(first_map()._replace(level=2))
-    cluster = manage.Cluster(fake.path)
-    with pytest.raises(manage.RefusedError, match=r"raftstore config set level 3 timing busy$"):
-        await manage.change_settings(cluster, {"timing": "busy"})
-    changed = await manage.change_settings(cluster, {"level": 3, "timing": "busy"})
-    assert BUSY.settings.items() <= manage.settings_of(changed).items()
 
 
 def test_a_stall_limit_in_the_file_that_defeats_the_timing_is_reported(fake):

@@ -19,10 +19,11 @@ from tests.support.page_events import event
 
 pytestmark = pytest.mark.real_clock
 
-FIT = {"clients": {}, "fitness": "healthy", "traffic": {"is_answering": False, "unanswered_clients": 0}}
+IDLE = {"is_answering": False, "unanswered_clients": 0, "silent_clients": 0}
+FIT = {"clients": {}, "fitness": "healthy", "traffic": IDLE}
 HOLDS = {"address": {"state": "announced", "epoch": 1, "problem": None}}
 FAILS_TO_ANNOUNCE = {"address": {"state": "failed", "epoch": 1, "problem": "403"}}
-ANSWERS = {"traffic": {"is_answering": True, "unanswered_clients": 0}}
+ANSWERS = {"traffic": IDLE | {"is_answering": True}}
 LINES_OF_NUMBERS = """[...document.querySelectorAll('#clients .endpoint span span')].map((number) => {
     const range = new Range();
     range.selectNodeContents(number);
@@ -39,7 +40,7 @@ LINES_OF_NUMBERS = """[...document.querySelectorAll('#clients .endpoint span spa
         ({}, "The gateways report no problem", ""),
         (HOLDS | {"warnings": ["no NAT"]}, "The VPN needs attention", "The nodes serve, but packets may not pass"),
         (FAILS_TO_ANNOUNCE, "The VPN may be down", "vpn-1 holds the virtual IP, and cannot announce it"),
-        ({"traffic": {"is_answering": False, "unanswered_clients": 5}}, "The VPN may be down", "5 clients send"),
+        ({"traffic": IDLE | {"unanswered_clients": 5}}, "The VPN may be down", "5 clients send"),
     ],
 )
 def test_the_headline_is_one_short_sentence_about_the_vpn(cluster, serve, first, headline, advice):

@@ -16,6 +16,7 @@ import pytest
 
 from raftstore.page import watch
 from raftstore.types import SessionState
+from raftstore.version import __version__
 from tests.page.rig import ENDPOINT, MARKUP, TOKEN, ask, put
 from tests.support.browser import Browser
 from tests.support.fake_cluster import cli
@@ -189,14 +190,14 @@ def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address
     fit = {"clients": {}, "fitness": "healthy", "probed": {"handshake": "passes", "forwarding": "passes"}}
     cluster.nodes["vpn-1"].extra_status = fit
     cluster.nodes["vpn-2"].extra_status = fit | {"probed": {"handshake": "passes", "forwarding": "fails"}}
-    cluster.nodes["vpn-3"].extra_status = {"is_witness": True, "release": "0.3.0"}
+    cluster.nodes["vpn-3"].extra_status = {"is_witness": True, "release": "0.10.0"}
     page.size(360, 740)
     page.open(address)
     page.until("document.querySelector('#nodes tr')")
     cells = page.ask("[...document.querySelectorAll('#nodes .takeover')].map((cell) => cell.innerText.trim())")
     assert cells == ["yes", "no\nthe probe fails at forwarding"]
-    assert page.ask("document.getElementById('witnesses').textContent") == "Witness vpn-3 (0.3.0): votes"
-    assert page.ask("document.querySelector('#nodes small').textContent") == "leader, earlier"
+    assert page.ask("document.getElementById('witnesses').textContent") == "Witness vpn-3 (0.10.0): votes"
+    assert page.ask("document.querySelector('#nodes small').textContent") == f"leader, {__version__}"
     assert page.ask("document.documentElement.scrollWidth") <= 360
     page.size(1400, 900)
     past = ask(address, "state")["past"]
@@ -207,7 +208,8 @@ def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address
 
 def test_the_page_reports_unanswered_clients(cluster: FakeCluster, address: str) -> None:
     for node in cluster.nodes.values():
-        node.extra_status = {"clients": {}, "traffic": {"is_answering": False, "unanswered_clients": 1}}
+        traffic = {"is_answering": False, "unanswered_clients": 1, "silent_clients": 0}
+        node.extra_status = {"clients": {}, "traffic": traffic}
     state = ask(address, "state")
     assert state["exit_code"] == 6 and state["sentence"].startswith("3 clients send requests and get no answer")
 
