@@ -126,9 +126,6 @@ def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
       raftstore config set timing.lease_ttl_ms 2000
       raftstore config set sessions.ttl_max_ms 30d
       raftstore config set timing.election_timeout_min_ms 500 timing.election_timeout_max_ms 1000
-
-    After all nodes are upgraded, `raftstore status` may ask you to raise the protocol level. Once you do, no node can
-    be rolled back to the previous release.
     """
     if len(pairs) % 2:
         raise click.UsageError(f"{pairs[-1]} has no value. Give one or more KEY VALUE pairs.")

@@ -307,7 +307,7 @@ def _print_next_steps(path: Path, made: NewCluster, old_file: str | None) -> Non
         if AUTO not in (config.wireguard.outer, config.wireguard.inner):
             click.echo(f"\nFirst, check that outer, inner and networks in {path} match your machines.")
         if config.wireguard.mode == FLOATING and not config.wireguard.address:
-            click.echo("There is no --address, so each gateway needs --announce, and each node release 0.5.0 or later.")
+            click.echo("There is no --address, so each gateway needs --announce.")
         if has_bundles:
             click.echo(f"If you edit {path}, rebuild the bundles:\n  raftstore bundle{option}")
         if old_file is not None:

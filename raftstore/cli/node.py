@@ -78,7 +78,7 @@ def undrain(target: Target) -> None:
     """Let a drained node take sessions again.
 
     Name the node with --node. A drain in progress is cancelled, and sessions that have already moved stay where they
-    are. This needs protocol level 3. At a lower level, restart the node instead.
+    are.
 
     \b
       raftstore undrain --node vpn-1

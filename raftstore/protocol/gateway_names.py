@@ -15,7 +15,7 @@ UNANSWERED = "udp-unanswered"  # replaces "udp" after silence has moved the sess
 # The shared table entry that holds the latest public key from `rotate-key`. Gateways do not read it. While the
 # gateways' key differs from the one that clients expect, it is the only record of which key is newer.
 ROTATED_KEY = "wireguard-key"
-# Replaces the probe notice in the report of a gateway whose conntrack table is full. Earlier releases see no notice.
+# Replaces the probe notice in the report of a gateway whose conntrack table is full.
 CONNTRACK_FULL = "conntrack-full"
 
 

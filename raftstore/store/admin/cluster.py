@@ -35,7 +35,7 @@ _MAP_IN_FORCE = ApiAnswer(200, "The cluster map now in effect.", bodies.MapAnswe
 _MAP_EXAMPLE: bodies.ClusterMapJson = {
     "version": 2,
     "cluster_id": "5f0c1b7e9a3d4c62b8e1f04a7d92c635",
-    "level": 2,
+    "level": 4,
     "members": [
         {"node_id": "vpn-1", "address": "192.0.2.1:7401", "role": "voter", "weight": 2, "store_id": "8c1f3a9b0d2e4f67"}
     ],
@@ -208,9 +208,9 @@ class TableHandlers(Handlers):
         ApiAnswer(200, "The change is committed.", bodies.TableVersion),
         description=f"A name is 1 to {ops.ID_CHARS_MAX} printable ASCII characters without spaces, and a value at most "
         f"{ops.TABLE_VALUE_BYTES_MAX} bytes. Names that start with `gateway/` are reserved. A change can hold up to "
-        f"{ops.TABLE_CHANGES_MAX} names and {ops.TABLE_CHANGE_BYTES_MAX} bytes of names and values. From protocol "
-        f"level 2, the limits are {ops.BULK_CHANGES_MAX} and {ops.BULK_CHANGE_BYTES_MAX}, unless "
-        f"`limits.entry_bytes_max` is below {ops.BULK_ENTRY_BYTES_MIN}. The sticky strategy has no table.",
+        f"{ops.BULK_CHANGES_MAX} names and {ops.BULK_CHANGE_BYTES_MAX} bytes of names and values. If "
+        f"`limits.entry_bytes_max` is below {ops.BULK_ENTRY_BYTES_MIN}, the limits are {ops.TABLE_CHANGES_MAX} and "
+        f"{ops.TABLE_CHANGE_BYTES_MAX}. The sticky strategy has no table.",
         takes={
             "expected_version": Argument(
                 checked(ops.change_table.fields[0]), "The version that the table must have.", required=True, example=7

@@ -87,8 +87,7 @@ class NodeHandlers(Handlers):
         "/v1/node/undrain",
         OPERATOR,
         ApiAnswer(200, "The node accepts sessions again.", UndrainAnswer),
-        description="Sessions that have moved stay where they are. A drain in progress is stopped first. Requires "
-        "protocol level 3.",
+        description="Sessions that have moved stay where they are. A drain in progress is stopped first.",
         errors=(REJECTED, UNKNOWN),
     )
     async def undrain(self, request: web.Request) -> web.Response:

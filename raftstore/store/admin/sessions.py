@@ -80,7 +80,7 @@ def _binding(name: str, value: object) -> Binding:
 _BINDING = ValueKind(_binding, Parts("BindingArgument", _BINDING_PARTS))
 _KINDS = {"binding": _BINDING, "value": values.SESSION_VALUE}  # for fields that JSON cannot represent directly
 _MEANINGS = {
-    "value": "Data that the session carries to its next owner, at most 512 bytes. Requires protocol level 3.",
+    "value": "Data that the session carries to its next owner, at most 512 bytes.",
     "expected_version": "The `state_version` that the session must have.",
     "binding": "The connection over which the client can be reached now.",
     "ttl_ms": "The session expires after this long unless it is renewed. Defaults to `sessions.ttl_default_ms`.",

@@ -85,8 +85,7 @@ class SessionHost(HostMethods):
     other. You get a `SessionHandle`, which is live for as long as you may serve that client. **Never serve a client
     without a live handle.**
 
-    A node has one host, which you can create before or after starting the node. The cluster must be at protocol level
-    4.
+    A node has one host, which you can create before or after starting the node.
 
     With `keep_alive`, the host renews each session for as long as its handle is live. `on_release(handle)` is called
     for each handle that has ended, and `on_arrival(handle)` for each session that comes here without its client. Both

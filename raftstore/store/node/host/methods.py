@@ -62,7 +62,7 @@ class HostMethods:
 
         It is false while the node starts, drains or stops, has no lease, or is short of disk space, and while a worker
         has no deadline. It ignores load and elections, so a call can still fail. A worker learns of a drain with its
-        next deadline, unless its node is older than 0.6.0.
+        next deadline.
         """
         return self._host.is_ready
 
