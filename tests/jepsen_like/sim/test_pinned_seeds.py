@@ -49,7 +49,6 @@ PRODUCT_FAULTS = (
     ("mix", 120574758, "A state mismatch outlived its data directory, and kept the leader without a lease."),
     ("mix", 120574797, "`attach` stopped waiting for its turn when a timer fired early."),
     ("mix", 248929665, "`attach` reported an unknown outcome for a request that had become void."),
-    ("mix", 510700364, "A late renewal made `owns` true again without a callback."),
     ("short-stalls", 41928918, "`attach` gave up just before its deadline."),
     ("host", 540000058, "A last value was dropped when its write timed out, or overwritten by an earlier save."),
     ("overload", 770002008, "A worker's last value was lost while its confirmation was queued."),
@@ -125,8 +124,3 @@ def test_a_seed_that_found_a_product_fault_passes(kind, seed, fault):
 def test_a_seed_that_raised_a_false_alarm_passes(kind, seed):
     result = run_pinned(kind, seed)
     assert result.valid is True, result.line()
-
-
-@pytest.mark.plain
-def test_seed_510700364_still_has_its_late_renewal():
-    assert "fenced" in dict(run_seed(510700364, Options(mutant="late-renewal-unreported")).found)

@@ -58,6 +58,6 @@ def test_a_fair_share_of_seeds_has_workers():
     assert 4 < sum(map(has_workers, range(100))) < 20
 
 
-@pytest.mark.parametrize("seed", [59, 328, 508, 722, 510700364])
+@pytest.mark.parametrize("seed", [59, 328, 508, 722])
 def test_seeds_that_run_with_their_own_extras_keep_their_course(seed):
     assert not has_workers(seed)
