@@ -40,7 +40,8 @@ VALUES = callers(has_values=True)
 PROMISES = under("isolate", callers(has_promises=True))
 SHORT_STALLS = under("short_stall", callers(), every_ms=1_500)
 POWER_CUTS = under("power_all", callers(snapshot_every_entries=20, sync_max_ms=40), every_ms=2_000)
-SLOW_RESTARTS = under("power_all", callers(sync_max_ms=100), every_ms=2_000)
+# Only a node that starts from a snapshot joins before it has applied the operations of its previous process.
+SLOW_RESTARTS = under("power_all", callers(snapshot_every_entries=20, sync_max_ms=100), every_ms=2_000)
 RESTORE = under("restore", callers(), every_ms=8_000)
 CLONES = under("clone", callers(12), every_ms=2_000)
 REVOCATIONS = under("revoke revoke settings", callers(), every_ms=1_000)
@@ -49,7 +50,7 @@ MOVES = calm("moves", FLOATING)
 
 FINDINGS: dict[str, Finding] = {
     # Leases, answers and `owns()`
-    "short-stall-unreported": Finding(SHORT_STALLS, 3),
+    "short-stall-unreported": Finding(SHORT_STALLS, 0),
     "regained-without-a-callback": Finding(SHORT_STALLS, 0),
     "released-after-the-freeze": Finding(CALLERS, 2),
     "loss-told-only-to-releasers": Finding(callers(releases=False), 0),
@@ -124,7 +125,7 @@ FINDINGS: dict[str, Finding] = {
     # Workers under overload
     "arrivals-not-paced": Finding(usual(15, "overload"), 10),
     "worker-lost-in-one-step": Finding(usual(10, "overload"), 24),
-    "refused-call-is-sent": Finding(busy_workers, 10),
+    "refused-call-is-sent": Finding(busy_workers, 0),
     "waiting-calls-forgotten": Finding(usual(50, "overload"), 0),
     "deadline-amid-the-slices": Finding(usual(10, "overload"), 30),
     # Gateways

@@ -330,7 +330,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     ),
     "former-lease-forgotten": Defect(
         "A new process does not wait for the lease of the previous one.",
-        "two_gateways",
+        "dual_owner",
         edit(nodes.join, "max(node.fence_until_ms, node.lease_until_ms)", "0"),
     ),
 }

@@ -133,11 +133,13 @@ def backup_on_two_nodes(run: ScriptedRun) -> None:
     for machine in (first, second):
         run.ask(run.process(machine.node_id), "create")
         run.wait(1_000)
-    run.world.kill(second)
-    second.wipe()
-    run.world.start(second)
+    joined = run.process(third.node_id).core.raft.cluster_id  # that of whichever node reached it first
+    lonely = second if run.process(first.node_id).core.raft.cluster_id == joined else first
+    run.world.kill(lonely)
+    lonely.wipe()
+    run.world.start(lonely)
     run.until_ready()
-    run.do(run.process(second.node_id), "create")
+    run.do(run.process(lonely.node_id), "create")
 
 
 def old_majority_returns(run: ScriptedRun) -> None:
