@@ -16,7 +16,6 @@ from raftstore.client import Client, NoAnswer, Placed, RequestFailed, Unreachabl
 from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.admin import cluster as cluster_routes
-from raftstore.store.admin.audit_stream import AuditStream
 from raftstore.testing.waiting import until
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 from tests.support.fake_node import FakeNode, first_map
@@ -219,13 +218,8 @@ async def test_events_are_iterated(tmp_path: Path) -> None:
             await anext(client.events(-1))
 
 
-@pytest.mark.parametrize("knows_the_argument", [True, False])
-async def test_a_follower_notices_another_cluster_when_it_reconnects(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, knows_the_argument: bool
-) -> None:
+async def test_a_follower_notices_another_cluster_when_it_reconnects(tmp_path: Path) -> None:
     """The old connection just falls silent, as it does when the node's machine is replaced."""
-    if not knows_the_argument:
-        monkeypatch.delitem(AuditStream.stream.takes, "cluster_id")
     async with connected(tmp_path) as (client, node):
         node.maps.append(first_map())
         node.add_event()

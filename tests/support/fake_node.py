@@ -236,6 +236,7 @@ class FakeNode(SessionOps):
         status = node_status(
             self.node_id,
             members=list(self.maps[-1].node_ids) if self.maps else [],
+            cluster_id=self.maps[-1].cluster_id if self.maps else "",
             voters=sorted(self.maps[-1].seats) if self.maps else [],
             map_version=len(self.maps),
             role="leader" if self.leader == self.node_id else "follower",

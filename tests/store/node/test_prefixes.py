@@ -7,7 +7,6 @@ import pytest
 from raftstore import InvalidArgument
 from raftstore.client import Client
 from raftstore.local import LocalNode
-from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.node.intake.listing import Listings, Turns
 from raftstore.store.ownership import SessionRecord
 from raftstore.store.ownership.sessions import Sessions
@@ -17,10 +16,8 @@ LONGEST = "boa".ljust(64, "~")
 IDS = sorted(["!", "!!", "a+b", "boa~~", LONGEST, "bob", "bob!", "bob/", "bob/0", "bob/1", "bob/2", "bobby/0", "~"])
 
 
-@pytest.mark.parametrize("door", ["node", "client", "client of an earlier release"])
-async def test_the_pages_have_exactly_the_ids_with_the_prefix(tmp_path, monkeypatch, door):
-    if door == "client of an earlier release":
-        monkeypatch.delitem(SessionHandlers.list_sessions.takes, "prefix")
+@pytest.mark.parametrize("door", ["node", "client"])
+async def test_the_pages_have_exactly_the_ids_with_the_prefix(tmp_path, door):
     async with (
         LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True) as node,
         Client(f"unix:{tmp_path}/api.sock") as client,

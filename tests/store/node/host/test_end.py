@@ -20,7 +20,6 @@ from raftstore import (
 )
 from raftstore.protocol import ops
 from raftstore.store.node.host.ending import End
-from raftstore.store.node.workers import link
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import (
@@ -389,13 +388,6 @@ async def test_a_sticky_node_ends_its_own_sessions_and_names_the_others():
         assert refusal.value.ask_instead == first.id
         assert [await end(first, handle.session_id), await end(first, "alice")] == [True, False]
         assert not handle.is_live
-
-
-async def test_a_worker_of_an_older_node_is_told_to_upgrade_it(monkeypatch):
-    monkeypatch.delitem(link._FIELDS, "end")
-    async with servers(1, is_worker=True) as (only,):
-        with pytest.raises(Unavailable, match=r"older than 0\.9\.0"):
-            await end(only)
 
 
 # --- arguments and limits ---------------------------------------------------------------------------------------------
