@@ -6,12 +6,14 @@ import socket
 import subprocess
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
+from prometheus_client import generate_latest
 
 from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.gateway.installed import DialledEndpoint
-from raftstore.store.admin.metrics import ApiMetrics
+from raftstore.store.admin.gateway_metrics import gateway_metrics
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import INSIDE, SERVER_KEY
 from raftstore.testing.waiting import wait_until
@@ -236,7 +238,7 @@ def test_bytes_and_states_of_clients_are_reported(lone, monkeypatch):
     _, *counted = next(line for line in gateway.sh("wg show wg0 transfer").splitlines() if user.key in line).split()
     assert 0 < status["clients"][user.key]["received_bytes"] <= int(counted[0])
     assert 0 < status["clients"][user.key]["sent_bytes"] <= int(counted[1])
-    metrics = ApiMetrics(lambda: {"peers": [], "counters": {}, "histograms": {}, **status}).page().decode()
+    metrics = generate_latest(SimpleNamespace(collect=lambda: gateway_metrics(status))).decode()
     for state, count in {"connected": 1, "idle": 2, "never_seen": 1, "refused": 1}.items():
         assert f'raftstore_clients{{state="{state}"}} {count}.0\n' in metrics
     assert "raftstore_clients_disabled 1.0\n" in metrics
