@@ -39,7 +39,8 @@ def test_a_file_that_differs_from_the_effective_default_is_reported(tmp_path):
     assert load(tmp_path / "cluster.conf", OMITTING).differences(made) == [
         f"{CLIENT_ADDRESSES} is record, and not omit"
     ]
-    assert usual.changes_of(made.with_settings({CLIENT_ADDRESSES: "omit"})) == {CLIENT_ADDRESSES: "record"}
+    recording = load(tmp_path / "cluster.conf", OMITTING.replace("omit", "record"))
+    assert recording.changes_of(made.with_settings({CLIENT_ADDRESSES: "omit"})) == {CLIENT_ADDRESSES: "record"}
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,7 @@ LINES_OF_NUMBERS = """[...document.querySelectorAll('#clients .endpoint span spa
 )
 def test_the_headline_is_one_short_sentence_about_the_vpn(cluster, serve, first, headline, advice):
     with_clients(cluster, {})
+    cluster.maps.append(first_map())
     for node in cluster.nodes.values():
         node.extra_status = FIT
     cluster.nodes["vpn-1"].extra_status = FIT | first
