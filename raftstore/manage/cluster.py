@@ -13,6 +13,7 @@ import asyncio
 import errno
 import functools
 import os
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -46,6 +47,7 @@ from raftstore.manage.views import (
 from raftstore.status import Status
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
+from raftstore.version import OLDEST_SUPPORTED
 
 if TYPE_CHECKING:
     import ssl
@@ -89,6 +91,19 @@ class _Flaws(NamedTuple):
             is_draining=lease is not None and lease["draining"],
             is_not_ready=not status["ready"],
         )
+
+
+def _check_release(node_id: str, status: Status) -> None:
+    """Refuse a node whose status may lack keys. It must not count as one that does not answer, because it runs."""
+    if _numbers_of(status.get("release", "")) < _numbers_of(OLDEST_SUPPORTED):
+        raise ProcedureError(
+            f"{node_id} runs a release before {OLDEST_SUPPORTED}, which this command does not support. Use the command "
+            "of the node's own release. The manual's page \"Older releases\" says how to upgrade."
+        )
+
+
+def _numbers_of(release: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", release)]
 
 
 def _least_flawed(statuses: dict[str, Status], avoid: str | None) -> str:
@@ -215,11 +230,14 @@ class Cluster:
         return f"https://{address}" if address.is_loopback() or own_address.has_ip(address) else None
 
     async def status_of(self, node: NodeConfig) -> Status | Unanswered:
-        """Return what that node says about itself, or why it did not answer within `probe_timeout_s`."""
+        """Return what that node says about itself, or why it did not answer within `probe_timeout_s`.
+
+        Raises ProcedureError if the node's release is too old for this one.
+        """
         asking = self.client(node, self.probe_timeout_s)  # Fails if our own files are invalid.
         try:
             async with asking as client:
-                return await client.status()
+                status = await client.status()
         except Forbidden:
             raise  # The node is running, but our certificate is revoked.
         except NameUnresolved as problem:
@@ -233,6 +251,8 @@ class Cluster:
                 kind = NobodyAtSocket if may_be_embedded and reason in NOBODY_LISTENS else Unanswered
                 return kind(f"{reason} at the socket {node.api.path}")
             return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
+        _check_release(node.id, status)
+        return status
 
     async def ask_all(self) -> dict[str, Status | Unanswered]:
         """Ask all `nodes` concurrently, and return the results of `status_of` by node id.

@@ -121,3 +121,14 @@ def test_only_a_terminal_is_told_what_the_sessions_of_gateways_are(cluster, caps
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     main(["status", "--config", str(cluster.path)], standalone_mode=False)
     assert f"SESSIONS counts each enabled client, connected or not{ending}" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("release", "lacking"), [("0.9.0", ["audit_problem"]), ("0.2.0", ["release", "voters"])])
+def test_a_node_of_an_unsupported_release_is_named(cluster, monkeypatch, release, lacking):
+    cluster.maps.append(first_map())
+    node = cluster.nodes["vpn-2"]
+    status = {key: value for key, value in (node.status() | {"release": release}).items() if key not in lacking}
+    monkeypatch.setattr(node, "status", lambda: status)
+    result = cluster.run("status")
+    assert result.exit_code == 1
+    assert "vpn-2 runs a release before 0.10.0" in result.stderr
