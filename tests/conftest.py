@@ -293,26 +293,6 @@ def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftstore.local.LocalNode", functools.partial(LocalNode, insecure=True))
 
 
-def _speak_up_to(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cap the protocol level that the nodes of this process advertise, so that their clusters start at that level."""
-    from raftstore.store.node.runtime import Runtime  # not at the top, because aiohttp needs the settings above
-
-    make_links = Runtime._make_links
-
-    def with_level(self: Runtime, core: Any) -> Any:
-        core.levels[core.node_id] = (1, level)
-        return make_links(self, core)
-
-    monkeypatch.setattr(Runtime, "_make_links", with_level)
-
-
-@pytest.fixture(params=[1, 3], ids="level-{}".format)
-def level(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Run the test with a `local_cluster` at protocol level 1, and at level 3, which added the short lease."""
-    _speak_up_to(request.param, monkeypatch)
-    return int(request.param)
-
-
 @pytest.fixture
 def forgetful_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the cluster forget ended sessions of a gateway without a gate, as a restore does."""

@@ -18,7 +18,26 @@ from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import join_batch, pack_group, pack_op
 from raftstore.store.ownership.machine import StateMachine, Step, Tally
 from raftstore.store.ownership.records import SessionRecord
-from raftstore.store.ownership.snapshot import FrozenState, _header
+from raftstore.store.ownership.snapshot import PACKED_SESSIONS, SESSIONS, FrozenState, _header
+
+
+def chunks_of(machine: StateMachine) -> list[bytes]:
+    """A snapshot of the machine."""
+    state = FrozenState(machine)
+    try:
+        return list(state.chunks())
+    finally:
+        state.release()
+
+
+def as_rows(chunks: list[bytes], data_format: int) -> list[bytes]:
+    """The same snapshot as a release with data format 3 or 4 has stored it, with a row for each session."""
+    header, *rest = map(msgpack.unpackb, chunks)
+    header[2] = data_format
+    for chunk in rest:
+        if chunk[0] == PACKED_SESSIONS:
+            chunk[:] = SESSIONS, [[name, *msgpack.unpackb(body)] for name, body in zip(*chunk[1:], strict=True)]
+    return [msgpack.packb(chunk) for chunk in (header, *rest)]
 
 
 def pack(op: Operation, seq: int, deadline_ms: int, *fields: Any) -> bytes:

@@ -7,12 +7,11 @@ import pytest
 
 from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError
-from raftstore.protocol import ops
 from raftstore.store.audit.layouts import DATA_FORMAT_1, LEVEL_1
 from raftstore.store.audit.lines import event_line, header_line
 from raftstore.store.audit.read import read_events
 from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
+from raftstore.store.ownership.events import GENESIS_HEAD, chain_next, pack_events
 from tests.store.audit.audit_rig import Rig, history
 
 
@@ -159,53 +158,28 @@ def test_raising_the_level_starts_a_new_file(restart_after):
     trail.close(1.0)
 
     rig.assert_holds(log)
-    assert [(header["audit"], header["first"]) for header in headers(rig)] == [(2, 1), (3, log[4][1])]
+    assert [(header["audit"], header["first"]) for header in headers(rig)] == [(2, 1), (5, log[4][1])]
     never_raised.write(log[:4])
     assert everything(never_raised).items() < everything(rig).items()
     remotes = [line.get("remote", "no such key") for line in rig.trail().read(0)]
     assert remotes == ["no such key" if len(event) == 18 else event[18] for batch in log for event in batch[2]]
 
 
-def with_one_event_changed(batch, **changes):
-    """A history of protocol level 2 in which the last event of one batch has other values."""
-    log, head = [], GENESIS_HEAD
-    for at, (index, first, events, _) in enumerate(raised_after(0)):
-        if at == batch:
-            events[-1] = tuple((dict(zip(FIELDS, events[-1], strict=True)) | changes).values())
-        head = chain_next(head, index, pack_events(events))
-        log.append((index, first, events, head))
-    return log
-
-
-@pytest.mark.parametrize("restart_after", [0, 4, 5, 7])
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"op": ops.create_with_value.number},
-        {"op": ops.revive_with_value.number},
-        {"op": ops.set_value.number, "event": EVENT_CODES["Refused"]},
-        {"event": EVENT_CODES["ValueChanged"]},
-    ],
-)
-def test_the_first_event_of_level_3_starts_a_file_of_version_4(changes, restart_after):
-    """Later batches would fit version 3, but stay in that file, even after a restart."""
-    log, rig = with_one_event_changed(4, **changes), Rig()
-    rig.write(log[:restart_after])
-    trail = rig.trail()
-    for batch in log:
-        trail.append(*batch)
-    trail.close(1.0)
+@pytest.mark.parametrize("version", [3, 4])
+def test_a_stored_file_of_an_earlier_version_is_continued_in_a_new_one(version):
+    """An operation of level 4 would be damage in that file."""
+    log, rig = raised_after(0), Rig()
+    rig.write(log[:4])
+    (path,) = rig.files()
+    rig.put(path, with_header(rig.content(path), audit=version))
+    stored = everything(rig)
+    rig.write(log)
 
     rig.assert_holds(log)
-    assert [(header["audit"], header["first"]) for header in headers(rig)] == [(3, 1), (4, log[4][1])]
+    assert stored.items() < everything(rig).items()
+    assert [(header["audit"], header["first"]) for header in headers(rig)] == [(version, 1), (5, log[4][1])]
     assert [line["number"] for line in rig.trail().read(0)] == rig.numbers()
     assert rig.troubles == []
-
-
-def test_an_operation_of_level_2_stays_in_version_3():
-    rig = Rig()
-    rig.write(with_one_event_changed(4, op=ops.change_table_in_bulk.number, event=EVENT_CODES["TableChanged"]))
-    assert [header["audit"] for header in headers(rig)] == [3]
 
 
 def test_a_gap_goes_into_the_existing_file():
@@ -213,7 +187,7 @@ def test_a_gap_goes_into_the_existing_file():
     rig.write(log[:3])
     rig.write(log[5:])
     report = rig.verify()
-    assert ([header["audit"] for header in headers(rig)], report.problems, len(report.gaps)) == ([3], [], 1)
+    assert ([header["audit"] for header in headers(rig)], report.problems, len(report.gaps)) == ([5], [], 1)
 
 
 @pytest.mark.parametrize("fault", ["write", "sync", "sync_dir"])

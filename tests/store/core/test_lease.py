@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftstore.config.tables import TimingTable
+from raftstore.members import LEVEL_SERVED
 from raftstore.store.core.lease import AFTER_ALL_NS, LEASE_LAPSED, REFUSED_MAX, LeaseKeeper, Owned
 from raftstore.store.core.proposals import Answer, Callback
 from raftstore.types import Reason
@@ -20,6 +21,7 @@ class FakeReplica:
     def __init__(self) -> None:
         self.is_joined = False
         self.early_ends = 0
+        self.machine = SimpleNamespace(level=LEVEL_SERVED)
 
     def holder_lease_ns(self) -> int:
         return LEASE_NS

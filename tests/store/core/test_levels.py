@@ -10,9 +10,10 @@ from collections.abc import Iterator
 import pytest
 
 from jepsen_like.sim.releases import NEW, OLD, as_read_by, is_new_heartbeat, two_releases
-from raftstore.errors import Unavailable
-from raftstore.members import LEVEL_MIN, ClusterMap
+from raftstore.errors import ConfigError, Unavailable
+from raftstore.members import HOLD_VARIABLE, LEVEL_MIN, ClusterMap
 from raftstore.protocol import ops
+from raftstore.store.core.levels import read_hold
 from raftstore.store.core.membership import BUSY
 from raftstore.store.core.proposals import error_of
 from raftstore.store.raft.journal import REGULAR
@@ -123,6 +124,18 @@ def test_the_level_rises_when_the_last_member_is_upgraded(seed: int) -> None:
     world.rises_to(NEW)
     assert any(node.new_heartbeats for node in world.nodes.values())
     assert not any(node.reports or node.refusals for node in world.nodes.values())
+
+
+@pytest.mark.parametrize(("text", "level"), [("4", 4), (" 5\r\n", 5), ("", None)])
+def test_a_hold_is_read_as_people_type_it(text: str, level: int | None) -> None:
+    assert read_hold({HOLD_VARIABLE: text}) == level
+
+
+@pytest.mark.parametrize("text", ["3", "0", "-4", "four", "0.10.0"])
+def test_a_hold_that_names_no_served_level_is_refused(text: str) -> None:
+    """Ignoring it would end the way back that the operator wants to keep."""
+    with pytest.raises(ConfigError, match=f"{HOLD_VARIABLE}: '{text}' is not a protocol level"):
+        read_hold({HOLD_VARIABLE: text})
 
 
 def test_the_level_cannot_be_lowered() -> None:

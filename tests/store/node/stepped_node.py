@@ -3,6 +3,8 @@
 from contextlib import nullcontext
 from types import SimpleNamespace
 
+from raftstore.config.tables import LimitsTable
+from raftstore.members import LEVEL_SERVED
 from raftstore.store.core.proposals import Answer, Request, error_of
 from raftstore.store.node.intake.session_turns import SessionTurns
 from raftstore.store.node.serving.attached_gateway import AttachedGateway
@@ -18,16 +20,20 @@ class SteppedNode:
 
     node_id = ME
 
-    def __init__(self, level: int = 3) -> None:
+    def __init__(self) -> None:
         self.rig = ReplicaRig()
-        self.rig.configure(level=level)
+        self.rig.configure(level=LEVEL_SERVED)
         self.requests = REQUESTS
         raft = SimpleNamespace(sees_majority=lambda: False)  # So nothing waits for an election.
-        self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica, raft=raft)
+        config = SimpleNamespace(limits=LimitsTable())
+        self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica, raft=raft, config=config)
+        self.releases = self
         self.dispatcher = Dispatcher()
         self.gateway = AttachedGateway()
         self.turns = SessionTurns()
-        self.server = SimpleNamespace(resumes_every_arrival=lambda: True, room_to_release=nullcontext)
+        self.server = SimpleNamespace(
+            resumes_every_arrival=lambda: True, needs_release=lambda: True, room_to_release=nullcontext
+        )
         self.kinds: list[str] = []
         self.begun: list[str] = []
         self.dead: set[str] = set()
@@ -48,7 +54,12 @@ class SteppedNode:
             return answer
         raise error_of(answer, request, OpId(ME, INCARNATION, 0))
 
-    give_up = execute
+    async def give_up(self, request: Request, execute=None) -> Answer:
+        self.release(request)
+        return await (execute or self.execute)(request)
+
+    def release(self, request: Request) -> None:
+        """Stands for the time in which the program releases a session. A test may replace it."""
 
     def add_owner_address(self, error: Exception) -> None:
         """No node has a public address here."""

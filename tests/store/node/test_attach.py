@@ -251,27 +251,21 @@ async def refusals_in_trail(node: Node) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.parametrize("level", [1, 2, 3], indirect=True)
-async def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused(level: int) -> None:
-    """At level 1 nothing stops the owner, so the caller learns that the session may still arrive."""
+async def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused() -> None:
     async with local_cluster(3) as nodes:
         owner, other, _ = nodes.values()
         before = await owner.attach("s", binding=HOME)
         may_release = asyncio.Event()
         owner.on_release(lambda session: may_release.wait())
-        with pytest.raises(Rejected if level >= 2 else OutcomeUnknown):
+        with pytest.raises(Rejected):
             await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
         assert owner._runtime._handing_over
         may_release.set()
         await until(lambda: not owner._runtime._handing_over)
-        if level >= 2:
-            assert await other.get("s") == before and owner.owns("s")
-        else:
-            assert (await other.get("s")).owner == other.node_id
+        assert await other.get("s") == before and owner.owns("s")
 
 
 @pytest.mark.parametrize("failure", [OutcomeUnknown(OpId("vpn-1", 1, 1), Reason.NO_QUORUM), None])
-@pytest.mark.usefixtures("level")
 async def test_a_move_that_stops_after_the_freeze_is_not_a_refusal(
     failure: Exception | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -87,20 +87,19 @@ async def test_a_session_that_ends_while_the_call_waits_for_a_lease_stays_ended(
 
 
 @pytest.mark.plain
-@pytest.mark.parametrize("level", [3, 4], indirect=True)
-async def test_a_call_that_is_faster_than_the_sweep_does_not_save_a_session_whose_policy_ends_it(monkeypatch, level):
-    """Below level 4 the machine would accept the failover. Here no sweep comes at all."""
+async def test_a_call_that_is_faster_than_the_sweep_does_not_save_a_session_whose_policy_ends_it(monkeypatch):
+    """Here no sweep comes at all."""
     monkeypatch.setattr(DueIndex, "due", lambda *arguments: [])
     async with local_cluster(3) as nodes:
         gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
         other = next(node for node in nodes.values() if node is not gone)
-        session = await gone.create("s", binding=HOME, policy="terminate")
+        await gone.create("s", binding=HOME, policy="terminate")
         await gone.stop()
         await until(lambda: other._runtime.takeovers.is_gone(gone.node_id))
         refused = await refusal(other.attach("s", binding=AWAY, timeout_ms=500))
         assert refused.reason is Reason.SESSION_EXPIRED
         now = await other.get("s")
-        assert now == session if level == 3 else (now.reason, now.owner) == ("OWNER_LOST", gone.node_id)
+        assert (now.reason, now.owner) == ("OWNER_LOST", gone.node_id)
 
 
 @pytest.mark.parametrize("begins_again", [False, True])

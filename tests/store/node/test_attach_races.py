@@ -47,7 +47,6 @@ def begin_together(nodes, monkeypatch):
         monkeypatch.setattr(node, "get", after_the_others(node.get))
 
 
-@pytest.mark.usefixtures("level")
 async def test_the_higher_nonce_wins(monkeypatch):
     async with local_cluster(3, timing=CALM) as nodes:
         owner, second, third = nodes.values()

@@ -49,24 +49,25 @@ async def test_a_drain_moves_a_session_that_changed_meanwhile() -> None:
     node.create("s")
     node.dead = {"vpn-2"}
 
-    async def give_up(request: Request) -> Answer:
-        node.give_up = node.execute
+    def release(request: Request) -> None:
+        del node.release
         assert node.rig.do(REQUESTS.reattach("s", 1, BINDING, None, None)).reason is None
-        return await node.execute(request)
 
-    node.give_up = give_up
+    node.release = release
     await Drain(node).run(node.requests, None)
-    assert node.kinds.count("freeze") == 2 and node.rig.record("s").owner == "vpn-3"
+    assert node.kinds == ["drain", "move_in_bulk", "freeze", "transfer"] and node.rig.record("s").owner == "vpn-3"
 
 
-@pytest.mark.parametrize("step", ["freeze", "transfer"])
+@pytest.mark.parametrize("step", ["move_in_bulk", "freeze", "transfer"])
 async def test_a_drain_chooses_another_target_if_the_first_starts_to_drain(step: str) -> None:
     node = SteppedNode()
     node.create("a", "b")
     node.before[step] = [("vpn-2", ops.drain)]
+    if step != "move_in_bulk":  # Only sessions that have changed during their release move singly.
+        node.release = lambda freeze: node.rig.do(REQUESTS.renew(freeze.session_id, 1, 90_000, None))
     progress = await Drain(node).run(node.requests, None)
     assert (progress["moved"], progress["failed"]) == (2, 0)
-    assert {node.rig.record(s).owner for s in "ab"} == {"vpn-3"}
+    assert {node.rig.record(s).owner for s in "ab"} == {"vpn-3"} and not node.before
 
 
 @pytest.mark.parametrize("is_resumed", [True, False])
@@ -112,12 +113,11 @@ async def test_what_a_drain_could_not_move_is_counted_and_named() -> None:
     node = SteppedNode()
     node.create("a", "b")
 
-    async def give_up(request: Request) -> Answer:
+    def release(request: Request) -> None:
         if request.session_id == "a":
             raise Unavailable(Reason.NOT_RELEASED)
-        return await node.execute(request)
 
-    node.give_up = give_up
+    node.release = release
     progress = await Drain(node).run(node.requests, None)
     assert progress["failed"] == 1 and progress["moved"] == 1
     assert progress["last_problem"] == "a: NOT_RELEASED"
@@ -160,11 +160,11 @@ async def test_sessions_that_fail_immediately_do_not_hold_up_the_event_loop(monk
     node.create("a", "b")
     order: list[str | None] = []
 
-    async def give_up(request: Request) -> Answer:
+    def release(request: Request) -> None:
         order.append(request.session_id)
         asyncio.get_running_loop().call_soon(order.append, "other work")
         raise Unavailable(Reason.NO_QUORUM)
 
-    node.give_up = give_up
+    node.release = release
     assert (await Drain(node).run(node.requests, None))["failed"] == 2
     assert order[:3] == ["a", "other work", "b"]

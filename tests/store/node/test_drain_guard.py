@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.node.moves.drain import Drain, StickyDrain
 from raftstore.store.node.serving.attached_gateway import Steering
@@ -21,10 +21,11 @@ NAMES = "abcd"
 class Gateways(SteppedNode):
     """vpn-1 with some sessions, and the reports of the three nodes. None stands for a node without a gateway."""
 
-    def __init__(self, *fitness, level=3):
-        super().__init__(level)
+    def __init__(self, *fitness):
+        super().__init__()
         self.create(*NAMES)
         self.drain = Drain(self)
+        self.refuses_undrain = False
         self.before_release = {}  # what happens while a session waits for its release
         for node_id, rank in zip((ME, "vpn-2", "vpn-3"), fitness, strict=True):
             if rank is not None:
@@ -35,10 +36,14 @@ class Gateways(SteppedNode):
         report = GatewayReport(run, well_since_ms=1) if fitness is HEALTHY else GatewayReport(run, rank=int(fitness))
         self.rig.by("vpn-2", ops.change_table, self.machine.table.version, [(GATEWAYS + node_id, report.encode())])
 
-    async def give_up(self, request):
+    def release(self, request):
         self.before_release.pop(request.session_id, lambda: None)()
         self.drain.check_still_wanted(request)
-        return await self.execute(request)
+
+    async def execute(self, request, **options):
+        if request.op is ops.undrain and self.refuses_undrain:
+            raise Unavailable(Reason.OVERLOADED)
+        return await super().execute(request, **options)
 
     def run(self, **options):
         return asyncio.run(self.drain.run(self.requests, None, **options))
@@ -105,7 +110,7 @@ def test_a_drain_undoes_itself_when_the_last_fit_gateway_fails():
     assert (progress["moved"], progress["failed"], progress["remaining"]) == (1, 3, 0)
     assert progress["last_problem"].endswith("cannot serve them, so the drain was undone")
     assert node.owners() == ["vpn-2", ME, ME, ME] and not node.is_drained()
-    assert node.kinds.count("freeze") == 1
+    assert node.kinds == ["drain", "move_in_bulk", "undrain"]
 
 
 def test_a_drain_chooses_another_target_if_the_first_fails_while_the_session_waits():
@@ -115,7 +120,7 @@ def test_a_drain_chooses_another_target_if_the_first_fails_while_the_session_wai
     assert node.owners() == ["vpn-2", "vpn-3", "vpn-3", "vpn-3"] and node.is_drained()
 
 
-@pytest.mark.parametrize("step", ["drain", "freeze"])
+@pytest.mark.parametrize("step", ["drain", "move_in_bulk"])
 @pytest.mark.parametrize("dead", [set(), {"vpn-3"}])
 def test_two_concurrent_drains_leave_a_gateway_that_takes_clients(step, dead):
     node = Gateways(HEALTHY, HEALTHY, UNABLE)
@@ -133,8 +138,9 @@ def test_a_drain_does_not_undo_an_earlier_one():
     assert node.run()["failed"] == len(NAMES) and node.is_drained()
 
 
-def test_below_level_3_the_clients_stay_and_the_drain_reports_that_the_node_is_still_drained():
-    node = Gateways(HEALTHY, HEALTHY, UNABLE, level=2)
+def test_a_drain_that_cannot_undo_itself_reports_that_the_node_is_still_drained():
+    node = Gateways(HEALTHY, HEALTHY, UNABLE)
+    node.refuses_undrain = True
     node.before["drain"] = [("vpn-2", ops.drain)]
     progress = node.run()
     assert progress["failed"] == len(NAMES) and "could not be undone" in progress["last_problem"]
@@ -186,10 +192,11 @@ async def test_a_node_without_a_gateway_is_drained_again_after_a_drain_was_undon
 
 
 async def test_a_drain_continues_if_undoing_it_is_refused():
-    node = Gateways(None, None, None, level=2)
+    node = Gateways(None, None, None)
+    node.refuses_undrain = True
     running = asyncio.create_task(node.drain.run(node.requests, None))
     await asyncio.sleep(0)
-    with pytest.raises(Rejected):
+    with pytest.raises(Unavailable):
         await node.drain.undo(node.requests)
     assert (await running)["moved"] == len(NAMES)
 

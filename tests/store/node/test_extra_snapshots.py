@@ -66,9 +66,8 @@ def test_a_graceful_shutdown_lets_a_snapshot_finish(start):
     assert stop_and_restart(start, lambda storage: storage._write_snapshot())
 
 
-@pytest.mark.parametrize(("name", "value"), [("EXTRA_LOG_BYTES_MIN", 1 << 20), ("PACKED_LEVEL", 99)])
-def test_a_short_log_or_an_earlier_level_gets_no_snapshot_at_a_shutdown(start, monkeypatch, name, value):
-    monkeypatch.setattr(persistence, name, value)
+def test_a_short_log_gets_no_snapshot_at_a_shutdown(start, monkeypatch):
+    monkeypatch.setattr(persistence, "EXTRA_LOG_BYTES_MIN", 1 << 20)
     assert not stop_and_restart(start)
 
 
@@ -110,8 +109,6 @@ async def test_an_early_snapshot_is_due_only_where_it_is_cheap(start, monkeypatc
         assert is_due(quarter, 8 * quarter)
         assert not is_due(quarter - 1, 100)
         assert not is_due(quarter, 9 * quarter)
-        monkeypatch.setattr(persistence, "PACKED_LEVEL", 99)
-        assert not is_due(quarter, 100)
         assert is_due(INTERVAL_BYTES, 100 * INTERVAL_BYTES)
 
 

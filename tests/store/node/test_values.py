@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from raftstore import Binding, InvalidArgument, Reason, Rejected, Session, Unavailable, local_cluster
+from raftstore import Binding, InvalidArgument, Reason, Rejected, Session, local_cluster
 from raftstore.testing.waiting import until
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
@@ -73,15 +73,6 @@ async def test_as_a_tuple_a_session_with_a_value_is_like_any_other():
     assert (len(session), session, repr(session), plain.value) == (14, plain, repr(plain), None)
     copies = session._replace(epoch=9), copy.copy(session), pickle.loads(pickle.dumps(session))
     assert [one.value for one in copies] == [KEY] * 3
-
-
-@pytest.mark.parametrize("level", [2], indirect=True)
-async def test_a_value_needs_level_3(level):
-    async with local_cluster(1) as nodes:
-        with pytest.raises(Unavailable, match="config set level 3"):
-            await nodes["vpn-1"].attach("s", binding=HOME, value=KEY)
-        assert await nodes["vpn-1"].list_sessions() == []
-        assert nodes["vpn-1"].status()["counters"]["refused:CHANGE_REFUSED"] == 1
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])

@@ -6,8 +6,8 @@ import pytest
 
 from raftstore.members import Member
 from raftstore.protocol import ops
-from raftstore.store.formats import DATA_FORMAT, LEVEL_3_DATA_FORMAT
-from raftstore.store.ownership.snapshot import FrozenState, restore
+from raftstore.store.ownership.snapshot import restore
+from tests.support.machines import as_rows, chunks_of
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 LEASE_MS = 3_030  # 3000 ms and one percent of drift
@@ -78,10 +78,12 @@ def test_below_level_3_there_is_no_such_operation(driver):
     assert driver.do("b", ops.end_lease, "a", 1)[0] == "MALFORMED"
 
 
-def test_a_snapshot_keeps_the_leases_and_has_the_released_format_without_a_short_lease(short):
-    frozen = FrozenState(short.machine)
-    assert frozen.data_format == LEVEL_3_DATA_FORMAT
-    assert restore(frozen.chunks()).nodes == short.machine.nodes
-    frozen.release()
+def test_a_snapshot_keeps_the_leases(short):
+    chunks = chunks_of(short.machine)
+    assert restore(chunks).nodes == restore(as_rows(chunks, 4)).nodes == short.machine.nodes
+
+
+def test_without_a_short_lease_nodes_are_packed_as_in_format_3(short):
+    """The checksum of an old log covers them."""
     short.change_map(level=3, short_lease_ms=0)
-    assert FrozenState(short.machine).data_format == DATA_FORMAT
+    assert restore(as_rows(chunks_of(short.machine), 3)).nodes.keys() == short.machine.nodes.keys()

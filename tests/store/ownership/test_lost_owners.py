@@ -129,7 +129,6 @@ def test_a_snapshot_keeps_the_loss(driver):
     lose_a(driver)
     driver.do("a", ops.renew_lease)
     frozen = FrozenState(driver.machine)
-    assert frozen.data_format == 5
     copy = restore(frozen.chunks())
     assert state_sum(copy) == state_sum(driver.machine)
     driver.machine = copy

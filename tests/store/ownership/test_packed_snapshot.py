@@ -1,4 +1,4 @@
-"""From protocol level 4 on, a snapshot stores sessions in their in-memory form."""
+"""A snapshot stores sessions in their in-memory form."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 from raftstore.protocol import ops
 from raftstore.store.ownership import sessions
 from raftstore.store.ownership.sessions import ReplicaDiverged
-from raftstore.store.ownership.snapshot import SLICE_RECORDS, FrozenState, data_format, restore, state_sum
-from tests.support.machines import check_state, encode_batch, pack, records_of, state_digest
+from raftstore.store.ownership.snapshot import SLICE_RECORDS, data_format, restore, state_sum
+from tests.support.machines import as_rows, check_state, chunks_of, encode_batch, pack, records_of, state_digest
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")
 STATES = ("attached", "recovering", "frozen", "transferred", "terminated")
-ROWS, PACKED = 1, 5  # the kinds of chunks, as files hold them
+PACKED = 5  # the kind of a chunk of sessions, as files hold it
 
 
 @pytest.fixture
@@ -24,10 +24,6 @@ def filled(driver):
     for state in STATES:
         driver.session(state, state)
     return driver
-
-
-def chunks_of(machine):
-    return list(FrozenState(machine).chunks())
 
 
 def forged(machine, change):
@@ -41,20 +37,18 @@ def forged(machine, change):
     return [header, msgpack.packb([PACKED, ids, bodies]), *rest, msgpack.packb(end)]
 
 
-@pytest.mark.parametrize(("level", "version", "kind"), [(1, 3, ROWS), (3, 3, ROWS), (4, 5, PACKED)])
-def test_only_level_4_writes_packed_sessions(driver, level, version, kind):
+@pytest.mark.parametrize("level", [1, 4])
+def test_every_level_writes_packed_sessions(driver, level):
     driver.change_map(level=level)
     driver.session("attached")
     chunks = chunks_of(driver.machine)
-    assert (data_format(chunks[0]), msgpack.unpackb(chunks[1])[0]) == (version, kind)
+    assert (data_format(chunks[0]), msgpack.unpackb(chunks[1])[0]) == (5, PACKED)
 
 
-def test_a_backup_has_the_lowest_format_even_after_a_restart(filled):
-    restarted = restore(chunks_of(filled.machine))
-    for machine in (filled.machine, restarted):
-        backup = list(FrozenState(machine).backup_chunks())
-        assert (data_format(backup[0]), msgpack.unpackb(backup[1])[0]) == (3, ROWS)
-        assert state_sum(restore(backup)) == state_sum(machine)
+@pytest.mark.parametrize("stored_format", [3, 4])
+def test_stored_rows_give_the_same_state(filled, stored_format):
+    twin = restore(as_rows(chunks_of(filled.machine), stored_format))
+    assert (state_sum(twin), state_digest(twin)) == (state_sum(filled.machine), state_digest(filled.machine))
 
 
 @pytest.mark.parametrize("kept", [0, 100, 10_000], ids=["packed", "mixed", "unpacked"])

@@ -3,7 +3,6 @@
 import pytest
 
 from raftstore.protocol import ops
-from raftstore.store.audit.layouts import LEVEL_2, LEVEL_3, LEVEL_4, layout_of_batch
 from raftstore.store.ownership import sessions
 from raftstore.store.ownership.records import VALUE_AT, stored_fields
 from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
@@ -71,7 +70,6 @@ def test_tokens_survive_packing_and_a_snapshot(driver, monkeypatch, value):
     monkeypatch.setattr(sessions, "PACK_MIN", 0)
     _, record = reconnect(driver, token=token(1), value=value)
     frozen = FrozenState(driver.machine)
-    assert frozen.data_format == 5
     driver.machine = restore(frozen.chunks())
     assert driver.machine.sessions["s"] == record
     assert reconnect(driver, token=token(1))[0] == "REPLAY_DETECTED"
@@ -85,13 +83,6 @@ def test_a_login_forgets_counter_and_tokens_and_has_a_time_of_its_own(driver):
     _, second = driver.do("b", ops.login, "s", BINDING, 9_000, None, 3, None)
     assert (second.nonce, second.tokens, second.value, second.epoch) == (0, None, None, first.epoch + 1)
     assert second.created_at_ms > first.created_at_ms
-
-
-def test_the_first_event_of_level_4_begins_an_audit_file_of_version_5(driver):
-    assert layout_of_batch(driver.applied.events, LEVEL_2) is LEVEL_2
-    assert layout_of_batch(driver.applied.events, LEVEL_4) is LEVEL_4
-    reconnect(driver, nonce=1)
-    assert layout_of_batch(driver.applied.events, LEVEL_3).version == 5
 
 
 def test_level_3_supports_neither_operation(new_driver):

@@ -79,7 +79,7 @@ def test_it_behaves_like_a_dict_whatever_is_packed_or_frozen(steps: list[tuple[s
             assert [session_id in sessions for session_id in IDS] == [session_id in plain for session_id in IDS]
             for one, then in zip(frozen, expected, strict=True):
                 assert len(one) == len(then) and sorted(one) == sorted(then)
-                assert {row[0]: SessionRecord(*row) for row in map(msgpack.unpackb, one.packed_rows())} == then
+                assert {name: SessionRecord(name, *msgpack.unpackb(body)) for name, body in one.bodies()} == then
                 assert one.sum() == sum_of(then)
 
 
@@ -94,7 +94,7 @@ def test_a_corrupted_session_is_detected_when_a_snapshot_is_written() -> None:
     body[-1] ^= 1
     sessions._packed["e"] = bytes(body)
     with pytest.raises(ReplicaDiverged, match="changed in this node's memory"):
-        list(sessions.freeze().packed_rows())
+        list(sessions.freeze().bodies())
 
 
 @pytest.mark.usefixtures("small")
@@ -254,7 +254,7 @@ def test_changes_while_a_frozen_state_is_read_add_no_work_for_the_garbage_collec
     sessions.pack_some()
     assert not sessions._unpacked and set(sessions._unmerged) == set(IDS)
     assert not any(map(gc.is_tracked, sessions._unmerged.values()))
-    assert {SessionRecord(*msgpack.unpackb(row)).state_version for row in frozen.packed_rows()} == {1}
+    assert {SessionRecord(name, *msgpack.unpackb(body)).state_version for name, body in frozen.bodies()} == {1}
     assert {found.state_version for found in sessions.values()} == {3}
     frozen.release()
     sessions.pack_some()

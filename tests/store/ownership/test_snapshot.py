@@ -12,8 +12,8 @@ from raftstore.store.ownership import batches
 from raftstore.store.ownership.records import SessionRecord
 from raftstore.store.ownership.snapshot import (
     HEADER,
+    PACKED_SESSIONS,
     RESULTS,
-    SESSIONS,
     SLICE_RECORDS,
     TABLE,
     TRAILER,
@@ -23,7 +23,7 @@ from raftstore.store.ownership.snapshot import (
 )
 from raftstore.store.storage.values import Limits
 from raftstore.types import Table
-from tests.support.machines import check_state, outcome, pack, records_of, state_digest
+from tests.support.machines import as_rows, check_state, chunks_of, outcome, pack, records_of, state_digest
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 
@@ -117,9 +117,9 @@ def test_a_snapshot_has_a_header_its_parts_and_their_counts(driver):
     history(driver)
     chunks = [msgpack.unpackb(chunk) for chunk in FrozenState(driver.machine).chunks()]
     results = sum(len(memory.results) for memory in driver.machine.remembered.values())
-    assert {chunk[0] for chunk in chunks} == {HEADER, SESSIONS, RESULTS, TABLE, TRAILER}
+    assert {chunk[0] for chunk in chunks} == {HEADER, PACKED_SESSIONS, RESULTS, TABLE, TRAILER}
     assert chunks[-1] == [TRAILER, len(driver.machine.sessions), results, state_sum(driver.machine), 0]
-    assert [len(chunks[0]), chunks[0][:3]] == [7, [0, "raftstore-ownership", 3]]
+    assert [len(chunks[0]), chunks[0][:3]] == [7, [0, "raftstore-ownership", 5]]
 
 
 def test_a_snapshot_whose_checksum_does_not_match_is_refused(driver):
@@ -150,9 +150,9 @@ def test_chunks_missing_added_or_out_of_order_are_refused(driver):
 
 
 def test_a_chunk_with_a_wrong_field_is_refused_or_read_but_never_fatal(driver):
-    """Replaces each field of the header and of a session. `restore` may raise ValueError only."""
+    """Replaces each field of the header and of a stored row. `restore` may raise ValueError only."""
     history(driver)
-    chunks = list(FrozenState(driver.machine).chunks())
+    chunks = as_rows(chunks_of(driver.machine), 3)
     header, sessions = msgpack.unpackb(chunks[0]), msgpack.unpackb(chunks[1])
     refused = 0
     for value in (None, -1, 2.5, "x", b"x", [], [[]], {}):

@@ -6,19 +6,11 @@ import pytest
 from raftstore.protocol import ops
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.recovery import begin_again
-from raftstore.store.ownership.snapshot import FrozenState, data_format, restore, state_sum
-from tests.support.machines import records_of
+from raftstore.store.ownership.snapshot import restore, state_sum
+from tests.support.machines import as_rows, chunks_of, records_of
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")
 KEY = b"\xff-secret"
-
-
-def chunks_of(machine):
-    state = FrozenState(machine)
-    try:
-        return list(state.chunks())
-    finally:
-        state.release()
 
 
 @pytest.fixture
@@ -29,19 +21,9 @@ def with_values(driver):
     return driver
 
 
-def test_below_level_3_the_log_holds_no_values_and_snapshots_keep_their_format(driver):
+def test_below_level_3_the_log_holds_no_values(driver):
     driver.change_map(level=2)
     assert driver.do("a", ops.create_with_value, "s", BINDING, 600_000, None, KEY)[0] == "MALFORMED"
-    assert data_format(chunks_of(driver.machine)[0]) == 3
-
-
-def test_snapshots_have_format_4_from_the_first_value_on(driver):
-    driver.change_map(level=3)
-    driver.session("attached", "s")
-    assert data_format(chunks_of(driver.machine)[0]) == 3
-    for value in (KEY, None):  # The remembered answer still holds the value that the session has lost.
-        assert driver.do("a", ops.set_value, "s", driver.version(), value)[0] == "OK"
-        assert data_format(chunks_of(restore(chunks_of(driver.machine)))[0]) == 4
 
 
 def test_every_transition_keeps_the_value_until_the_end(with_values):
@@ -78,15 +60,22 @@ def test_a_snapshot_holds_values_and_packs_other_sessions_as_before(with_values)
     machine = with_values.machine
     for _ in range(2):  # The records of a restored machine are packed.
         chunks = chunks_of(machine)
-        assert data_format(chunks[0]) == 4 and [len(row) for row in msgpack.unpackb(chunks[1])[1]] == [19, 18]
+        assert [len(msgpack.unpackb(body)) for body in msgpack.unpackb(chunks[1])[2]] == [18, 17]
         machine = restore(chunks)
         assert records_of(machine) == records_of(with_values.machine)
         assert state_sum(machine) == state_sum(with_values.machine)
 
 
+def test_a_stored_snapshot_of_format_4_holds_values(with_values):
+    chunks = chunks_of(with_values.machine)
+    assert records_of(restore(as_rows(chunks, 4))) == records_of(with_values.machine)
+    with pytest.raises(ValueError, match="number of fields"):
+        restore(as_rows(chunks, 3))
+
+
 @pytest.mark.parametrize(("value", "problem"), [("text", "value"), (bytes(513), "value"), (b"other", "sum")])
 def test_a_snapshot_with_a_changed_value_is_refused(with_values, value, problem):
-    chunks = chunks_of(with_values.machine)
+    chunks = as_rows(chunks_of(with_values.machine), 4)
     kind, rows = msgpack.unpackb(chunks[1])
     rows[0][-1] = value
     with pytest.raises(ValueError, match=problem):

@@ -32,7 +32,7 @@ draw_constants_from("raftstore/store/transport/hello.py", "raftstore/store/codec
 
 OURS, THEIRS = "ab" * 16, "cd" * 16
 LOCAL = LocalIdentity("test", "vpn-2", 22, 2)
-HELLO = Hello("test", "vpn-1", 11, 1, "", 0, 1, 1, 1, 1)
+HELLO = Hello("test", "vpn-1", 11, 1, "", 0, 1, 1, 4, 1)
 VPN_1 = PeerName("test", "vpn-1")
 FOUNDERS = ("vpn-1", "vpn-3")
 
@@ -108,21 +108,23 @@ def test_the_newer_map_decides_who_belongs_to_the_cluster(
 @pytest.mark.parametrize(
     ("theirs", "ours", "speaks", "who"),
     [
-        ((4, 1), (5, 1), (1, 2), None),
-        ((4, 1), (5, 2), (1, 2), None),  # It missed that the level was raised, and can speak the new one.
-        ((4, 1), (5, 2), (1, 1), "vpn-1"),
-        ((6, 3), (5, 2), (2, 3), "vpn-2"),
-        ((4, 1), (5, 2), (2, 3), None),
+        ((4, 4), (5, 4), (1, 5), None),
+        ((4, 4), (5, 5), (1, 5), None),  # It missed that the level was raised, and can speak the new one.
+        ((4, 4), (5, 5), (1, 4), "vpn-1"),
+        ((6, 6), (5, 5), (5, 6), "vpn-2"),
+        ((4, 4), (5, 5), (5, 6), None),
+        ((5, 3), (5, 3), (1, 4), None),
+        ((5, 3), (5, 3), (1, 3), "vpn-1"),  # The level is about to rise to 4.
     ],
 )
 def test_both_releases_must_speak_the_level_of_the_newer_map(
     theirs: tuple[int, int], ours: tuple[int, int], speaks: tuple[int, int], who: str | None
 ) -> None:
-    """The refusal names the node that needs another release. This node speaks the levels 1 and 2."""
+    """The refusal names the node that needs another release. This node speaks the levels 1 to 5."""
     hello = HELLO._replace(cluster_id=OURS, map_version=theirs[0], level=theirs[1])
     hello = hello._replace(level_min=speaks[0], level_max=speaks[1])
     known = KnownMap(OURS, ours[0], frozenset(("vpn-1", "vpn-2")), ours[1])
-    local = replace(LOCAL, known=lambda: known, levels=(1, 2))
+    local = replace(LOCAL, known=lambda: known, levels=(1, 5))
     refusal = judge(hello, local, FOUNDERS, certified=VPN_1, dialed=None)
     assert (refusal and refusal.reason) == (RefusalReason.PROTOCOL_LEVEL if who else None)
     assert refusal is None or f"install a release on {who} that speaks level" in refusal.detail

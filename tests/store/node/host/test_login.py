@@ -126,14 +126,6 @@ async def test_a_sticky_node_makes_the_id_and_keeps_the_session(is_worker):
         assert await first.reconnect(old.session_id, token=b"t") and not old
 
 
-@pytest.mark.parametrize("level", [3], indirect=True)
-@both_hosts
-async def test_a_cluster_below_level_4_says_how_to_raise_it(level, is_worker):
-    async with servers(1, is_worker=is_worker) as (server,):
-        with pytest.raises(Unavailable, match="config set level 4"):
-            await server.login()
-
-
 async def test_invalid_arguments_are_named():
     async with local_cluster(1) as nodes:
         host = SessionHost(nodes["vpn-1"])

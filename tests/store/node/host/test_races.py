@@ -11,7 +11,6 @@ from raftstore import OutcomeUnknown, Reason, Rejected, SessionState
 from raftstore.config.timings import TIMINGS
 from raftstore.protocol import ops
 from raftstore.store.node.host.binders import Reconnect
-from raftstore.store.node.moves.fetch import Fetch
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
@@ -140,19 +139,6 @@ async def test_a_loser_is_refused_however_late_its_request_is(proofs):
             await until(lambda: requests)
             handle = await winner.reconnect(**proofs[0])
             await asyncio.sleep(2)
-        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
-            await call
-        assert handle.is_live
-
-
-async def test_a_counter_shows_the_loser_to_an_owner_that_ignores_the_spent_proofs(monkeypatch):
-    monkeypatch.setattr(Fetch, "name_spent_proofs", lambda self, spent_proofs: None)
-    async with servers() as (winner, loser, _):
-        await winner.login()
-        with slow_requests(loser) as requests:
-            call = asyncio.create_task(loser.reconnect(counter=9))
-            await until(lambda: requests)
-            handle = await winner.reconnect(counter=1)
         with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
             await call
         assert handle.is_live
