@@ -31,6 +31,7 @@ class PeerStatus(PeerReplication):
     rtt_us: int | None  #: The last round-trip time in microseconds, or None before the first one is measured.
     rtt_min_us: int | None  #: The minimum of the last five, or None.
     queued_bytes: int | None  #: Bytes queued for the peer, or None if disconnected.
+    level_max: NotRequired[int | None]  #: The highest protocol level that it announces, or None. Not in 0.10.0.
 
 
 class LeaseStatus(TypedDict):
@@ -181,7 +182,8 @@ class Status(GatewayStatus):
     not_rejoined: list[str]  #: The members that have not rejoined since a restore.
     map_version: int  #: The version of the cluster map, or 0 before the bootstrap.
     level: int  #: The protocol level at which the cluster operates, or 0 before the bootstrap.
-    level_max: int  #: The highest protocol level that this node's release supports.
+    level_max: int  #: The highest protocol level that it announces: that of its release, or `level_hold`.
+    level_hold: NotRequired[int | None]  #: The level at which `RAFTSTORE_LEVEL_MAX` holds it, or None. Not in 0.10.0.
     release: str  #: The release that it runs, such as "0.11.0".
     node: str  #: The id of this node.
     incarnation: str  #: The random id that this process chose at startup.

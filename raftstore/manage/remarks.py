@@ -9,6 +9,7 @@ from itertools import islice
 from raftstore.manage.events import about_events
 from raftstore.manage.full_tables import about_full_owners, about_full_standbys
 from raftstore.manage.gateways import about_differences, remarks_on_machines
+from raftstore.manage.levels import about_levels
 from raftstore.manage.timing import remarks_on_timing
 from raftstore.manage.traffic import about_traffic
 from raftstore.manage.verdict import (
@@ -32,10 +33,8 @@ from raftstore.manage.views import (
     View,
     Views,
     answers,
-    best_of,
     current_answers,
     is_current,
-    is_sticky,
     member_ids,
     why_not_serving,
 )
@@ -90,7 +89,7 @@ def remarks(views: Views) -> list[str]:
         notes += _about_holders(statuses)
         if traffic := about_traffic(views):
             notes.append(f"{traffic}.")
-        notes += _about_levels(views, members)
+        notes += about_levels(views)
     for name, status in statuses.items():
         notes += about_events(name, status)
     return [note for note in notes if note and note.rstrip(".") != worst.sentence]
@@ -266,34 +265,6 @@ def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
                 f"The virtual IP will move back to {home} once that gateway is healthy, unless {name} answers a "
                 "client first."
             )
-
-
-def _about_levels(views: Views, members: list[str]) -> Iterator[str]:
-    """What to run once all nodes are on a release that supports a higher protocol level.
-
-    Each sticky node is a separate cluster, with its own level.
-    """
-    statuses = answers(views)
-    best = best_of(views)
-    if best is not None and is_sticky(best):
-        for name, status in statuses.items():
-            level = status["level"]
-            speaks = status["level_max"]
-            if 0 < level < speaks:
-                yield (
-                    f"{name} runs a release that supports protocol level {speaks}, but uses level {level}. Once you "
-                    f"no longer need to roll back, run `raftstore config set level {speaks} --node {name}`."
-                )
-        return
-    if not statuses.keys() >= set(members):
-        return  # The release of a silent node is unknown.
-    level = min(statuses[name]["level"] for name in members)
-    speaks = min(statuses[name]["level_max"] for name in members)
-    if 0 < level < speaks:
-        yield (
-            f"All nodes run a release that supports protocol level {speaks}, but the cluster uses level {level}. "
-            f"Once you no longer need to roll back, run `raftstore config set level {speaks}`."
-        )
 
 
 def _about_capacity(status: Status) -> str:

@@ -47,6 +47,7 @@ from raftstore.manage.views import (
     rows,
     why_not_serving,
 )
+from raftstore.members import HOLD_VARIABLE
 from raftstore.status import LeaseStatus, ProbeStep, Status
 from raftstore.system.shell import shell_command
 from raftstore.system.wording import are_drained, counted, sessions_wait
@@ -456,7 +457,7 @@ def _undrain(node_id: str) -> str:
 
 
 def _about_old_release(name: str, views: Views) -> str:
-    """Report that a node cannot join because its release lacks the cluster's protocol level, or return ""."""
+    """Report that a node cannot join because it lacks the cluster's protocol level, or return ""."""
     view = views[name]
     best = best_of(views)
     if isinstance(view, Unanswered) or best is None or is_sticky(view):
@@ -465,6 +466,11 @@ def _about_old_release(name: str, views: Views) -> str:
     level = best["level"]
     if not 0 < supported < level:
         return ""
+    if view.get("level_hold"):
+        return (
+            f"{name} is held at protocol level {supported}, but the cluster uses level {level}. "
+            f"Restart {name} without {HOLD_VARIABLE}"
+        )
     return (
         f"{name} runs a release that supports protocol level {supported} at most, but the cluster uses level {level}. "
         f"Upgrade {name}"

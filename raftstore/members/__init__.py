@@ -30,7 +30,6 @@ from raftstore.members.cluster_map import (
     LEVEL_SERVED,
     MEMBERS_MAX,
     REVOKED,
-    REVOKED_LEVEL,
     ROLES,
     SETTINGS_MAX,
     SHORT_LEASE,
@@ -50,7 +49,6 @@ from raftstore.members.cluster_map import (
     plain_settings,
     settings_in_force,
     why_level_too_low,
-    why_no_public_addresses,
 )
 from raftstore.members.encoding import (
     MAP_FORMAT,
@@ -75,7 +73,6 @@ __all__ = [
     "MAP_FORMAT",
     "MEMBERS_MAX",
     "REVOKED",
-    "REVOKED_LEVEL",
     "ROLES",
     "SETTINGS_MAX",
     "SHORT_LEASE",
@@ -105,7 +102,6 @@ __all__ = [
     "read_map_entry",
     "settings_in_force",
     "why_level_too_low",
-    "why_no_public_addresses",
     "why_not_change",
     "why_not_level",
 ]

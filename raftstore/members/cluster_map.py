@@ -27,13 +27,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from raftstore.errors import Unavailable
-from raftstore.members.public_addresses import (
-    PIECE,
-    PUBLIC_ADDRESSES_LEVEL,
-    pack_public_addresses,
-    pieces_in,
-    read_public_addresses,
-)
+from raftstore.members.public_addresses import PIECE, pack_public_addresses, pieces_in, read_public_addresses
 from raftstore.members.revoked_names import NOBODY, pack_revoked, read_revoked_names
 from raftstore.types import Reason
 
@@ -65,7 +59,6 @@ SHORT_LEASE_LEVEL: Final = 3
 # Revocations are stored among the settings, so that the map's format stays the same. They are not a cluster.conf key,
 # though, and the HTTP API shows them separately. The same goes for the public addresses (public_addresses.py).
 REVOKED: Final = "certificates.revoked"
-REVOKED_LEVEL: Final = 2
 
 
 class LaterSetting(NamedTuple):
@@ -223,11 +216,6 @@ def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> U
         "member holds the level back"
     )
     return Unavailable(Reason.CHANGE_REFUSED, detail)
-
-
-def why_no_public_addresses(cluster_map: ClusterMap) -> Unavailable | None:
-    """Return a refusal if this map's protocol level is too low for public addresses, or None."""
-    return why_level_too_low(cluster_map, PUBLIC_ADDRESSES_LEVEL, "a public address")
 
 
 def settings_in_force(cluster_map: ClusterMap) -> dict[str, Setting]:

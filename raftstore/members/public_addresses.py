@@ -13,7 +13,6 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-PUBLIC_ADDRESSES_LEVEL: Final = 3
 # Longer addresses are refused, so that the addresses of all members leave most of the settings free.
 PUBLIC_ADDRESS_CHARS_MAX: Final = 128
 PIECE: Final = "public_addresses."  # A piece is named by this prefix and its number.

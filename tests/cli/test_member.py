@@ -460,17 +460,8 @@ def test_settings_that_cannot_work_are_refused(begun: FakeCluster) -> None:
     assert "lease_ttl_ms has no value" in said(begun, "config", "set", "timing.lease_ttl_ms", status=2)
 
 
-def test_the_level_can_be_raised_when_all_nodes_run_a_newer_release(begun: FakeCluster) -> None:
-    """`status` reports this and names the command. The leader decides whether the level may be raised."""
-    for level_max, says_so in ((1, False), (2, True)):
-        for node in begun.nodes.values():  # There is nothing to report until the last node is upgraded.
-            assert "config set level" not in begun.run("status").stdout
-            node.extra_status = {"level": 1, "level_max": level_max}
-        shown = " ".join(begun.run("status").stdout.split())
-        assert ("run `raftstore config set level 2`" in shown) == says_so
-    begun.stop("vpn-3")
-    assert "config set level" not in begun.run("status").stdout
-
+def test_the_level_can_be_set_by_hand(begun: FakeCluster) -> None:
+    """The leader decides whether the level may be raised."""
     assert begun.run("config", "set", "level", "2").stdout.split() == ["level", "2"]
     assert (now(begun).level, now(begun).version) == (2, 2)
     assert begun.json("config", "show")["settings"]["level"] == 2

@@ -117,11 +117,3 @@ def test_a_gateway_warning_is_shown_and_changes_the_verdict(begun):
     assert result.exit_code == 6
     assert "vpn-2 warns: the firewall drops forwarded packets" in result.stdout
     assert "The cluster serves" not in result.stdout
-
-
-def test_each_sticky_node_is_told_to_raise_its_own_level(begun):
-    for level, node in zip((1, 2, 1), begun.nodes.values(), strict=True):
-        node.extra_status = {"strategy": "sticky", "level": level, "level_max": 2}
-    shown = begun.run("status").stdout
-    advised = [name for name in begun.nodes if f"`raftstore config set level 2 --node {name}`" in shown]
-    assert advised == ["vpn-1", "vpn-3"]

@@ -72,6 +72,13 @@ def test_a_node_whose_release_is_too_old_is_told_to_upgrade(cluster, is_witness)
     )
 
 
+def test_a_held_node_that_has_missed_the_rise_is_told_to_drop_its_hold(cluster):
+    current = {"level": 5, "level_max": 5}
+    held = {"level": 4, "level_max": 4, "level_hold": 4, "quorum": False, "ready": False}
+    verdict = status_with(cluster, current, current, held).splitlines()[-1]
+    assert verdict.endswith("the cluster uses level 5. Restart vpn-3 without RAFTSTORE_LEVEL_MAX.")
+
+
 def test_a_witness_without_a_majority_gives_its_reason(cluster):
     witness = {"is_witness": True, "quorum": False, "ready": False, "not_ready": "NO_QUORUM: it has no leader"}
     assert status_with(cluster, {}, {}, witness).endswith("vpn-3 cannot serve now: NO_QUORUM: it has no leader.\n")

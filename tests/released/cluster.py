@@ -9,6 +9,7 @@ import tomllib
 from typing import NamedTuple
 
 from raftstore.local import temporary_directory
+from raftstore.members import HOLD_VARIABLE
 from raftstore.testing.child import ChildProcess
 from raftstore.testing.processes import ProcessCluster
 from raftstore.wireguard.clients.keys import new_key
@@ -116,10 +117,18 @@ class Cluster(ProcessCluster):
         (self.directory / "gateways.conf").write_text(self.config.read_text() + WIREGUARD)
 
     # --- processes ---------------------------------------------------------------------------------------------------
-    def start(self, tree, *node_ids):
-        """Start these nodes, and return before they are ready."""
+    def start(self, tree, *node_ids, hold=None):
+        """Start these nodes, and return before they are ready. `hold` is a protocol level to hold them at."""
+        variables = [] if hold is None else ["env", f"{HOLD_VARIABLE}={hold}"]
         for node_id in node_ids:
-            self.spawn(node_id, tree.command("raftstore", "run", "--node", node_id))
+            self.spawn(node_id, [*variables, *tree.command("raftstore", "run", "--node", node_id)])
+
+    def replace(self, tree, *node_ids, hold=None):
+        """Kill each of these nodes in turn, and wait until it is ready again with the code of this tree."""
+        for node_id in node_ids:
+            self.kill(node_id)
+            self.start(tree, node_id, hold=hold)
+            self.wait_ready(node_id)
 
     def spawn(self, node_id, command):
         """Start a process for this node. Unlike with `start_process`, this checkout is not on its path."""
@@ -166,6 +175,15 @@ class Cluster(ProcessCluster):
     def level(self):
         """Return the protocol level at the first node, which is 0 for a release without levels."""
         return self.api[self.ids[0]].must("GET", "/v1/status").get("level", 0)
+
+    def wait_level(self, level, *node_ids):
+        """Wait until these nodes, or else all, have applied this protocol level."""
+        apis = [self.api[node_id] for node_id in node_ids or self.ids]
+        until(lambda: all(api.status().get("level") == level for api in apis), f"the protocol level is {level}")
+
+    def remarks(self, tree):
+        """Return the notes of `raftstore status` as one text."""
+        return "\n".join(json.loads(tree.raftstore("status", "-o", "json", cwd=self.directory).stdout)["notes"])
 
     def make_leader(self, node_id):
         """Transfer the leadership to this node."""

@@ -4,6 +4,7 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+from tests.released import audit_files
 from tests.released.api import as_value, binding, stored_part, until
 from tests.released.comparing import check_same, transitions
 
@@ -34,12 +35,16 @@ class Load:
 
     def wait_served_by_all(self):
         """Wait until each node has acknowledged some more transitions."""
-        cluster, begin = self._cluster, len(self.acknowledged)
+        self.wait_served_by(*self._cluster.ids)
+
+    def wait_served_by(self, *node_ids):
+        """Wait until each of these nodes has acknowledged some more transitions."""
+        begin = len(self.acknowledged)
 
         def is_served():
-            cluster.check_running(*cluster.ids)
+            self._cluster.check_running(*node_ids)
             asked = [node_id for node_id, _ in self.acknowledged[begin:]]
-            return all(asked.count(node_id) >= SERVED_MIN for node_id in cluster.ids)
+            return all(asked.count(node_id) >= SERVED_MIN for node_id in node_ids)
 
         until(is_served, "each node acknowledges transitions")
 
@@ -90,3 +95,12 @@ def check_nothing_lost(cluster, acknowledged):
         assert reported == {(was["owner"], was["epoch"], was["state"])}, (
             f"{was} was acknowledged, but trails say {reported}"
         )
+
+
+def stop_and_check(cluster, acknowledged, tree):
+    """Check that nothing is lost, stop all nodes, and verify their logs and audit trails with this tree."""
+    check_nothing_lost(cluster, acknowledged)
+    cluster.stop(*cluster.ids)
+    for node_id in cluster.ids:
+        assert "STATE_DIVERGENCE" not in cluster.log(node_id)
+    audit_files.verify(cluster, tree)

@@ -31,7 +31,16 @@ from typing import Final
 
 from raftstore.config import Address, ClusterConfig
 from raftstore.errors import StorageError, Unavailable
-from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, later_defaults, why_level_too_low
+from raftstore.members import (
+    HOLD_VARIABLE,
+    LEVEL_MAX,
+    LEVEL_MIN,
+    ClusterMap,
+    Hello,
+    KnownMap,
+    later_defaults,
+    why_level_too_low,
+)
 from raftstore.members.rivals import needs_mark
 from raftstore.protocol import ops
 from raftstore.store.codec import MalformedMessage
@@ -387,6 +396,11 @@ class Core:
         raft = self.raft
         level = self.journal.level_at(raft.commit_index)
         speaks = self.levels[self.node_id][1]
+        if level > speaks and self.level_hold is not None:
+            raise ReleaseTooOld(
+                f"the cluster uses protocol level {level}, but {self.node_id} is held at level {speaks}; "
+                f"start it again without {HOLD_VARIABLE}"
+            )
         if level > speaks:
             raise ReleaseTooOld(
                 f"the cluster uses protocol level {level}, but this release supports only level {speaks}; "

@@ -90,6 +90,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None, group_problem: st
         "map_version": 0 if cluster_map is None else cluster_map.version,
         "level": 0 if cluster_map is None else cluster_map.level,
         "level_max": core.levels[runtime.node_id][1],
+        "level_hold": core.level_hold,
         "release": __version__,
         "node": runtime.node_id,
         "incarnation": f"{runtime.incarnation:016x}",
@@ -200,6 +201,7 @@ def _peers(runtime: Runtime) -> list[PeerStatus]:
     rows: list[PeerStatus] = []
     for replication in runtime.core.raft.peer_status():
         link = runtime.links.peer_info(replication["node"])
+        levels = runtime.core.levels.get(replication["node"])
         rows.append(
             {
                 **replication,
@@ -208,6 +210,7 @@ def _peers(runtime: Runtime) -> list[PeerStatus]:
                 "rtt_us": None if link is None else link.rtt_us,
                 "rtt_min_us": None if link is None else link.rtt_min_us,
                 "queued_bytes": None if link is None else link.queued_bytes,
+                "level_max": None if levels is None else levels[1],
             }
         )
     return rows

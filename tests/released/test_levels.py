@@ -1,0 +1,135 @@
+"""A cluster that is still at protocol level 1, 2 or 3 reaches level 4 unprompted, and loses nothing.
+
+`test_shared_data.py` and `test_sticky_data.py` start all nodes at once on such data. Here they meet other releases.
+"""
+
+import pytest
+
+from raftstore.members import CLIENT_ADDRESSES, LEVEL_SERVED
+from tests.released.api import binding, until
+from tests.released.cluster import Cluster
+from tests.released.load import Load, stop_and_check
+from tests.released.releases import Release
+from tests.released.trees import PRESENT
+
+FOUNDER_OF_LEVEL = {1: Release("e376b77"), 2: Release("4f510df"), 3: Release("c71e050")}
+FIRST_OF_LEVEL_4 = Release("bda11cc")  # 0.4.0
+
+
+def begin_with(founder, cluster):
+    """Let a release write a log, and return what it has acknowledged."""
+    cluster.begin(founder)
+    with Load(cluster) as load:
+        load.wait_served_by_all()
+    return load.acknowledged
+
+
+def restart_all(cluster, tree):
+    cluster.kill(*cluster.ids)
+    cluster.start(tree, *cluster.ids)
+    cluster.wait_ready(*cluster.ids)
+
+
+def recorded_addresses(cluster, node_id, session_id):
+    """Create a session with a binding, and return the client addresses that the audit trail has for it."""
+    api = cluster.api[node_id]
+    api.must("POST", f"/v1/sessions/{session_id}/create", {"binding": binding(0)})
+    events = [event for event in api.events().values() if event.get("session_id") == session_id]
+    assert events
+    return {event["remote"] for event in events} - {"", None}
+
+
+@pytest.mark.parametrize("level", FOUNDER_OF_LEVEL)
+def test_the_first_new_node_raises_the_level_under_an_old_leader(level, tree_of, last_release):
+    founder = tree_of(FOUNDER_OF_LEVEL[level])
+    with Cluster(founder) as cluster:
+        earlier = begin_with(founder, cluster)
+        restart_all(cluster, last_release)
+        cluster.make_leader("vpn-1")
+        assert f"is {level}. An upgraded node raises it to 4." in cluster.remarks(PRESENT)
+
+        with Load(cluster) as load:
+            load.wait_served_by_all()
+            cluster.replace(PRESENT, "vpn-3")
+            cluster.wait_level(LEVEL_SERVED)
+            for tree, node_id in ((PRESENT, "vpn-2"), (PRESENT, "vpn-1"), (last_release, "vpn-3")):
+                load.wait_served_by_all()
+                cluster.replace(tree, node_id)
+            load.wait_served_by_all()
+
+        assert "protocol level" not in cluster.remarks(PRESENT)
+        assert recorded_addresses(cluster, "vpn-1", "alice") == (set() if level == 1 else {binding(0)["remote"]})
+        stop_and_check(cluster, earlier + load.acknowledged, PRESENT)
+
+
+def test_a_dead_member_delays_the_rise_only_until_a_new_node_leads(tree_of, last_release):
+    founder = tree_of(FOUNDER_OF_LEVEL[1])
+    with Cluster(founder) as cluster:
+        earlier = begin_with(founder, cluster)
+        restart_all(cluster, last_release)
+        cluster.make_leader("vpn-1")
+        cluster.freeze("vpn-1")  # It would step down without a majority, and the new node could win the election.
+        cluster.kill("vpn-3", "vpn-2")
+        cluster.start(PRESENT, "vpn-2")
+        cluster.wait_for("/livez", "vpn-2")
+        cluster.thaw("vpn-1")
+
+        def says_why():
+            return (
+                "the current leader refuses: vpn-3 is not connected" in cluster.api["vpn-2"].call("GET", "/readyz").text
+            )
+
+        until(says_why, "the new node says why it waits")
+        assert "cannot rise from 1 to 4: vpn-3 is not connected" in cluster.remarks(PRESENT)
+        with Load(cluster) as load:
+            load.wait_served_by("vpn-1")  # The old leader keeps serving, with the new node's vote.
+            assert "vpn-2" not in dict(load.acknowledged)
+
+            cluster.replace(PRESENT, "vpn-1")
+            cluster.wait_level(LEVEL_SERVED, "vpn-1", "vpn-2")
+            cluster.start(last_release, "vpn-3")  # It has missed the rise.
+            load.wait_served_by_all()
+        stop_and_check(cluster, earlier + load.acknowledged, PRESENT)
+
+
+def test_a_peer_without_level_4_is_refused(tree_of):
+    founder = tree_of(FOUNDER_OF_LEVEL[3])
+    with Cluster(founder) as cluster:
+        acknowledged = begin_with(founder, cluster)
+        cluster.kill("vpn-3")
+        cluster.start(PRESENT, "vpn-3")
+        refusal = "the cluster needs protocol level 4, but vpn-1 speaks levels 1 to 3"
+        until(lambda: refusal in cluster.log("vpn-3"), "the new node names the level")
+        with Load(cluster) as load:
+            load.wait_served_by("vpn-1", "vpn-2")
+        assert "vpn-3" not in dict(load.acknowledged)
+
+        restart_all(cluster, PRESENT)
+        cluster.wait_level(LEVEL_SERVED)
+        stop_and_check(cluster, acknowledged + load.acknowledged, PRESENT)
+
+
+def test_an_unsupported_peer_with_level_4_is_accepted(tree_of):
+    """Its hello equals that of the last release, so only the manual can exclude it. Nothing may be lost even then."""
+    founder = tree_of(FIRST_OF_LEVEL_4)
+    with Cluster(founder) as cluster:
+        cluster.begin(founder)
+        with Load(cluster) as load:
+            cluster.replace(PRESENT, "vpn-3")
+            cluster.make_leader("vpn-3")
+            load.wait_served_by_all()
+        stop_and_check(cluster, load.acknowledged, PRESENT)
+
+
+def test_a_sticky_node_records_addresses_only_once_its_file_says_so(tree_of):
+    founder = tree_of(FOUNDER_OF_LEVEL[1])
+    with Cluster(founder, "--strategy", "sticky", "--nodes", 1) as cluster:
+        cluster.begin(founder)
+        restart_all(cluster, PRESENT)
+        assert cluster.level() == LEVEL_SERVED
+        assert cluster.api["vpn-1"].must("GET", "/v1/map")["map"]["settings"][CLIENT_ADDRESSES] == "omit"
+        assert recorded_addresses(cluster, "vpn-1", "alice") == set()
+
+        cluster.config.write_text(cluster.config.read_text().replace("[audit]", '[audit]\nclient_addresses = "record"'))
+        restart_all(cluster, PRESENT)
+        assert recorded_addresses(cluster, "vpn-1", "bob") == {binding(0)["remote"]}
