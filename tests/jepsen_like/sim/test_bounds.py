@@ -27,7 +27,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("snapshot.HEADER", "snapshot.SESSIONS", "snapshot.RESULTS", "snapshot.TRAILER", "snapshot.TABLE"),
         *("snapshot.PACKED_SESSIONS", "leader.GROUP_HEADER_BYTES", "core.FIRST_MAP_VERSION_MAX"),
         *("records.ATTACHED", "records.RECOVERING", "records.FROZEN", "records.TERMINATED", "nodes.FORMER_CLUSTER"),
-        *("audit.layouts.*", "sessions._FIELD_COUNT", "snapshot.NODE_FIELDS", "election.BOOTSTRAP_*"),
+        *("sessions._FIELD_COUNT", "snapshot.NODE_FIELDS", "election.BOOTSTRAP_*"),
         *("races._REATTACHED", "peer_exchange.SPENT_PROOFS_MIN", "losses.EMPTY_BYTES_MAX"),
     ),
     "It limits the size of one value, and no queue or batch.": (
