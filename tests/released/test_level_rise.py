@@ -70,7 +70,8 @@ def test_a_dead_member_holds_the_level_back_until_it_returns(cluster, later):
 def test_the_level_rises_once_a_dead_member_is_removed(cluster, later):
     cluster.replace(later, "vpn-1", "vpn-2")
     cluster.kill("vpn-3")
-    until(lambda: later.raftstore("member", "remove", "vpn-3", cwd=cluster.directory).returncode == 0, "it is removed")
+    until(lambda: f"{CANNOT_RISE}vpn-3 is not connected" in cluster.remarks(later), "status names the dead member")
+    cluster.run(later, "member", "remove", "vpn-3", "--lost")
     cluster.wait_level(NEXT, "vpn-1", "vpn-2")
 
 
@@ -94,7 +95,7 @@ def test_a_held_member_keeps_the_way_back_open(cluster, later, leader):
 
 
 def test_a_member_that_is_rolled_back_just_before_the_rise_prevents_it(cluster, later):
-    """Its machine hangs, so its connections still announce the next level when the last other node is upgraded."""
+    """It has announced the next level, and its machine hangs while the last other node is upgraded."""
     cluster.replace(later, "vpn-1", "vpn-3")
     cluster.make_leader("vpn-1")
     cluster.freeze("vpn-3")
@@ -122,11 +123,11 @@ def test_a_member_that_is_rolled_back_too_late_harms_nobody(cluster, later):
 
         cluster.kill("vpn-3")
         cluster.start(PRESENT, "vpn-3")
-        until(lambda: not cluster.is_running("vpn-3"), "the node stops")
-        assert f"speaks level {NEXT}" in cluster.log("vpn-3")
+        until(lambda: f"speaks level {NEXT}" in cluster.log("vpn-3"), "the node says which release it needs")
         load.wait_served_by("vpn-1", "vpn-2")
+        assert not cluster.api["vpn-3"].status().get("ready")
 
-        cluster.start(later, "vpn-3")
+        cluster.replace(later, "vpn-3")
         load.wait_served_by_all()
     stop_and_check(cluster, load.acknowledged, later)
 

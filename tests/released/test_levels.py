@@ -30,10 +30,10 @@ def restart_all(cluster, tree):
     cluster.wait_ready(*cluster.ids)
 
 
-def recorded_addresses(cluster, node_id, session_id):
+def recorded_addresses(cluster):
     """Create a session with a binding, and return the client addresses that the audit trail has for it."""
-    api = cluster.api[node_id]
-    api.must("POST", f"/v1/sessions/{session_id}/create", {"binding": binding(0)})
+    api = cluster.api["vpn-1"]
+    session_id = api.must("POST", "/v1/sessions", {"binding": binding(0)})["session"]["session_id"]
     events = [event for event in api.events().values() if event.get("session_id") == session_id]
     assert events
     return {event["remote"] for event in events} - {"", None}
@@ -58,7 +58,7 @@ def test_the_first_new_node_raises_the_level_under_an_old_leader(level, tree_of,
             load.wait_served_by_all()
 
         assert "protocol level" not in cluster.remarks(PRESENT)
-        assert recorded_addresses(cluster, "vpn-1", "alice") == (set() if level == 1 else {binding(0)["remote"]})
+        assert recorded_addresses(cluster) == (set() if level == 1 else {binding(0)["remote"]})
         stop_and_check(cluster, earlier + load.acknowledged, PRESENT)
 
 
@@ -128,8 +128,8 @@ def test_a_sticky_node_records_addresses_only_once_its_file_says_so(tree_of):
         restart_all(cluster, PRESENT)
         assert cluster.level() == LEVEL_SERVED
         assert cluster.api["vpn-1"].must("GET", "/v1/map")["map"]["settings"][CLIENT_ADDRESSES] == "omit"
-        assert recorded_addresses(cluster, "vpn-1", "alice") == set()
+        assert recorded_addresses(cluster) == set()
 
         cluster.config.write_text(cluster.config.read_text().replace("[audit]", '[audit]\nclient_addresses = "record"'))
         restart_all(cluster, PRESENT)
-        assert recorded_addresses(cluster, "vpn-1", "bob") == {binding(0)["remote"]}
+        assert recorded_addresses(cluster) == {binding(0)["remote"]}
