@@ -410,9 +410,9 @@ def test_a_preshared_key_comes_from_a_file_or_from_stdin(gateways, tmp_path):
     file.write_bytes(f"\ufeff{secret}\r\n".encode())
     assert secret in gateways.run("wireguard", "add", "alice", "--preshared-key-file", str(file)).stdout
     arguments = ["wireguard", "add", "bob", "--preshared-key-file", "-", "--config", str(gateways.path)]
-    for wrong in (b"", b"\xff" * 44, secret[1:].encode()):
+    for wrong, advice in ((b"", "wg genpsk"), (b"\xff" * 44, "as UTF-8"), (secret[1:].encode(), "wg genpsk")):
         result = CliRunner().invoke(main, arguments, input=wrong)
-        assert (result.exit_code, "wg genpsk" in result.stderr, secret[1:] in result.output) == (2, True, False)
+        assert (result.exit_code, advice in result.stderr, secret[1:] in result.output) == (2, True, False)
     assert secret in CliRunner().invoke(main, arguments, input=secret).stdout
 
 

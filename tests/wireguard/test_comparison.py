@@ -114,7 +114,7 @@ def test_a_lan_that_clients_reach_only_through_another_gateway_is_named(lone):
 def is_accepted(key, keys, *expected, reported=None):
     """Return whether `add` accepts this key. Gateways return these `keys`, and an unreachable one has `reported`."""
     leases = [{"node": "far", "live": True}, {"node": "dead", "live": False}]
-    statuses = {f"vpn-{n}": {"settings": {"public_key": each}} for n, each in enumerate(keys)}
+    statuses = {f"vpn-{n}": {"nodes": [], "settings": {"public_key": each}} for n, each in enumerate(keys)}
     entries = {CLIENTS + name: entry for name, entry in clients_expecting(*expected).items()}
     entries[GATEWAYS + "dead"] = report(public_key=key).encode()
     if reported:
