@@ -10,7 +10,6 @@ import signal
 import socket
 import stat
 import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +18,7 @@ import click
 import pytest
 from click.testing import Result
 
-from raftstore.cli.main import LazyCommand, main
+from raftstore.cli.main import main
 from raftstore.client import Client, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import StorageError, TransportError
@@ -29,6 +28,7 @@ from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
+from tests.cli.command_tree import commands
 from tests.support.effort import SMALL_LOG
 from tests.support.fake_cluster import cli
 
@@ -37,16 +37,6 @@ VALUE = b"the key of a session"
 
 
 # ---- help
-
-
-def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """The command and all its subcommands, each with the words that invoke it."""
-    if isinstance(command, LazyCommand):
-        command = command.load()
-    yield path, command
-    if isinstance(command, click.Group):
-        for name, inner in command.commands.items():
-            yield from commands(inner, (*path, name))
 
 
 @pytest.mark.parametrize(("path", "command"), [pytest.param(*found, id=" ".join(found[0])) for found in commands(main)])

@@ -8,7 +8,7 @@ from raftstore.cli.main import main
 from raftstore.store.transport import tls
 from raftstore.testing.files import free_ports, write_cluster
 from raftstore.wireguard.clients.keys import new_key, public_key
-from tests.cli.test_files import commands
+from tests.cli.command_tree import commands
 from tests.support.fake_cluster import cli
 
 SESSION = "alice --expected-version 1"
