@@ -14,6 +14,7 @@ from raftstore.doctor.jobs import Job
 from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT
 from raftstore.manage.gateways import about_machines, remarks_on_machines
 from raftstore.testing.waiting import wait_until
+from tests.support.statuses import node_status
 
 # A running gateway skips these jobs. Each has a test that shows how the status reports its fault instead.
 SHOWN_BY = {
@@ -133,7 +134,7 @@ async def test_a_finding_counts_from_the_second_check_until_it_is_fixed(monkeypa
 
 def gateway(*objections, **keys):
     rows = [{"name": "any", "verdict": verdict, "detail": detail, "remedy": "Act."} for verdict, detail in objections]
-    return {"doctor": rows, "quorum": True, "strategy": "shared", "wall_ms": 90_000, "cluster_time_ms": 1_000} | keys
+    return node_status(doctor=rows, wall_ms=90_000, cluster_time_ms=1_000) | keys
 
 
 def test_all_findings_are_reported_once_and_only_problems_raise_an_alarm():

@@ -250,9 +250,11 @@ class Core:
         """Return what this node reports about its cluster to peers.
 
         It names the cluster only once the first map is on its disk, because peers rely on it from then on. A newer map
-        in its log may never be committed, so that map is never a reason to refuse a node. But it may have re-added a
-        member that the applied map lacks. If such members were refused after a restart, a majority might never form
-        again.
+        in its log may never be committed, so that map is never a reason to refuse a node as removed. But it may have
+        re-added a member that the applied map lacks. If such members were refused after a restart, a majority might
+        never form again.
+
+        The level is that of the newest map, because this node already writes its messages at that level.
         """
         newest = self.journal.map
         applied = self.replica.machine.cluster_map

@@ -9,7 +9,9 @@ unprompted, so its followers ask it, and it agrees once all members are connecte
 its current connection. An operator holds a node back with `HOLD_VARIABLE`, which lowers what the node announces.
 
 A rise changes no seat and no lease, so it cannot create two owners. A member may lack the new level, if it was absent
-or has just been rolled back. Its peers then refuse it, and its lease expires like that of any partitioned node.
+or has just been rolled back. Its peers then refuse it, and its lease expires like that of any partitioned node. If
+such a member is elected while only the former leader has the rise in its log, that leader is the one left out. It
+rejoins once the member is upgraded, or another node leads.
 """
 
 from __future__ import annotations
