@@ -27,7 +27,7 @@ from raftstore.client.reading import NameUnresolved
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
-from raftstore.manage.errors import CHECK_DNS, RENEW, NoNodeAnswersError, ProcedureError
+from raftstore.manage.errors import CHECK_DNS, RENEW, USE_OWN_RELEASE, NoNodeAnswersError, ProcedureError
 from raftstore.manage.missing_addresses import about_nat
 from raftstore.manage.starting import runs_as_services, service_start
 from raftstore.manage.views import (
@@ -36,6 +36,7 @@ from raftstore.manage.views import (
     WAITS_LONGER,
     NobodyAtSocket,
     TimedOut,
+    TooOld,
     Unanswered,
     Unresolved,
     View,
@@ -93,13 +94,9 @@ class _Flaws(NamedTuple):
         )
 
 
-def _check_release(node_id: str, status: Status) -> None:
-    """Refuse a node whose status may lack keys. It must not count as one that does not answer, because it runs."""
-    if _numbers_of(status.get("release", "")) < _numbers_of(OLDEST_SUPPORTED):
-        raise ProcedureError(
-            f"{node_id} runs a release before {OLDEST_SUPPORTED}, which this command does not support. Use the command "
-            "of the node's own release. The manual's page \"Older releases\" says how to upgrade."
-        )
+def _is_too_old(status: Status) -> bool:
+    """Return whether the node's release is no longer supported, so that its status may lack keys."""
+    return _numbers_of(status.get("release", "")) < _numbers_of(OLDEST_SUPPORTED)
 
 
 def _numbers_of(release: str) -> list[int]:
@@ -230,10 +227,7 @@ class Cluster:
         return f"https://{address}" if address.is_loopback() or own_address.has_ip(address) else None
 
     async def status_of(self, node: NodeConfig) -> Status | Unanswered:
-        """Return what that node says about itself, or why it did not answer within `probe_timeout_s`.
-
-        Raises ProcedureError if the node's release is too old for this one.
-        """
+        """Return what that node says about itself, or why it did not answer within `probe_timeout_s`."""
         asking = self.client(node, self.probe_timeout_s)  # Fails if our own files are invalid.
         try:
             async with asking as client:
@@ -251,8 +245,7 @@ class Cluster:
                 kind = NobodyAtSocket if may_be_embedded and reason in NOBODY_LISTENS else Unanswered
                 return kind(f"{reason} at the socket {node.api.path}")
             return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
-        _check_release(node.id, status)
-        return status
+        return TooOld(f"it runs a release before {OLDEST_SUPPORTED}") if _is_too_old(status) else status
 
     async def ask_all(self) -> dict[str, Status | Unanswered]:
         """Ask all `nodes` concurrently, and return the results of `status_of` by node id.
@@ -316,6 +309,8 @@ class Cluster:
             raise NoNodeAnswersError(reasons, RENEW)
         if all(isinstance(unanswered, Unresolved) for unanswered in silent.values()):
             raise NoNodeAnswersError(reasons, CHECK_DNS)
+        if any(isinstance(unanswered, TooOld) for unanswered in silent.values()):
+            raise NoNodeAnswersError(reasons, USE_OWN_RELEASE)
         if runs_as_services(self.config):
             advice = f"Check their machines, and start their services there, for example with `{service_start('ID')}`"
         else:

@@ -6,6 +6,7 @@ from raftstore.errors import RaftstoreError
 
 RENEW = "Run `raftstore cert renew NODE...` on the machine with ca.key, and copy the new files to their nodes"
 CHECK_DNS = "Check this machine's name servers, and the host names in cluster.conf"
+USE_OWN_RELEASE = "Use the command of the nodes' own release. The manual's page \"Older releases\" says how to upgrade"
 
 
 class ProcedureError(RaftstoreError):

@@ -14,7 +14,7 @@ from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.drained_nodes import drained_standbys, drained_survivors
-from raftstore.manage.errors import CHECK_DNS
+from raftstore.manage.errors import CHECK_DNS, USE_OWN_RELEASE
 from raftstore.manage.full_tables import about_full_owners, about_full_standbys
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.links import about_missing_links
@@ -32,6 +32,7 @@ from raftstore.manage.views import (
     SERVES,
     Row,
     TimedOut,
+    TooOld,
     Unanswered,
     Unresolved,
     View,
@@ -225,6 +226,8 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
     if all(isinstance(view, Unresolved) for view in views.values()):
         return Problem(Cause.NO_NODE_ANSWERS, f"No node's name resolves. {CHECK_DNS}")
     answered = answers(views)
+    if not answered and any(isinstance(view, TooOld) for view in views.values()):
+        return Problem(Cause.NO_NODE_ANSWERS, f"No node of a supported release answers. {USE_OWN_RELEASE}")
     if not answered:
         sentence = "No node answers. Start them"
         if config is None or config.wireguard is None:

@@ -52,6 +52,12 @@ class Unresolved(Unanswered):
     __slots__ = ()
 
 
+class TooOld(Unanswered):
+    """The node runs, but its status cannot be read. Only its peers describe it, like a node without an API."""
+
+    __slots__ = ()
+
+
 View = Status | Unanswered
 Views = Mapping[str, View]  # by node id, in the order of cluster.conf
 
@@ -140,7 +146,7 @@ def is_lost_to_majority(node_id: str, statuses: Collection[Status]) -> bool:
 
 def why_not_serving(name: str, view: View) -> str:
     """Why a node does not serve, or an empty string. A witness only votes, so it needs just a majority."""
-    if isinstance(view, Unresolved):
+    if isinstance(view, Unresolved | TooOld):
         return f"{name} cannot be asked: {view.reason}"
     if isinstance(view, Unanswered):
         return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if isinstance(view, NobodyAtSocket) else "")
@@ -191,7 +197,7 @@ def _own_state(status: Status, lease: LeaseStatus | None) -> str:
         return "stopped"
     if not status["quorum"]:
         return NO_QUORUM
-    if lease is not None and lease["draining"]:
+    if lease is not None and lease["draining"] and lease["incarnation"] == status["incarnation"]:
         return DRAINING
     return SERVES if status["ready"] or status["is_witness"] else NOT_READY
 

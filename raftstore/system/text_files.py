@@ -30,6 +30,7 @@ UNDECODABLE = re.compile("[\udc80-\udcff]")  # what a byte that is not UTF-8 bec
 _ENCODING = "utf-8-sig"
 _ERRORS = "surrogateescape"
 _HAS_NUL = f"there is a NUL byte, as in UTF-16 or in a binary file. {SAVE_AS_UTF_8}"
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 _RETURNS_AT_END = re.compile(r"(?<!\r)\r+(?=\n|\Z)")  # A file that was converted twice has two.
 _OTHER_SPACES = [0xA0, 0x1680, *range(0x2000, 0x200B), 0x202F, 0x205F, 0x3000]
 _WITHOUT_WIDTH = [0xAD, 0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), 0x2060, *range(0x2066, 0x206A), 0xFEFF]
@@ -132,6 +133,12 @@ def refuse_undecodable(text: str, source: str) -> None:
     """Raise ConfigError if the text had a byte that is not UTF-8. The caller removes any comments first."""
     if found := UNDECODABLE.search(text):
         raise _error_at(found.start(), text, source, NOT_UTF_8)
+
+
+def refuse_control_characters(text: str, source: str) -> None:
+    """Raise ConfigError if the text has a control character other than a tab or a line feed."""
+    if found := _CONTROL.search(text):
+        raise _error_at(found.start(), text, source, f"there is an invisible {character_name(found[0])}. Delete it.")
 
 
 def with_plain_spaces(text: str) -> str:

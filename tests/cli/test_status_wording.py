@@ -9,6 +9,7 @@ from raftstore.cli.main import main
 from raftstore.errors import Unavailable
 from raftstore.types import Reason
 from tests.support.fake_node import first_map
+from tests.support.statuses import lease_status
 
 FAULT = "/etc/raftstore/server.key is not the key that 3 clients of 3 expect; copy the right file, and restart it"
 UNFIT = {"clients": {}, "fitness": "unable", "trouble": FAULT}
@@ -133,9 +134,23 @@ def test_only_a_terminal_is_told_what_the_sessions_of_gateways_are(cluster, caps
 @pytest.mark.parametrize(("release", "lacking"), [("0.9.0", ["audit_problem"]), ("0.2.0", ["release", "voters"])])
 def test_a_node_of_an_unsupported_release_is_named(cluster, monkeypatch, release, lacking):
     cluster.maps.append(first_map())
-    node = cluster.nodes["vpn-2"]
+    node = cluster.nodes["vpn-1"]
     status = {key: value for key, value in (node.status() | {"release": release}).items() if key not in lacking}
     monkeypatch.setattr(node, "status", lambda: status)
-    result = cluster.run("status")
-    assert result.exit_code == 1
-    assert "vpn-2 runs a release before 0.10.0" in result.stderr
+    shown = " ".join(cluster.run("status").stdout.split())
+    assert "vpn-1 cannot be asked: it runs a release before 0.10.0" in shown and "vpn-2 follower serves" in shown
+    assert cluster.run("session", "list").exit_code == 0  # Another node answers.
+
+    cluster.stop("vpn-2")
+    cluster.stop("vpn-3")
+    for command in (["status"], ["session", "list"]):
+        result = cluster.run(*command)
+        assert result.exit_code != 0 and "Use the command of the nodes' own release" in " ".join(result.output.split())
+
+
+def test_a_restarted_node_that_has_not_joined_yet_is_no_longer_draining(cluster):
+    restarted = {"incarnation": "b2", "ready": False, "not_ready": "it waits"}
+    leases = {"nodes": [lease_status("vpn-1"), lease_status("vpn-2", live=False, draining=True)]}
+    shown = status_with(cluster, leases, leases | restarted, leases)
+    assert "vpn-2 cannot serve now: it waits" in shown
+    assert "draining" not in shown and "undrain" not in shown

@@ -29,7 +29,14 @@ from raftstore.members.revoked_names import time_text
 from raftstore.system.file_owners import why_unreadable
 from raftstore.system.foreign_links import open_input
 from raftstore.system.saved_text import SavedText
-from raftstore.system.text_files import as_text, decode, expanded, refuse_undecodable, with_plain_spaces
+from raftstore.system.text_files import (
+    as_text,
+    decode,
+    expanded,
+    refuse_control_characters,
+    refuse_undecodable,
+    with_plain_spaces,
+)
 from raftstore.system.times import ABBREVIATIONS, parse_time
 
 # A node does not start with a larger `revoked` file. A running node keeps its previous list.
@@ -129,7 +136,9 @@ def lines_in(data: bytes, source: str | Path) -> list[str]:
     """Return the lines of a list. Raises TransportError if anything but a comment cannot be decoded."""
     try:
         lines = decode(data, str(source)).splitlines()
-        refuse_undecodable("\n".join(line.partition("#")[0] for line in lines), str(source))
+        without_comments = "\n".join(line.partition("#")[0] for line in lines)
+        refuse_undecodable(without_comments, str(source))
+        refuse_control_characters(without_comments, str(source))
     except ConfigError as problem:
         raise TransportError(str(problem)) from None
     return lines

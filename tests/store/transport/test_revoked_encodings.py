@@ -9,7 +9,7 @@ import pytest
 
 from raftstore.errors import TransportError
 from raftstore.store.transport.certs import add_revoked, issue_node, read_revoked
-from raftstore.store.transport.revocations import REVOKED_AT_ONCE_BYTES_MAX
+from raftstore.store.transport.revocations import REVOKED_AT_ONCE_BYTES_MAX, Revocations, reloaded
 from raftstore.store.transport.tls import TlsContexts
 from raftstore.testing.waiting import wait_until
 from tests.support.links import CLUSTER, Pki
@@ -104,3 +104,11 @@ def test_a_new_line_keeps_the_bytes_that_are_there(files, listed):
     add_revoked(files.ca, ["alice"], NOW)
     assert listed.read_bytes() == before + b"\r\nalice 2026-12-22T10:00:00Z\r\n"
     assert read_revoked(files.ca) == {"alice": NOW.timestamp(), "bob": math.inf}
+
+
+def test_a_control_character_does_not_make_a_revocation_permanent(files, listed):
+    """The Windows `copy` command appends a Ctrl-Z, which would make the time unclear."""
+    listed.write_bytes(b"# stolen\nvpn-2 2026-12-22T10:00:00Z\x1a")
+    with pytest.raises(TransportError, match=r"revoked: line 2: .*U\+001A"):
+        TlsContexts(files, CLUSTER, "vpn-1")
+    assert reloaded(listed.read_bytes(), listed, Revocations()).before == {"vpn-2": NOW.timestamp()}
