@@ -78,9 +78,7 @@ def test_the_node_generates_the_id_and_every_other_node_names_it(cluster: RealCl
     assert (elsewhere.exit_code, "Ask that node with --node vpn-2" in elsewhere.stderr) == (4, True)
     for read in ("get", "explain"):  # Without --node they go to the owner.
         assert json.loads(cli(cluster, "session", read, sid, "-o", "json").stdout)["session"]["owner"] == "vpn-2"
-    assert json.loads(cli(cluster, "route", sid, "-o", "json").stdout)["routes"] == [
-        {"key": sid, "session_id": sid, "node": "vpn-2"}
-    ]
+    assert json.loads(cli(cluster, "route", sid, "-o", "json").stdout)["routes"] == [{"key": sid, "node": "vpn-2"}]
     made = json.loads(cli(cluster, "session", "create", "--node", "vpn-3", "-o", "json").stdout)["session"]
     assert (made["owner"], made["preferred_owner"]) == ("vpn-3", "vpn-3")
 
