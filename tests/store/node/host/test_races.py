@@ -144,6 +144,21 @@ async def test_a_loser_is_refused_however_late_its_request_is(proofs):
         assert handle.is_live
 
 
+async def test_a_loser_whose_request_is_lost_does_not_take_a_migration_for_its_answer():
+    async with servers() as (winner, loser, _):
+        await winner.login()
+        with slow_requests(loser) as requests:
+            call = asyncio.create_task(loser.reconnect(counter=9))
+            await until(lambda: requests)
+            requests.clear()
+            handle = await winner.reconnect(counter=1)
+            session = await winner.node.get(handle.session_id)
+            await winner.node.migrate(session.session_id, expected_version=session.state_version, to=loser.id)
+            with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+                await call
+        assert await loser.reconnect(counter=9), "the loser's proof was spent"
+
+
 async def test_only_a_reconnect_says_which_spent_proofs_it_saw():
     async with servers() as (first, second, _):
         seen = []
