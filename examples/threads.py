@@ -26,8 +26,8 @@ def on_release(handle: BlockingSessionHandle) -> None:
 
 def main() -> None:
     with blocking_local_cluster(3) as nodes, ThreadPoolExecutor() as workers:
-        vpn1 = BlockingSessionHost(nodes["vpn-1"], on_release=on_release)
-        vpn2 = BlockingSessionHost(nodes["vpn-2"], on_release=on_release)
+        vpn1 = BlockingSessionHost(nodes["vpn-1"], on_release=on_release, release_veto=False)
+        vpn2 = BlockingSessionHost(nodes["vpn-2"], on_release=on_release, release_veto=False)
 
         # A login replaces any earlier session of alice, so first prove that the request is authentic and fresh.
         first = vpn1.login("alice", binding=WIFI, value=b"a new key, sealed")

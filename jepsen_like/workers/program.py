@@ -99,6 +99,7 @@ class Server:
             socket,
             on_arrival=self._on_arrival if role.takes_arrivals else None,
             on_release=self._on_release if role.takes_arrivals or role.has_last_values else None,
+            release_veto=True,
         )
 
     async def start(self) -> None:

@@ -17,5 +17,5 @@ async def last_value(_handle):
     return b"last"
 
 
-web_worker.WorkerHost = partial(web_worker.WorkerHost, on_release=last_value)
+web_worker.WorkerHost = partial(web_worker.WorkerHost, on_release=last_value, release_veto=True)
 app = web_worker.app

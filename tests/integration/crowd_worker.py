@@ -17,7 +17,9 @@ class Worker:
     def __init__(self, socket):
         self.counts = Counter()
         self.handles = {}
-        self.host = WorkerHost(socket, keep_alive=True, on_arrival=self.serve, on_release=self.release)
+        self.host = WorkerHost(
+            socket, keep_alive=True, on_arrival=self.serve, on_release=self.release, release_veto=True
+        )
 
     def serve(self, handle):
         self.handles[handle.session_id] = handle

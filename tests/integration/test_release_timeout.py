@@ -19,7 +19,7 @@ async def test_a_stop_of_the_service_has_the_configured_limit():
         cluster.start("vpn-1", env={"RAFTSTORE_RELEASE_TIMEOUT": "200ms"})
         await cluster.wait_ready("vpn-1")
         socket = cluster.config.node("vpn-1").worker_socket
-        async with WorkerHost(socket, on_release=lambda _: may_return.wait()) as host:
+        async with WorkerHost(socket, on_release=lambda _: may_return.wait(), release_veto=True) as host:
             await host.login("alice", binding=Binding("t1", "udp", "198.51.100.7:1000"))
             cluster.processes["vpn-1"].send_signal(signal.SIGTERM)
             await cluster.wait_ended("vpn-1", 30)

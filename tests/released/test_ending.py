@@ -21,7 +21,7 @@ async def release_slowly(handle):
 
 async def end_at_the_other_node(owner_socket, caller_socket):
     async with (
-        WorkerHost(owner_socket, on_release=release_slowly) as owner,
+        WorkerHost(owner_socket, on_release=release_slowly, release_veto=True) as owner,
         WorkerHost(caller_socket) as caller,
         Client(f"unix:{caller_socket}") as client,
     ):

@@ -22,7 +22,7 @@ async def leave_last_value(handle):
 
 
 def worker_at(cluster, node_id):
-    return WorkerHost(f"{cluster.directory}/run/{node_id}.sock", on_release=leave_last_value)
+    return WorkerHost(f"{cluster.directory}/run/{node_id}.sock", on_release=leave_last_value, release_veto=True)
 
 
 async def reconnect(host, session_id, counter):

@@ -35,7 +35,7 @@ class Holder:
             self._server = self._host = WorkerHost(given["endpoint"], **options)
         else:
             self._server = LocalNode(ClusterConfig.load(given["config"]), given["node"], api=True)
-            self._host = SessionHost(self._server, on_release=lambda _handle: None, **options)
+            self._host = SessionHost(self._server, on_release=lambda _handle: None, release_veto=True, **options)
 
     async def open(self) -> None:
         await self._server.start()

@@ -135,7 +135,7 @@ class _TimedHosts:
         self._leader = leader_first[0]
         self._term = self._leader.status()["term"]
         self._hosts = {
-            role: SessionHost(node, on_release=self._release)
+            role: SessionHost(node, on_release=self._release, release_veto=True)
             for role, node in zip((LEADER, FOLLOWER, OTHER_FOLLOWER), leader_first, strict=True)
         }
         self._ids = (f"client-{number}" for number in itertools.count())

@@ -62,6 +62,7 @@ class Puppet:
         self._host = WorkerHost(
             endpoint,
             on_release=self._on_release if "on_release" in callbacks else None,
+            release_veto=True,
             on_arrival=self._on_arrival if "on_arrival" in callbacks else None,
         )
 

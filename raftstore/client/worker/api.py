@@ -113,7 +113,7 @@ class WorkerHost(HostMethods):
         keep_alive: bool = False,
         on_arrival: Callable[[SessionHandle], object] | None = None,
         on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
-        release_veto: bool = True,
+        release_veto: bool | None = None,
     ) -> None:
         options = Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto)
         self._host = self._worker = _worker_at(socket, SessionHandle, options, _on_own_thread)
@@ -165,7 +165,7 @@ class BlockingWorkerHost(BlockingHostMethods):
         keep_alive: bool = False,
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
-        release_veto: bool = True,
+        release_veto: bool | None = None,
         hide_loop: bool = True,
     ) -> None:
         HIDE_LOOP.validate(hide_loop)

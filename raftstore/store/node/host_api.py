@@ -102,7 +102,7 @@ class SessionHost(HostMethods):
         keep_alive: bool = False,
         on_arrival: Callable[[SessionHandle], object] | None = None,
         on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
-        release_veto: bool = True,
+        release_veto: bool | None = None,
     ) -> None:
         """Create the host of this node.
 
@@ -116,18 +116,20 @@ class SessionHost(HostMethods):
         a restart or a failed move. If it raises, the handle is closed. Omit it if only the client can open a
         connection; such sessions then wait for `reconnect`.
 
-        `on_release(handle)` is called for each handle that has ended. Use it to stop any traffic that does not check
-        the handle. The node waits for the callback before the session moves, ends, or is bound again here. If the
-        callback raises or takes longer than three seconds, the session stays here, and `raftstore status` names it. The
-        next attempt calls the callback again, so it must be idempotent. If this node loses its lease, however, other
-        nodes take over without waiting for the callback. A session that stays attached gets a new handle if you have
-        `on_arrival`. Otherwise the node repeats the callback, and detaches the session once it has succeeded.
+        `on_release(handle)` is called for each handle that has ended. The node waits for the callback before the
+        session moves, ends, or is bound again here. If this node loses its lease, however, other nodes take over
+        without waiting for the callback. With it you must pass `release_veto`, because no default is safe:
 
-        If all your traffic checks its handle, pass `release_veto=False`. A failure or a timeout of `on_release` is then
-        logged, and counts as a release. A callback that has timed out may still be running when the session moves on.
+        - Pass `False` if all your traffic checks its handle. A failure or a timeout of `on_release` is then logged, and
+          counts as a release. A callback that has timed out may still be running when the session moves on.
+        - Pass `True` if only the callback stops a client's traffic, for example by removing a route. If the callback
+          raises or takes longer than three seconds, the session stays here, and `raftstore status` names it. The next
+          attempt calls the callback again, so it must be idempotent. Until it succeeds, every node refuses the client
+          with NOT_RELEASED. A session that stays attached gets a new handle if you have `on_arrival`. Otherwise the
+          node repeats the callback, and detaches the session once it has succeeded.
 
-        If `on_release` returns up to 512 bytes, the node saves them as the session's last value before it hands the
-        session over, and the session stays here until they are saved. A `str`, a `bytearray` or a longer value is
+        If `on_release` returns up to 512 bytes, or such a `bytearray`, the node saves them as the session's last value
+        before it hands the session over, and the session stays here until they are saved. A `str` or a longer value is
         logged as an error, and the session continues with its previous value. Other results are ignored. Use
         `SessionHandle.save` for anything that must survive, because a last value is dropped in these cases, and logged
         unless its process has died:
@@ -162,7 +164,7 @@ class BlockingSessionHost(BlockingHostMethods):
         keep_alive: bool = False,
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
-        release_veto: bool = True,
+        release_veto: bool | None = None,
         hide_loop: bool | None = None,
     ) -> None:
         if not isinstance(node, BlockingNode):

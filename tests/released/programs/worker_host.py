@@ -28,7 +28,10 @@ def shown(handle):
 
 async def main():
     seen = {}
-    async with WorkerHost(SOCKET, keep_alive=True, on_release=leave_last_value) as one, WorkerHost(SOCKET) as other:
+    async with (
+        WorkerHost(SOCKET, keep_alive=True, on_release=leave_last_value, release_veto=True) as one,
+        WorkerHost(SOCKET) as other,
+    ):
         first = await one.login("alice", binding=WIFI, value=b"key")
         seen["login"] = shown(first)
 

@@ -13,6 +13,7 @@ from raftstore import (
     BlockingSessionHost,
     BlockingWorkerHost,
     ClusterConfig,
+    InvalidArgument,
     Node,
     SessionHost,
     WorkerHost,
@@ -136,8 +137,7 @@ def test_a_node_names_the_callback_with_its_arguments(kind, name):
     assert [warning.filename for warning in seen] == [__file__]
 
 
-@pytest.mark.parametrize("name", ["on_arrival", "on_release"])
-@pytest.mark.parametrize(
+all_hosts = pytest.mark.parametrize(
     "create",
     [
         lambda _, **callback: SessionHost(Node(CONFIG, "vpn-1"), **callback),
@@ -147,7 +147,17 @@ def test_a_node_names_the_callback_with_its_arguments(kind, name):
     ],
     ids=["SessionHost", "BlockingSessionHost", "WorkerHost", "BlockingWorkerHost"],
 )
+
+
+@all_hosts
+@pytest.mark.parametrize("name", ["on_arrival", "on_release"])
 def test_a_host_names_the_callback_with_its_argument(create, name, tmp_path):
     with pytest.warns(RuntimeWarning, match=re.escape(f"{name}(handle), but takes_nothing()")) as seen:
-        create(tmp_path / "none.sock", **{name: takes_nothing})
+        create(tmp_path / "none.sock", release_veto=True, **{name: takes_nothing})
     assert [warning.filename for warning in seen] == [__file__]
+
+
+@all_hosts
+def test_a_host_with_on_release_must_choose_its_veto(create, tmp_path):
+    with pytest.raises(InvalidArgument, match=r"release_veto.*pass False if .* Pass True if "):
+        create(tmp_path / "none.sock", on_release=lambda _handle: None)

@@ -65,6 +65,7 @@ def make_host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MakeHo
         node = stops.enter_context(blocking_node(config, api=True))
 
         def make(**options: Any) -> BlockingSessionHost | BlockingWorkerHost:
+            options.setdefault("release_veto", True)
             if request.param == "BlockingSessionHost":
                 return BlockingSessionHost(node, **options)
             return stops.enter_context(BlockingWorkerHost(config.node("vpn-1").worker_socket, **options))
@@ -151,7 +152,7 @@ def test_a_node_refuses_an_option_that_is_not_a_bool(node: BlockingNode) -> None
 )
 def test_a_host_follows_its_node_unless_it_has_the_option(of_node: bool, of_host: bool | None, on_release: Any) -> None:
     with blocking_local_cluster(1, hide_loop=of_node, timing=LONG_LEASE) as nodes:
-        host = BlockingSessionHost(nodes["vpn-1"], on_release=on_release, hide_loop=of_host)
+        host = BlockingSessionHost(nodes["vpn-1"], on_release=on_release, release_veto=True, hide_loop=of_host)
         assert value_after_close(host) == b"last"
 
 

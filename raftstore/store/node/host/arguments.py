@@ -15,7 +15,7 @@ ANSWER_GRACE_MS = 500  # How long a call waits beyond its timeout for the node's
 TTL_MS = ops.Number("ttl_ms", 1, optional=True)
 KEEP_ALIVE = ops.Flag("keep_alive")
 RELEASE_TIMEOUT_MS = ops.Number("release_timeout_ms", 1, optional=True)
-RELEASE_VETO = ops.Flag("release_veto")
+RELEASE_VETO = ops.Flag("release_veto", optional=True)
 BINDING = ops.Transport("binding")
 MAYBE_VALUE = ops.Value(optional=True)
 REPLACE = ops.Flag("replace")
@@ -62,7 +62,9 @@ def last_value_from(result: object, session_id: str, log: logging.Logger) -> byt
     An unusable value is only logged, because failing would keep the session here forever. Other objects are ignored,
     because a callback such as `connections.pop` returns one without meaning to save it.
     """
-    if not isinstance(result, (bytes, bytearray, memoryview, str)):
+    if isinstance(result, (bytearray, memoryview)):
+        result = bytes(result)
+    if not isinstance(result, (bytes, str)):
         return None
     try:
         MAYBE_VALUE.validate(result)

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from raftstore.errors import Rejected
+from raftstore.errors import InvalidArgument, Rejected
 from raftstore.store.node.host.arguments import KEEP_ALIVE, RELEASE_VETO, TTL_MS
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle
@@ -35,6 +35,11 @@ _NOT_RELEASED = object()  # stands for the result of a call that has raised, or 
 # How long a task of `on_release` waits for that callback to return, if its call needs the release. Then it is refused.
 OWN_RELEASE_WAIT_S = 1.0
 
+_CHOOSE_VETO = (
+    "is required with on_release: pass False if all your traffic checks its handle, so that a failed callback locks "
+    "nobody out. Pass True if only the callback stops a client's traffic, so that the session stays until it succeeds."
+)
+
 
 class Options(NamedTuple):
     """The arguments that all hosts share."""
@@ -43,7 +48,7 @@ class Options(NamedTuple):
     keep_alive: bool = False
     on_arrival: Callable[[Any], object] | None = None
     on_release: Callable[[Any], object] | None = None
-    release_veto: bool = True
+    release_veto: bool | None = None
 
     def validate(self) -> None:
         """Raise InvalidArgument if an option is unusable."""
@@ -54,6 +59,8 @@ class Options(NamedTuple):
             checked(self.on_arrival, "on_arrival", "handle")
         if self.on_release is not None:
             checked(self.on_release, "on_release", "handle")
+            if self.release_veto is None:
+                raise InvalidArgument("release_veto", _CHOOSE_VETO)
 
 
 class HostCallbacks:

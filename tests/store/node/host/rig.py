@@ -40,6 +40,7 @@ class Server:
         self.id = node.node_id
         self.arrived = []
         options.setdefault("on_arrival", self.arrived.append if reaches_clients else None)
+        options.setdefault("release_veto", True)
         self.host = WorkerHost(socket_of(node), **options) if is_worker else SessionHost(node, **options)
 
     async def login(self, session_id="alice", **options):

@@ -58,9 +58,9 @@ def test_blocking_hosts_refuse_it_too(tmp_path, is_worker, name):
 
     with blocking_node(config_in(tmp_path), api=is_worker) as node:
         if is_worker:
-            running = BlockingWorkerHost(tmp_path / "api.sock", on_release=on_release)
+            running = BlockingWorkerHost(tmp_path / "api.sock", on_release=on_release, release_veto=True)
         else:
-            running = nullcontext(BlockingSessionHost(node, on_release=on_release))
+            running = nullcontext(BlockingSessionHost(node, on_release=on_release, release_veto=True))
         with running as host:
             first = host.login("alice", binding=address())
             first.logout()

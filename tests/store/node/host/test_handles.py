@@ -149,8 +149,16 @@ async def test_on_release_runs_first_and_saves_a_last_value(how, is_worker):
 
 
 @both_hosts
+@pytest.mark.parametrize("kind", [bytearray, memoryview])
+async def test_a_buffer_is_a_valid_last_value(is_worker, kind):
+    async with servers(1, on_release=lambda _: kind(b"last"), is_worker=is_worker) as (server,):
+        await server.login(value=b"first")
+        assert (await server.reconnect(counter=1)).value == b"last"
+
+
+@both_hosts
 async def test_an_unusable_last_value_is_logged_and_does_not_pin_the_session(is_worker, caplog):
-    results = {"text": "secret", "buffer": bytearray(b"secret"), "long": bytes(513), "other": object(), "none": None}
+    results = {"text": "secret", "long": bytes(513), "other": object(), "none": None}
     async with servers(1, on_release=lambda handle: results[handle.session_id], is_worker=is_worker) as (server,):
         for session_id in results:
             await server.login(session_id, value=b"first")
@@ -159,7 +167,6 @@ async def test_an_unusable_last_value_is_logged_and_does_not_pin_the_session(is_
     said = "the last value of session {} was not saved: the result of on_release must be {}"
     assert [record.getMessage() for record in caplog.records if "last value" in record.getMessage()] == [
         said.format("text", "bytes, not str; use its encode()"),
-        said.format("buffer", "bytes, not bytearray; convert it to bytes"),
         said.format("long", "at most 512 bytes, but has 513 bytes"),
     ]
 
@@ -408,7 +415,8 @@ def test_threads_get_the_same_handles_and_a_callback_may_call_the_host():
             closed.append(handle)
 
         first, second, _ = (
-            BlockingSessionHost(n, on_release=on_release, on_arrival=on_arrival) for n in nodes.values()
+            BlockingSessionHost(n, on_release=on_release, release_veto=True, on_arrival=on_arrival)
+            for n in nodes.values()
         )
         old = first.login("alice", binding=address(), value=b"first")
         assert old.wait_ended(0) is None

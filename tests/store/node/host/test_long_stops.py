@@ -44,6 +44,7 @@ class Site:
         self.slow_name = None  # Its callback takes slightly too long.
         self.may_return = threading.Event()
         self.other = BlockingSessionHost(self.other_node)
+        options = {"release_veto": True} | options
         if is_worker:
             self.node._run(serve_api(self.node._node))
             self.host = stack.enter_context(

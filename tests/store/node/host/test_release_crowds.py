@@ -114,9 +114,9 @@ def test_a_blocking_callback_may_wait_for_a_thread_that_polls(is_worker, work_s)
         (node,) = nodes.values()
         if is_worker:
             node._run(serve_api(node._node))
-            host = stack.enter_context(BlockingWorkerHost(socket_of(node), on_release=on_release))
+            host = stack.enter_context(BlockingWorkerHost(socket_of(node), on_release=on_release, release_veto=True))
         else:
-            host = BlockingSessionHost(node, on_release=on_release)
+            host = BlockingSessionHost(node, on_release=on_release, release_veto=True)
         threads = stack.enter_context(ThreadPoolExecutor(8))
         stack.callback(is_over.set)
         threads.submit(poll, list(threads.map(lambda name: host.login(name, binding=address()), removed)))

@@ -82,7 +82,9 @@ async def test_a_worker_that_hangs_holds_up_no_other(monkeypatch):
     may_return, released_s = asyncio.Event(), []
     async with (
         servers(1, is_worker=True, on_release=lambda _: may_return.wait()) as (hanging,),
-        WorkerHost(socket_of(hanging.node), on_release=lambda _: released_s.append(time.monotonic())) as healthy,
+        WorkerHost(
+            socket_of(hanging.node), on_release=lambda _: released_s.append(time.monotonic()), release_veto=True
+        ) as healthy,
     ):
         for number in range(20):
             await hanging.login(f"{number}-a")

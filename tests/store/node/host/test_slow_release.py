@@ -20,9 +20,12 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 def blocking_host(folder, is_worker, on_release):
     with blocking_node(config_in(folder), api=is_worker) as node, ExitStack() as stack:
         if is_worker:
-            yield node, stack.enter_context(BlockingWorkerHost(socket_of(node), on_release=on_release))
+            yield (
+                node,
+                stack.enter_context(BlockingWorkerHost(socket_of(node), on_release=on_release, release_veto=True)),
+            )
         else:
-            yield node, BlockingSessionHost(node, on_release=on_release)
+            yield node, BlockingSessionHost(node, on_release=on_release, release_veto=True)
 
 
 def fail_to_reconnect(host, session_id):

@@ -31,7 +31,7 @@ def node_on_idle_loop(folder):
 @pytest.mark.parametrize("state", ["idle", "closed"])
 def test_a_failed_release_names_the_loop(tmp_path, state):
     with node_on_idle_loop(tmp_path) as (node, loop):
-        host = SessionHost(node, on_release=lambda _: None)
+        host = SessionHost(node, on_release=lambda _: None, release_veto=True)
         handle = asyncio.run(host.login("alice", binding=address()))
         if state == "closed":
             loop.close()

@@ -96,7 +96,7 @@ async def test_the_handle_of_a_caller_that_is_cancelled_while_its_answer_crosses
 def test_a_blocking_call_has_its_result_before_on_release_starts(tmp_path, monkeypatch):
     seen = []
     with blocking_node(config_in(tmp_path)) as node:
-        host = BlockingSessionHost(node, on_release=lambda _: seen.append("on_release"))
+        host = BlockingSessionHost(node, on_release=lambda _: seen.append("on_release"), release_veto=True)
         login = host._host.login
 
         async def noted_login(*arguments):

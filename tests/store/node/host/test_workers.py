@@ -183,7 +183,7 @@ def test_threads_get_the_same_handles_and_a_forked_child_gets_none(tmp_path):
         def on_release(handle):
             handle.save(b"saved")
 
-        with BlockingWorkerHost(f"unix:{tmp_path}/api.sock", on_release=on_release) as host:
+        with BlockingWorkerHost(f"unix:{tmp_path}/api.sock", on_release=on_release, release_veto=True) as host:
             old = host.login("alice", binding=address())
             if (child := os.fork()) == 0:
                 try:
