@@ -31,6 +31,10 @@ def _list(example: str) -> Any:
     return field(default=(), metadata={"example": example})
 
 
+STALL_LIMIT_MAX_MS = 60_000
+FITTING_STALL_LIMIT_MIN_MS = 1_000  # A shorter stall is not reported, however short the lease is.
+
+
 @dataclass(frozen=True, slots=True)
 class TimingTable:
     """[timing]: elections, leases and deadlines."""
@@ -44,13 +48,14 @@ class TimingTable:
     op_timeout_ms: int = _num(2_000, 10, 600_000)
     op_timeout_max_ms: int = _num(60_000, 10, 600_000)
     clock_resume_max_ms: int = _num(86_400_000, 0, 3_153_600_000_000, shared=True)
-    loop_stall_max_ms: int = _num(1_000, 200, 60_000)
+    loop_stall_max_ms: int = _num(3_000, 200, STALL_LIMIT_MAX_MS)
     short_lease_ms: int = _num(0, 0, 300_000, shared=True)
 
 
 def with_fitting_stall_limit(timing: TimingTable) -> TimingTable:
-    """Lengthen the default `loop_stall_max_ms` to the short lease, so that it allows each pause that the lease does."""
-    return replace(timing, loop_stall_max_ms=max(TimingTable().loop_stall_max_ms, timing.short_lease_ms))
+    """Set `loop_stall_max_ms` to the shorter of the leases, so that it allows each pause that they do."""
+    lease_ms = timing.short_lease_ms or timing.lease_ttl_ms
+    return replace(timing, loop_stall_max_ms=min(max(FITTING_STALL_LIMIT_MIN_MS, lease_ms), STALL_LIMIT_MAX_MS))
 
 
 SHORT_LEASE_MIN_MS = 100  # 0 is allowed too, and means that there is none

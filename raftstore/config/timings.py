@@ -10,8 +10,8 @@ The values follow from the short lease (raftstore/store/core/short_lease.py):
 - The logged lease outlasts a short lease, an election and a leadership transfer, even when its renewal was due.
 
 A worker renews its deadline after a quarter of what is left, so its handles survive a pause of only about half the
-short lease. Without a short lease, `loop_stall_max_ms` limits the pause of a node or a worker. All handles then survive
-about two thirds of that time.
+short lease. Without a short lease, a node survives a pause of almost two thirds of the logged lease, and a worker one
+of almost half.
 """
 
 from __future__ import annotations

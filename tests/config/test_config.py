@@ -20,21 +20,26 @@ from tests.config.scenes import KeySpec, config, key_table, nodes_of, problem_of
 EXAMPLE = Path(__file__).parents[2] / "cluster.conf.example"
 
 
+def example_with_all_keys() -> str:
+    """The stall limit is a comment there, because it would no longer follow the lease in a copy of the file."""
+    return EXAMPLE.read_text().replace("# loop_stall_max_ms =", "loop_stall_max_ms =")
+
+
 def test_example_names_every_key_with_its_default() -> None:
     """The example file lists each key with its default value."""
-    data = tomllib.loads(EXAMPLE.read_text())
+    data = tomllib.loads(example_with_all_keys())
     for spec in key_table():
         place: Any = data
         for part in spec.name.split("."):
             assert part in place, f"cluster.conf.example lacks {spec.name}"
             place = place[part]
         assert place == spec.default, spec.name
-    ClusterConfig.load(EXAMPLE)
+    assert ClusterConfig.load(EXAMPLE).stall_limit_follows
 
 
 def test_example_states_every_range_and_every_shared_key() -> None:
     """Each key's line states its range, and "[all]" if the setting is cluster-wide."""
-    lines = EXAMPLE.read_text().splitlines()
+    lines = example_with_all_keys().splitlines()
     for spec in key_table():
         name = spec.name.rpartition(".")[2]
         line = next(text for text in lines if text.startswith(f"{name} "))

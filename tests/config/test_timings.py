@@ -42,6 +42,17 @@ def test_the_stall_limit_follows_the_effective_timing(in_file):
     assert made.timing == made.with_settings(in_file.settings).timing
 
 
+def test_the_default_stall_limit_is_the_default_lease():
+    assert config({}).timing == TimingTable()
+    assert TimingTable().loop_stall_max_ms == TimingTable().lease_ttl_ms
+
+
+@pytest.mark.parametrize(("lease_ms", "limit_ms"), [(1_200, 1_200), (8_000, 8_000), (600_000, 60_000)])
+def test_without_a_short_lease_the_stall_limit_follows_the_logged_one(lease_ms, limit_ms):
+    assert config({"lease_ttl_ms": lease_ms}).timing.loop_stall_max_ms == limit_ms
+    assert config({}).with_settings({"timing.lease_ttl_ms": lease_ms}).timing.loop_stall_max_ms == limit_ms
+
+
 def test_a_stall_limit_in_the_file_is_kept():
     made = config({**BUSY.keys, "loop_stall_max_ms": 1_000})
     assert made.timing.loop_stall_max_ms == made.with_settings(DISTANT.settings).timing.loop_stall_max_ms == 1_000

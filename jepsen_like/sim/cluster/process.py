@@ -37,7 +37,7 @@ from raftstore.errors import CorruptionError, RaftstoreError
 from raftstore.gateway.api import engine_of
 from raftstore.members import LEVEL_MIN, ClusterMap
 from raftstore.store.core.proposals import Answer
-from raftstore.store.node.environment import CHECKS_PER_STALL, Environment, Watchdog, local_identity
+from raftstore.store.node.environment import Environment, Watchdog, local_identity
 from raftstore.store.node.node import Node
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
 from raftstore.store.raft.seams import LEADER
@@ -574,7 +574,7 @@ class SimWatchdog(Watchdog):
         self._life = life
 
     def start(self) -> None:
-        next_check_ns = self._scheduler.now + self._stall_max_ns // CHECKS_PER_STALL
+        next_check_ns = self._scheduler.now + self._until_next_check_ns()
         self._scheduler.at(next_check_ns, self._poll_again, life=self._life)
 
     def _poll_again(self) -> None:

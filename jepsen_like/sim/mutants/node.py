@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
+from raftstore.config.tables import with_fitting_stall_limit
 from raftstore.errors import StorageError
 from raftstore.store.core import lease, peer_exchange, replica
 from raftstore.store.core.agreement import Agreement
@@ -12,6 +13,7 @@ from raftstore.store.core.core import Core
 from raftstore.store.core.lease import ClusterClock
 from raftstore.store.node import runtime
 from raftstore.store.node.disk.persistence import DiskWatch, Persistence
+from raftstore.store.node.environment import Watchdog
 from raftstore.store.node.moves.attach import Attachment
 from raftstore.store.node.runtime import Runtime
 from raftstore.store.node.serving import dispatch
@@ -134,6 +136,16 @@ return answer"""
 _ignores_gaps = attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda self, until_ns, reason: False)
 
 NODE_MUTANTS: dict[str, Defect] = {
+    "stall-limit-ignores-the-lease": Defect(
+        "A pause of a second ends all handles, although the lease holds.",
+        "needless_end",
+        edit(with_fitting_stall_limit, " or timing.lease_ttl_ms", ""),
+    ),
+    "watchdog-outwaits-the-lease": Defect(
+        "The watchdog reports a stall only after the whole limit, when other nodes may already act.",
+        "fenced",
+        edit(Watchdog._limit_ns, "if lease_ns <= 0:", "if True:"),
+    ),
     "short-stall-unreported": Defect(
         "After a stall that the watchdog missed, `owns()` is true again without any callback reporting the gap.",
         "fenced",

@@ -170,6 +170,7 @@ class Plan:
     has_values: bool = False  # whether callers give their sessions values
     follows_recipe: bool = False  # whether the programs follow the manual's recipe
     host: HostSettings | None = None  # None if the programs call `Node` directly
+    stall_limit_follows: bool = False  # whether `cluster.conf` omits `loop_stall_max_ms`, which only the checks read
     has_promises: bool = False  # whether data paths in other processes request promises
     has_hooks: bool = False  # whether the gateways run `Hook` instead of `Gateway`
     mode: str = SHARED  # how client packets reach the gateways
@@ -220,12 +221,13 @@ class Plan:
         Without `node_ids`, it lists the initial members of the cluster.
         """
         node_ids = node_ids or [f"n{i}" for i in range(1, self.size + 1)]
+        omitted = ("loop_stall_max_ms",) if self.stall_limit_follows else ()
         data: dict[str, Any] = {
             "cluster": "sim",
             "partition_policy": self.policy,
             "takeover": self.takeover,
             "strategy": "sticky" if self.is_sticky else "shared",
-            "timing": self.timing,
+            "timing": {key: value for key, value in self.timing.items() if key not in omitted},
             "sessions": self.sessions,
             "limits": {"entry_bytes_max": ENTRY_BYTES_MAX, "send_queue_bytes_max": 1 << 20},
             "storage": {"disk_free_min_bytes": 4_096},

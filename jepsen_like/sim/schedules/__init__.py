@@ -16,6 +16,7 @@ from jepsen_like.sim.schedules.losses import LOSS_SCHEDULES
 from jepsen_like.sim.schedules.members import MEMBER_SCHEDULES
 from jepsen_like.sim.schedules.nodes import NODE_SCHEDULES
 from jepsen_like.sim.schedules.ownership import OWNERSHIP_SCHEDULES
+from jepsen_like.sim.schedules.pauses import PAUSE_SCHEDULES
 from jepsen_like.sim.schedules.programs import PROGRAM_SCHEDULES
 from jepsen_like.sim.schedules.raft import RAFT_SCHEDULES
 from jepsen_like.sim.schedules.restore import RESTORE_SCHEDULES
@@ -35,6 +36,7 @@ SCHEDULES: dict[str, Schedule] = {
     **MEMBER_SCHEDULES,
     **NODE_SCHEDULES,
     **OWNERSHIP_SCHEDULES,
+    **PAUSE_SCHEDULES,
     **PROGRAM_SCHEDULES,
     **RAFT_SCHEDULES,
     **RESTORE_SCHEDULES,

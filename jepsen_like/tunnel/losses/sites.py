@@ -18,7 +18,7 @@ from jepsen_like.tunnel.losses.clients import TunnelClient
 from jepsen_like.tunnel.losses.long_link import LongLink
 from jepsen_like.tunnel.losses.machines import OTHERS, SERVICE, SmallMachine
 from jepsen_like.tunnel.losses.network import INNER, OUTER, LossesNetwork, address_of, port_of
-from raftstore.config.tables import FLOATING, TimingTable
+from raftstore.config.tables import FITTING_STALL_LIMIT_MIN_MS, FLOATING
 from raftstore.config.timings import DEDICATED
 from raftstore.errors import RaftstoreError
 from raftstore.members import WITNESS
@@ -62,7 +62,7 @@ class Layout:
 
 def timing_for(short_lease_ms: int) -> dict[str, int]:
     """Return the fastest timing, stretched to this short lease."""
-    usual = {**DEDICATED.keys, "loop_stall_max_ms": TimingTable().loop_stall_max_ms}
+    usual = {**DEDICATED.keys, "loop_stall_max_ms": FITTING_STALL_LIMIT_MIN_MS}
     stretched = {key: ms * short_lease_ms // usual["short_lease_ms"] for key, ms in usual.items()}
     return {**stretched, "lease_ttl_ms": max(usual["lease_ttl_ms"], 3 * short_lease_ms)}
 

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 from raftstore.config import ClusterConfig
+from raftstore.config.tables import FITTING_STALL_LIMIT_MIN_MS
 from raftstore.members.revoked_names import NOBODY
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.core.core import Core
@@ -40,6 +41,9 @@ class Watchdog:
 
     Safety does not depend on this thread: `owns` becomes false on its own when the loop has not run for too long. But
     something must notify the application, and make sure that the node owns nothing when the loop wakes up.
+
+    A limit that follows the lease counts from the loop's last tick, and so ends after the lease. The application must
+    not learn of its loss that late, so with `lease_until_ns` a stall is also reported when the lease expires during it.
     """
 
     def __init__(
@@ -49,11 +53,13 @@ class Watchdog:
         stall_max_ms: int,
         last_tick_ns: Callable[[], int],
         on_stall: Callable[[int], None],
+        lease_until_ns: Callable[[], int] | None = None,
     ) -> None:
         self._clock = clock
         self._stall_max_ns = stall_max_ms * 1_000_000
         self._last_tick_ns = last_tick_ns
         self._on_stall = on_stall
+        self._lease_until_ns = lease_until_ns
         self._stop = threading.Event()
         self._reported_for_ns = -1
         self._thread = NodeThread("raftstore-watchdog", self._run)
@@ -74,12 +80,26 @@ class Watchdog:
         """Report a stall if the loop's last tick is too long ago."""
         pulse_ns = self._last_tick_ns()
         stalled_ns = self._clock.now_ns() - pulse_ns
-        if stalled_ns > self._stall_max_ns and pulse_ns != self._reported_for_ns:
+        if stalled_ns > self._limit_ns(pulse_ns) and pulse_ns != self._reported_for_ns:
             self._reported_for_ns = pulse_ns
             self._on_stall(stalled_ns // 1_000_000)
 
+    def _limit_ns(self, pulse_ns: int) -> int:
+        """Return how long a stall that began at `pulse_ns` may last."""
+        lease_ns = 0 if self._lease_until_ns is None else self._lease_until_ns() - pulse_ns
+        if lease_ns <= 0:
+            return self._stall_max_ns
+        return min(self._stall_max_ns, max(lease_ns, FITTING_STALL_LIMIT_MIN_MS * 1_000_000))
+
+    def _until_next_check_ns(self) -> int:
+        interval_ns = self._stall_max_ns // CHECKS_PER_STALL
+        pulse_ns = self._last_tick_ns()
+        left_ns = pulse_ns + self._limit_ns(pulse_ns) - self._clock.now_ns()
+        is_due_sooner = self._lease_until_ns is not None and 0 <= left_ns < interval_ns
+        return left_ns + 1_000_000 if is_due_sooner else interval_ns
+
     def _run(self) -> None:
-        while not self._stop.wait(self._stall_max_ns / CHECKS_PER_STALL / 1e9):
+        while not self._stop.wait(self._until_next_check_ns() / 1e9):
             self.check()
 
 

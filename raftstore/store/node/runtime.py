@@ -171,6 +171,7 @@ class Runtime(ServingNode):
             stall_max_ms=self.core.config.timing.loop_stall_max_ms,
             last_tick_ns=lambda: self.core.last_tick_ns,
             on_stall=self._stalled,
+            lease_until_ns=(lambda: self.owned.lease_until_ns) if self.config.stall_limit_follows else None,
         )
         if not self.config.is_sticky:  # A sticky node never talks to its peers, so it needs no port.
             await self.links.start()

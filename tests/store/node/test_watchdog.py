@@ -30,6 +30,23 @@ def test_the_watchdog_reports_each_stall_once() -> None:
     assert stalls == [101, 101]
 
 
+@pytest.mark.parametrize(("lease_left_ms", "reported_ms"), [(2_200, 2_201), (300, 1_001), (0, 3_001)])
+def test_a_stall_is_reported_as_soon_as_it_has_cost_the_lease(lease_left_ms: int, reported_ms: int) -> None:
+    clock, stalls = FakeClock(), []
+    pulse_ns = clock.ns
+    watchdog = Watchdog(
+        clock=clock,
+        stall_max_ms=3_000,
+        last_tick_ns=lambda: pulse_ns,
+        on_stall=stalls.append,
+        lease_until_ns=lambda: pulse_ns + lease_left_ms * MS,
+    )
+    while not stalls:
+        clock.ns += watchdog._until_next_check_ns()
+        watchdog.check()
+    assert stalls == [reported_ms]
+
+
 def test_the_watchdog_checks_from_its_own_thread() -> None:
     """It works while the loop's thread is stalled, and stops on request."""
     notified = threading.Event()
