@@ -47,7 +47,11 @@ STATUSES: dict[Valid, int] = {True: PASS, False: FAIL, "unknown": UNKNOWN}
     metavar="COMMAND",
     help="Check the node that this command starts. Placeholders: {config}, {node}, {address}, {directory}.",
 )
-@click.option("--reattach", is_flag=True, help="With --node: reattach all clients after each fault.")
+@click.option(
+    "--reattach",
+    is_flag=True,
+    help="With --node: reattach all clients after each fault, and any client that a stall has disconnected.",
+)
 @click.option(
     "--ping-previous",
     is_flag=True,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from jepsen_like.check.clients import HookClients
 from jepsen_like.check.journal import now_ns
@@ -16,10 +17,19 @@ from jepsen_like.check.nodes.resuming import Ping, ReceiveQueues, resume_with_pi
 from jepsen_like.check.nodes.story import Broken, Pong, Read, Story
 from jepsen_like.check.overdue import CHECK_WAIT_MAX_S
 from jepsen_like.check.user_code import CouldNotCheck
-from raftstore import InvalidArgument, RaftstoreError, Session
+from raftstore import InvalidArgument, RaftstoreError, Session, SessionState
+from raftstore.status import Status
 
 ROUND_PAUSE_S = 0.05
 READ_WAIT_S = 1.0  # Slower reads are abandoned so that the pings continue.
+
+
+class Connection(NamedTuple):
+    """A client's last successful `attach`."""
+
+    node: str
+    asked_wall_ms: int  # Unix time, as in a node's status
+    answered_ns: int
 
 
 class ProbedClient:
@@ -30,10 +40,13 @@ class ProbedClient:
     ) -> None:
         self.name = name
         self.probe = probe
-        self.story = Story(name, nodes.lease_ms)
+        self.story = Story(
+            name, nodes.lease_ms, clients_reattach=subject.clients_reattach, allows_new_login=subject.allows_new_login
+        )
         self.session_id = ""
         self.is_attaching = False
         self.was_ended = False  # by the check
+        self._connection: Connection | None = None
         self._nodes = nodes
         self._awake = awake
         self._subject = subject
@@ -43,6 +56,22 @@ class ProbedClient:
     def is_served(self, since_ns: int) -> bool:
         """Return whether its owner has answered a ping that was sent after this time."""
         return self.story.served is not None and self.story.served.asked_ns > since_ns
+
+    def was_fenced(self, statuses: Mapping[str, Status]) -> bool:
+        """Return whether the node at which it last attached has lost its sessions since, for example in a stall."""
+        if self._connection is None:
+            return False
+        fenced_ms = statuses[self._connection.node]["last_fenced_ms"]
+        return fenced_ms is not None and fenced_ms >= self._connection.asked_wall_ms
+
+    def was_unbound(self) -> bool:
+        """Return whether a read after its last attach shows the session detached, or at another node."""
+        if self._connection is None or not self.story.reads:
+            return False
+        asked_ns, _, session = self.story.reads[-1]
+        if asked_ns < self._connection.answered_ns or session.state is SessionState.TERMINATED:
+            return False
+        return session.state is SessionState.RECOVERING or session.owner != self._connection.node
 
     async def watch(self) -> None:
         while True:
@@ -83,20 +112,18 @@ class ProbedClient:
         async with self._turn:
             if node not in self._awake():
                 return False
+            asked_wall_ms = time.time_ns() // 1_000_000
             session_id = await self.probe.attach(self._nodes.address(node))
             if session_id is None:
                 return False
             if self.was_ended and self._subject.allows_new_login:
                 self.story.add_possible_login()
             elif self.session_id not in ("", session_id):
-                raise CouldNotCheck(
-                    f"the probe of {self.name} had the session {self.session_id!r}, but now answers {session_id!r}. "
-                    "It must keep its session, and answer `no` when that has ended. If it cannot be kept from logging "
-                    "in again then, pass --allow-new-login."
-                )
+                raise self._changed_session(session_id)
             if self.session_id and self._subject.pings_previous and await self.probe.ping_previous():
                 raise Broken(self.story.two_bindings(now_ns(), node))
             self.session_id = session_id
+            self._connection = Connection(node, asked_wall_ms, now_ns())
             await self._read()
             return True
 
@@ -110,6 +137,15 @@ class ProbedClient:
                     await asyncio.sleep(ROUND_PAUSE_S)
                 await self._read()
         self.was_ended = True
+
+    def _changed_session(self, session_id: str) -> CouldNotCheck:
+        change = f"the probe of {self.name} had the session {self.session_id!r}, but now answers {session_id!r}."
+        if self._subject.allows_new_login:
+            return CouldNotCheck(f"{change} It must keep its session until the check has ended that.")
+        return CouldNotCheck(
+            f"{change} It must keep its session, and answer `no` when that has ended. If it cannot be kept from "
+            "logging in again then, pass --allow-new-login."
+        )
 
     async def _ping(self, node: str) -> None:
         asked_ns = now_ns()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Coroutine
+from collections import Counter
+from collections.abc import Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,13 @@ from jepsen_like.check.overdue import CHECK_WAIT_MAX_S, GRACE_S
 from jepsen_like.check.user_code import CouldNotCheck
 from jepsen_like.cluster.cluster import ClusterError
 from raftstore import RaftstoreError
+from raftstore.status import Status
 from raftstore.testing.files import CONFIG_NAME
 
 POLL_S = 0.1
+RETURNS_MAX = (
+    5  # how often one wait of `check --reattach` sends a client back whose session was unbound without a cause
+)
 WHAT_A_NODE_MUST_DO = (
     "The command must run the node {node} of {config} with `Node(..., api=True)`, and wait for the check's bootstrap. "
     "A script must start the node with `exec`, because the check identifies a node's links by its process."
@@ -193,26 +198,51 @@ class NodeCheck:
         """Wait until all nodes are ready, and each live client is served.
 
         The timeout counts polls rather than seconds, and only while all nodes are ready, so a busy machine gets more
-        time.
+        time. It begins anew when a client is sent back.
         """
         since_ns = now_ns()
         lease_s = self.nodes.lease_ms / 1_000
         deadline = time.monotonic() + CHECK_WAIT_MAX_S + 4 * lease_s
         healthy_polls = 0
+        returns: Counter[ProbedClient] = Counter()
         while time.monotonic() < deadline:
             await asyncio.sleep(POLL_S)
-            healthy_polls = 0 if await self._unready() else healthy_polls + 1
+            ready = await self._ready_nodes()
+            if len(ready) < len(self.nodes.node_ids):
+                healthy_polls = 0
+                continue
             waiting = [client for client in self.living if client.is_attaching or not client.is_served(since_ns)]
-            if healthy_polls and not waiting:
+            if not waiting:
                 return
+            healthy_polls += 1
+            for client in waiting:
+                if self._send_back(client, ready, returns):
+                    healthy_polls = 0
             if healthy_polls * POLL_S > GRACE_S + 2 * lease_s:
                 await self._convict_unless_served(waiting[0], since_ns)
-        unready = ", ".join(await self._unready()) or "some nodes"
+        ready = await self._ready_nodes()
+        unready = ", ".join(node for node in self.nodes.node_ids if node not in ready) or "some nodes"
         raise CouldNotCheck(f"{unready} did not stay ready. The machine may be too busy; otherwise, see the logs.")
 
-    async def _unready(self) -> list[str]:
+    async def _ready_nodes(self) -> dict[str, Status]:
         statuses = {node: await self.nodes.status(node) for node in self.nodes.node_ids}
-        return [node for node, status in statuses.items() if status is None or not status["ready"]]
+        return {node: status for node, status in statuses.items() if status is not None and status["ready"]}
+
+    def _send_back(self, client: ProbedClient, statuses: Mapping[str, Status], returns: Counter[ProbedClient]) -> bool:
+        """With `--reattach`, let a client reattach if it has lost its binding. Return whether it does.
+
+        A stall of the machine ends handles like a planned fault. Only the cluster's word counts, because a second try
+        would hide a server that fails to serve some of the bindings that it has. A worker's stall shows only as a
+        detached session, and so does a server that closes its handles by mistake. So those returns are limited.
+        """
+        if not self.subject.clients_reattach or client.is_attaching:
+            return False
+        if not client.was_fenced(statuses):
+            if returns[client] == RETURNS_MAX or not client.was_unbound():
+                return False
+            returns[client] += 1
+        self.roam(client)
+        return True
 
     async def _convict_unless_served(self, client: ProbedClient, since_ns: int) -> None:
         await client.ask_all()  # A slow probe gets its turn, and one that hangs is reported as such.

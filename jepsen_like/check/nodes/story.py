@@ -40,14 +40,20 @@ ASK_THE_HANDLE = (
     "Also make sure that the probe does not send `ping-previous` over its current connection."
 )
 DO_NOT_REVIVE = (
-    "The session was revived. Call `login` only for a fresh login, and `reconnect` for a client that comes back. "
-    "`Node.attach` needs `create=False` for that. If your clients cannot be kept from logging in, as with "
-    '"Resume, or else log in" in the manual, pass --allow-new-login. That excuses only a login by `attach` after the '
-    "check has ended the session."
+    "The session was revived. Call `login`, or `Node.attach` with `create=True`, only for a fresh login, and "
+    "`reconnect` for a client that comes back."
+)
+ALLOW_NEW_LOGIN = (
+    'If your clients cannot be kept from logging in, as with "Resume, or else log in" in the manual, pass '
+    "--allow-new-login. That excuses only a login by `attach` after the check has ended the session."
 )
 TAKE_UP = (
     "Serve every handle passed to `on_arrival`, or every session passed to `on_assigned`, even after a lease gap. If "
     "your clients must reconnect on their own, pass --reattach."
+)
+SERVE_THE_HANDLE = (
+    "Its last `attach` succeeded. Serve the handle that `login` or `reconnect` returns, and close it only when its "
+    "connection has ended. Also make sure that the probe pings over its newest connection to that node."
 )
 ASK_THE_PROBE = (
     "Only the probe can tell. If state went back, continue from `handle.value` rather than `session.value`, and "
@@ -93,9 +99,14 @@ class Life(NamedTuple):
 
 
 class Story:
-    """Takes reads and pongs in chronological order, and raises Broken as soon as they show a violation."""
+    """Takes reads and pongs in chronological order, and raises Broken as soon as they show a violation.
 
-    def __init__(self, client: str, lease_ms: int) -> None:
+    The options of the check only choose the hints, so that none advises an option that was passed.
+    """
+
+    def __init__(
+        self, client: str, lease_ms: int, *, clients_reattach: bool = False, allows_new_login: bool = False
+    ) -> None:
         self.client = client
         self.reads: list[Read] = []
         self.pongs: list[Pong] = []
@@ -105,6 +116,8 @@ class Story:
         self._may_have_logged_in = False  # since the last read
         self._grace_ns = REMOVAL_LEASES * lease_ms * 1_000_000
         self._unjudged: list[Pong] = []  # the pongs since the last read
+        self._unserved_hint = SERVE_THE_HANDLE if clients_reattach else TAKE_UP
+        self._revival_hint = DO_NOT_REVIVE if allows_new_login else f"{DO_NOT_REVIVE} {ALLOW_NEW_LOGIN}"
 
     @property
     def session(self) -> Session | None:
@@ -157,7 +170,7 @@ class Story:
         assert self.ended_ns is not None
         late_ms = (pong.asked_ns - self.ended_ns) // 1_000_000
         sentence = f"{self.client} was served by {pong.node} {late_ms:,} ms after its session ended"
-        hint = ASK_OWNS if session.state is SessionState.TERMINATED else DO_NOT_REVIVE
+        hint = ASK_OWNS if session.state is SessionState.TERMINATED else self._revival_hint
         return Finding(ENDED, self.client, pong.answered_ns, sentence, hint)
 
     def two_bindings(self, at_ns: int, node: str) -> Finding:
@@ -174,6 +187,6 @@ class Story:
         elif session.state is SessionState.TERMINATED:
             hint = f"Its session ended unexpectedly ({session.reason}). Is it being renewed?"
         else:
-            advice = "No node lets it reattach. See their logs." if is_attaching else TAKE_UP
+            advice = "No node lets it reattach. See their logs." if is_attaching else self._unserved_hint
             hint = f"Its session is {session.state.name} at {session.owner}. {advice}"
         return Finding(UNSERVED, self.client, at_ns, sentence, hint)

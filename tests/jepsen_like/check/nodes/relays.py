@@ -4,13 +4,16 @@ Their classification as faulty or correct is model-labelled.
 """
 
 import asyncio
+import ctypes
 import signal
 import sys
 import time
+from pathlib import Path
 from unittest.mock import Mock
 
 from examples.relay import server
 from jepsen_like.check.nodes.resuming import PING_WAIT_MIN_S
+from jepsen_like.check.subject import LEASE_MS
 from raftstore import RaftstoreError, Reason, Rejected
 
 
@@ -56,6 +59,16 @@ class WakesSlowly(server.Relay):
     def __init__(self, node):
         super().__init__(node)
         signal.signal(signal.SIGCONT, lambda *_: time.sleep(1.1 * PING_WAIT_MIN_S))
+
+
+class StallsOnce(server.Relay):
+    """Correct, but the first node that gets a packet stands still for two leases, as on a busy machine."""
+
+    def may_pass(self, handle):
+        if not (stalled := Path("stalled")).exists():
+            stalled.touch()
+            ctypes.PyDLL(None).usleep(2 * LEASE_MS * 1_000)  # It holds the GIL.
+        return handle.is_live
 
 
 if __name__ == "__main__":

@@ -63,7 +63,7 @@ async def client_whose_logins_get_new_ids(monkeypatch, *, allows_new_login):
     )
     probe = SimpleNamespace(attach=AsyncMock(side_effect=["first", "second"]))
     nodes = SimpleNamespace(lease_ms=1_000, address=str)
-    subject = SimpleNamespace(pings_previous=False, allows_new_login=allows_new_login)
+    subject = SimpleNamespace(clients_reattach=False, pings_previous=False, allows_new_login=allows_new_login)
     made = ProbedClient("alice", probe, nodes, lambda: ["vpn-1"], subject)
     await made.attach("vpn-1")
     return made
@@ -81,5 +81,6 @@ async def test_any_other_change_of_the_session_id_prevents_a_verdict(monkeypatch
     alice = await client_whose_logins_get_new_ids(monkeypatch, allows_new_login=allows_new_login)
     if has_ended:
         await alice.end()
-    with pytest.raises(CouldNotCheck, match=r"now answers 'second'.*--allow-new-login"):
+    with pytest.raises(CouldNotCheck, match="now answers 'second'") as obstacle:
         await alice.attach("vpn-1")
+    assert ("--allow-new-login" in str(obstacle.value)) is not allows_new_login

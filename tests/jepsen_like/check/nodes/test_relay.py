@@ -16,7 +16,9 @@ def check_relay(directory, node, *options):
     return status, " ".join(said.split())
 
 
-@pytest.mark.parametrize("node", [RELAY, relay("WakesSlowly")], ids=["as it is", "waking slowly"])
+@pytest.mark.parametrize(
+    "node", [RELAY, relay("WakesSlowly"), relay("StallsOnce")], ids=["as it is", "waking slowly", "stalling once"]
+)
 def test_the_relay_is_valid(node, tmp_path):
     status, said = check_relay(tmp_path, node, *OPTIONS)
     assert status == 0, said

@@ -20,9 +20,9 @@ def session_of(owner, epoch, state=LIVE, created_at_ms=0, session_id="id"):
     return Session(session_id, state, owner, epoch, epoch, None, created_at_ms, 0)
 
 
-def tell(*steps):
+def tell(*steps, **options):
     """Each step takes a second. A string is a node that has answered a ping, and a tuple is the arguments of a read."""
-    made = Story("alice", LEASE_MS)
+    made = Story("alice", LEASE_MS, **options)
     for second, step in enumerate(steps):
         times = (second * 10**9, (second + 1) * 10**9 - 1)
         if step is LOGIN:
@@ -69,6 +69,13 @@ def test_an_allowed_login_excuses_nothing_else(steps, kind):
     with pytest.raises(Broken) as broken:
         tell(*OVER, *steps)
     assert broken.value.finding.kind == kind
+
+
+@pytest.mark.parametrize("is_passed", [False, True])
+def test_a_revival_advises_the_option_only_if_it_was_not_passed(is_passed):
+    with pytest.raises(Broken) as broken:
+        tell(*OVER, ("a", 2, LIVE, 5), "a", ("a", 2, LIVE, 5), allows_new_login=is_passed)
+    assert ("--allow-new-login" in broken.value.finding.hint) is not is_passed
 
 
 def test_observations_during_a_move_prove_nothing_even_if_the_session_has_come_back():
