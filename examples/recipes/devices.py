@@ -1,8 +1,9 @@
 """Each user has a fixed set of session ids, one for each device."""
 
 import asyncio
+from contextlib import suppress
 
-from raftstore import Binding, Node, Reason, Rejected, SessionHandle, SessionHost
+from raftstore import Binding, Node, Reason, Rejected, Session, SessionHandle, SessionHost
 
 DEVICES_MAX = 3
 
@@ -19,16 +20,9 @@ async def log_in_device(
 ) -> SessionHandle | None:
     """Return None if the user has too many devices."""
     for session_id in ids_of(user):
-        try:
-            return await host.login(
-                session_id,
-                binding=binding,
-                value=value,
-                replace=False,
-            )
-        except Rejected as refusal:
-            if refusal.reason is not Reason.SESSION_EXISTS:
-                raise
+        handle = await _claim(host, session_id, binding, value)
+        if handle is not None:
+            return handle
     return None
 
 
@@ -38,15 +32,20 @@ async def reclaim_slot(
     binding: Binding,
     device_id: bytes,
 ) -> SessionHandle | None:
-    """Log a device in, and let it replace its own earlier session."""
-    for session_id in ids_of(user):
-        try:
-            session = await host.get(session_id)
-        except Rejected:
-            continue  # The slot is free.
-        if session.value == device_id:
-            return await host.login(session_id, binding=binding, value=device_id)
-    return await log_in_device(host, user, binding, device_id)
+    """Like `log_in_device`, but in place of the device's own earlier session.
+
+    Raises Rejected if an overlapping login of the same device wins.
+    """
+    former = await _end_sessions(host, user, device_id)
+    for session_id in [*former, *ids_of(user)]:
+        handle = await _claim(host, session_id, binding, device_id)
+        if handle is not None:
+            # If this slot was freed a moment ago, an overlapping login has another.
+            await _end_sessions(host, user, device_id, but=session_id)
+            return handle
+        if rivals := await _sessions_of(host, user, device_id):
+            raise Rejected(Reason.SESSION_EXISTS, rivals[0])
+    return None
 
 
 async def end_all_sessions(host: SessionHost | Node, user: str) -> None:
@@ -56,3 +55,39 @@ async def end_all_sessions(host: SessionHost | Node, user: str) -> None:
     """
     calls = [host.end(session_id, reason="DISABLED") for session_id in ids_of(user)]
     await asyncio.gather(*calls)
+
+
+async def _claim(
+    host: SessionHost,
+    session_id: str,
+    binding: Binding,
+    value: bytes,
+) -> SessionHandle | None:
+    try:
+        return await host.login(session_id, binding=binding, value=value, replace=False)
+    except Rejected as refusal:
+        if refusal.reason is not Reason.SESSION_EXISTS:
+            raise
+    return None
+
+
+async def _sessions_of(host: SessionHost, user: str, device_id: bytes) -> list[Session]:
+    sessions = []
+    for session_id in ids_of(user):
+        with suppress(Rejected):  # The slot is free.
+            sessions.append(await host.get(session_id))
+    return [session for session in sessions if session.value == device_id]
+
+
+async def _end_sessions(
+    host: SessionHost,
+    user: str,
+    device_id: bytes,
+    but: str | None = None,
+) -> list[str]:
+    ended = []
+    for session in await _sessions_of(host, user, device_id):
+        if session.session_id != but:
+            await host.end(session.session_id, reason="NEW_LOGIN")
+            ended.append(session.session_id)
+    return ended

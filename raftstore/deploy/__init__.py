@@ -15,10 +15,12 @@ PROGRAMS = {
     "recipes/counter_login.py": "A login that has only a counter to prove that it is fresh.",
     "recipes/devices.py": "Limits the number of a user's devices.",
     "recipes/large_state.py": "Keeps a session's state in a database.",
+    "recipes/quota.py": "Takes an account's quota in advance from a database.",
     "recipes/rebalance.py": "Moves sessions back to the nodes that their ids prefer.",
     "recipes/resume.py": "Resumes a client's session, or else logs the client in.",
     "recipes/rotate_key.py": "Replaces the sealing key, and logs nobody out.",
     "recipes/shards.py": "Spreads sessions over several clusters.",
+    "recipes/slot_addresses.py": "Computes a device's inner address from its slot.",
     "recipes/test_lost_lease.py": "Tests what your server does when it loses a session.",
     "recipes/test_my_server.py": "Tests your server through a partition and a node's death.",
 }
