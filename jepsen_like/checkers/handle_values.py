@@ -6,7 +6,7 @@ Besides the events that `handles.py`, `host_rules.py` and `handle_writes.py` exp
     host_set   a low-level `set_value`: its `value`, the `state_version` that it expects, its `outcome` and `until`
 
 `handle_opened` has the `value` with which the handle begins. The `host_call` of a reconnect has its `value` if it
-writes one, and the `expected` value if it has `if_unchanged`.
+writes one, and the `expected` value if it writes or has `if_unchanged`.
 
 The audit trail names the lives, because a fault of the simulator corrupts `created_at_ms`.
 """

@@ -2,7 +2,7 @@
 
 - A login, a `save`, a `reconnect` with a value, a low-level `set_value` and a last value are writes. The value with
   which a handle begins is a read, and so is `get`.
-- A `reconnect` with `if_unchanged` is a compare-and-set, or a read if it has no value.
+- A `reconnect` with a value is a compare-and-set. One with only `if_unchanged` is a read.
 - An acknowledged `set_value` precedes each handle that the node makes afterwards.
 - A refused write has no effect. A last value, or a write with an unknown outcome, takes effect once or never.
 - A handle's writes take effect in the order of the calls, and none after the next handle has begun. A save that a later
@@ -41,8 +41,9 @@ class Operation:
     | a program's call         | its operations                                                         |
     |--------------------------|------------------------------------------------------------------------|
     | `login`                  | LOGIN, and BEGIN if it returned a handle                               |
-    | `reconnect`              | WRITE with `returns` if it has a value, and BEGIN if it succeeded      |
-    | with `if_unchanged`      | The WRITE has `expected`. Without a value, a success READs that value. |
+    | `reconnect`              | BEGIN if it succeeded                                                  |
+    | with a value             | also a WRITE with `returns` and `expected`                             |
+    | with only `if_unchanged` | also a READ of the expected value, if it succeeded                     |
     | `on_arrival`             | BEGIN, without `called`                                                |
     | `save`                   | WRITE with `handle`                                                    |
     | `on_release`, if a value | WRITE with `handle` and the outcome "info", called when it returned    |

@@ -7,7 +7,7 @@ The journal is a history (`history.py`) of what the public API showed, on the mo
 machine share. Each call is written before it is made, so a killed worker leaves calls of unknown outcome.
 
     login, reconnect, save, get   A call with its number in `call`. It `writes` a value, unless that is None.
-                                  A reconnect with `if_unchanged` `expects` the value that it has verified.
+                                  A reconnect that writes, or has `if_unchanged`, `expects` the verified value.
     end                           A call too. If it succeeds, it says whether the id `had_session`.
     last live                     A `handle` is no longer live. It was last seen `live_at` this time.
     arrival                       `on_arrival` has got a handle.
@@ -145,7 +145,8 @@ class Server:
         value = self._unique() if self._rng.random() < VALUE_SHARE else None
         if_unchanged = self._rng.random() < IF_UNCHANGED_SHARE
         verified = _shown(session)
-        arguments = {"life": verified["life"], "writes": value, "expects": verified["reads"] if if_unchanged else None}
+        expects = verified["reads"] if if_unchanged or value is not None else None
+        arguments = {"life": verified["life"], "writes": value, "expects": expects}
         with self._journal.call("reconnect", session.session_id, **arguments) as results:
             handle = await self._host.reconnect(
                 session,

@@ -64,7 +64,7 @@ AFTER_A_WINNER = {
     "a late eviction with counters": ([WITH_A_COUNTER, hand_over(1_021)], {WINNER_EVICTED}),
     "a conflict of a later call": ([conflict(read=2)], {NO_RIVAL}),
     "a conflict with a migration": ([conflict(read=2), transition(3, "n3", "transfer")], {NO_RIVAL}),
-    "a conflict with a veto": ([conflict(read=2), event(30, "host_vetoed", "n1")], set()),
+    "a conflict with a veto": ([conflict(read=2), event(30, "host_vetoed", "n1")], {NO_RIVAL}),
     "a conflict at the same node": ([conflict("n1")], {NO_RIVAL}),
     "a stale proof at the same node": ([conflict("n1", counter=1)], set()),
 }

@@ -31,12 +31,13 @@ class Verified(NamedTuple):
     expected_value: bytes | None  # None if any value will do. Empty bytes also match a session without a value.
 
 
-def checked_session(session: Session, if_unchanged: bool) -> Verified:
+def checked_session(session: Session, new_value: bytes | None, if_unchanged: bool) -> Verified:
     """Return what a reconnect requires of the session. Raises InvalidArgument."""
     if not isinstance(session, Session):
         raise InvalidArgument("session", "must be the Session whose value you verified; `get` returns it")
     _IF_UNCHANGED.validate(if_unchanged)
-    return Verified(session.session_id, session.created_at_ms, (session.value or b"") if if_unchanged else None)
+    must_match = if_unchanged or new_value is not None
+    return Verified(session.session_id, session.created_at_ms, (session.value or b"") if must_match else None)
 
 
 def checked_proof(counter: int | None, token: bytes | None) -> bytes | None:

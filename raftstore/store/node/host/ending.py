@@ -184,11 +184,9 @@ class End(PatientCall[bool]):
         self._tried_epoch = record.epoch
         try:
             await self._bring_here(record)
-        except Rejected as refusal:
-            if refusal is not self._owners_refusal or not self._fetch.was_vetoed:
+        except Unavailable as refusal:
+            if refusal.reason is not Reason.NOT_RELEASED or not self._force:
                 raise
-            if not self._force:
-                raise Unavailable(Reason.NOT_RELEASED, refusal.detail) from None
             await self._override()
         else:
             self._fetched_epoch = record.epoch + 1

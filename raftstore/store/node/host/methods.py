@@ -177,18 +177,17 @@ class HostMethods:
         and the proof is not spent. That may be the client's own earlier request, so let it send one more. Calls at one
         node take turns instead.
 
-        If you pass `value` or `ttl_ms`, they are set atomically with the new binding. **By default, that `value`
-        overwrites whatever was stored since your `get`:** an acknowledged `save`, the `value` of another reconnect, or
-        the last value from the previous handle's `on_release`.
+        If you pass `value` or `ttl_ms`, they are set atomically with the new binding. **A value is written only over
+        the one that you have read,** so the call binds only if the stored value still equals `session.value`. Otherwise
+        it raises Rejected with VERSION_MISMATCH, or OutcomeUnknown if the previous handle had already been released for
+        it. A mismatch never spends the proof, so you can get the session and verify it again. `if_unchanged=True` asks
+        for the same check without a `value`.
 
-        With `if_unchanged=True`, the call binds only if the stored value still equals `session.value`. Otherwise it
-        raises Rejected with VERSION_MISMATCH, or OutcomeUnknown if the previous handle had already been released for
-        it. A mismatch never spends the proof, so you can get the session and verify it again. A last value changes the
-        value during each reconnect. If your program returns those, reconnect without `value` and without this option,
-        and then save what you derive from the handle's `value`.
+        A last value changes the value during each reconnect. If your program returns those, or saves often, reconnect
+        without either option, and then save what you derive from the handle's `value`.
         """
         handle: SessionHandle = await self._host.reconnect(
-            checked_session(session, if_unchanged), binding, counter, token, value, ttl_ms, timeout_ms
+            checked_session(session, value, if_unchanged), binding, counter, token, value, ttl_ms, timeout_ms
         )
         return handle
 
@@ -287,7 +286,7 @@ class BlockingHostMethods(ABC):
         """Continue the life that you have verified. See `SessionHost.reconnect`."""
         handle: BlockingSessionHandle = self._run(
             self._host.reconnect(
-                checked_session(session, if_unchanged), binding, counter, token, value, ttl_ms, timeout_ms
+                checked_session(session, value, if_unchanged), binding, counter, token, value, ttl_ms, timeout_ms
             )
         )
         return handle

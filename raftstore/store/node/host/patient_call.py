@@ -92,6 +92,8 @@ class PatientCall(Claim[T]):
         """Ask the owner for a hand-over, within the limit for that owner.
 
         A hand-over is work for the owner, whose lease must not wait behind thousands of them.
+
+        A veto gives the same error as at the owner, because a client that is sent there would be refused again.
         """
         at_owner = Slot(self._bindings.slots_by_owner[session.owner])
         async with self._long_wait():
@@ -103,6 +105,8 @@ class PatientCall(Claim[T]):
                     raise self._owners_refusal
                 await super()._ask_owner(session)
             except Rejected as refusal:
+                if self._fetch.was_vetoed:
+                    raise Unavailable(Reason.NOT_RELEASED, refusal.detail) from None
                 self._owners_refusal = refusal
                 raise
             finally:

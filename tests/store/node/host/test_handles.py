@@ -215,7 +215,8 @@ async def test_a_last_value_is_kept_if_its_write_times_out(where):
         if where == "here":
             handle = await first.reconnect(counter=1)
         elif where == "elsewhere":
-            assert await refusal_of(second.reconnect(counter=1)) is Reason.OWNERSHIP_CONFLICT
+            with pytest.raises(Unavailable, match="NOT_RELEASED"):
+                await second.reconnect(counter=1)
             handle = await second.reconnect(counter=1)
         else:
             first.node._call(lambda _: lose_all(first))
@@ -327,9 +328,9 @@ async def test_a_session_stays_until_on_release_has_succeeded(failure, monkeypat
 
     async with servers(on_release=on_release, is_worker=is_worker) as (first, second, _):
         old = await first.login()
-        assert await refusal_of(second.reconnect(counter=1)) is Reason.OWNERSHIP_CONFLICT
-        with pytest.raises(Unavailable, match="NOT_RELEASED"):
-            await first.reconnect(counter=1)
+        for server in (second, first):
+            with pytest.raises(Unavailable, match="NOT_RELEASED"):
+                await server.reconnect(counter=1)
         assert await second.reconnect(counter=1) and calls == [old] * 3
 
 

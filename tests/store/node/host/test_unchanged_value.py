@@ -1,4 +1,4 @@
-"""`reconnect(if_unchanged=True)` binds only while the session has the value that its caller has verified."""
+"""A reconnect with `value` or `if_unchanged` binds only while the session has the value that its caller has verified."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 def rotate(server, session, counter=1, value=b"next secret"):
     options = {"binding": address(), "timeout_ms": PATIENCE_MS}
-    return server.host.reconnect(session, counter=counter, value=value, if_unchanged=True, **options)
+    return server.host.reconnect(session, counter=counter, value=value, **options)
 
 
 @both_hosts
@@ -30,6 +30,30 @@ async def test_a_save_since_the_get_is_not_erased_and_nobody_is_disturbed(is_wor
 
         new = await rotate(second, await second.host.get("alice"))  # The counter is still unspent.
         assert new.value == b"next secret" and not old
+
+
+@both_hosts
+async def test_a_reconnect_without_a_value_compares_only_if_asked(is_worker):
+    async with servers(1, is_worker=is_worker) as (server,):
+        old = await server.login(value=b"secret")
+        verified = await server.host.get("alice")
+        await old.save(b"newer")
+        options = {"binding": address(), "counter": 1}
+        refusal = await refusal_of(server.host.reconnect(verified, if_unchanged=True, **options))
+        assert refusal is Reason.VERSION_MISMATCH
+        assert (await server.host.reconnect(verified, **options)).value == b"newer"
+
+
+@pytest.mark.parametrize("is_elsewhere", [False, True])
+@both_hosts
+async def test_a_retry_writes_over_the_last_value_that_it_has_read(is_worker, is_elsewhere):
+    async with servers(is_worker=is_worker, on_release=lambda handle: handle.value + b", last") as (first, second, _):
+        server = second if is_elsewhere else first
+        await first.login(value=b"secret")
+        with pytest.raises(OutcomeUnknown):
+            await rotate(server, await server.host.get("alice"))
+        verified = await server.host.get("alice")
+        assert (await rotate(server, verified, value=verified.value + b", next")).value == b"secret, last, next"
 
 
 @both_hosts
