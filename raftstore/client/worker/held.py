@@ -32,6 +32,7 @@ log = logging.getLogger("raftstore.worker")
 
 LEASE_LAPSED = "LEASE_LAPSED"
 CONNECTION_LOST = "CONNECTION_LOST"
+TTL_EXPIRED = "TTL_EXPIRED"
 WORKER_STOPPING = "WORKER_STOPPING"
 
 Deliver = Callable[[BaseHandle | None], object]  # receives the handle, or None if it ended before the program saw it
@@ -121,6 +122,7 @@ class HeldHandles:
         self.confirmed = 0  # how many handles this worker has released
         self.values_sent = 0  # how many last values it has given to the node
         self.values_lost = 0  # how many it could not, for lack of a connection
+        self.expired_in_stop = 0  # how many sessions have expired while the stop was releasing them
         # By session, the context of a call in flight. It tells `CallbackThreads` which callback waits for a release.
         self.contexts: dict[str | None, Context] = {}
 
@@ -191,6 +193,7 @@ class HeldHandles:
     def ended(self, link: NodeLink, number: int, reason: str) -> None:
         held = self._by_number.get((link, number))
         if held is not None:  # Otherwise the confirmation crossed this event in flight.
+            self.expired_in_stop += reason == TTL_EXPIRED and held.handle.reason == WORKER_STOPPING
             self.end(held, reason)
 
     def forget(self, link: NodeLink, number: int) -> None:

@@ -109,6 +109,7 @@ class Stop:
     def _log_summary(self, why_skipped: str, link: NodeLink | None) -> None:
         losses = self._dispatcher.losses - self._losses_before
         losses.lost += self._held.values_lost - self._lost_before
+        losses.expired = self._held.expired_in_stop
         released = max(0, self._held.confirmed - self._confirmed_before - losses.unstarted)
         sessions = counted(released, "session")
         sent = self._held.values_sent - self._sent_before

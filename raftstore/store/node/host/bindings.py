@@ -53,7 +53,8 @@ class Bindings:
         self.arrivals = Arrivals(runtime, index)
         self.review = Review(runtime, index, self.origins, self.arrivals, self.unreleased, writes, self.undecided)
         self.arrivals.on_first_taker = self.review.look_at_all
-        self.writes.on_dropped = self.unreleased.on_settled = self.review.look
+        self.writes.on_dropped = self.review.look
+        self.unreleased.on_settled = self._settled
         self.refusals = RefusalLog(runtime)
         self.statistics = HostStatistics(runtime.clock)
         self._host: Holder | None = None
@@ -219,10 +220,14 @@ class Bindings:
         session_id = entry.session_id
         if self.index.live.get(session_id) is entry:
             self.statistics.count_end(entry.handle.reason)
-            self.keep_alive.note_ended(entry)
             self._expiries.cancel(session_id)
             self.unreleased.add(entry)
+            self.keep_alive.note_ended(entry)
             self.review.note_ended(entry)
+
+    def _settled(self, session_id: str) -> None:
+        self.keep_alive.review(session_id)
+        self.review.look(session_id)
 
     def note_events(self, events: Sequence[Event]) -> None:
         """Take the events of an entry that was just applied."""

@@ -20,6 +20,7 @@ from raftstore.store.core.replica import BUCKETS_S, LATE_COMMIT, SNAPSHOT_INSTAL
 from raftstore.store.event_kinds import FATAL_KINDS
 from raftstore.store.node.host.binders import NEW_LOGIN
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, REPLACED, WORKER_LOST
+from raftstore.store.node.serving.releases import MOVED
 from raftstore.store.ownership.sweep import OWNER_LOST, TTL_EXPIRED
 from raftstore.system.clock import Clock
 from raftstore.types import Reason
@@ -31,7 +32,7 @@ CALL_BUCKETS_S = (*BUCKETS_S, 10.0, 20.0, 60.0)  # A call may wait for an electi
 # The reasons with which the library ends a handle. A program's own reasons are free text, so they share one label.
 _END_REASONS = frozenset(
     {
-        *(REPLACED, NEW_LOGIN, "MOVED", DETACHED, LOGOUT, TTL_EXPIRED, "POLICY"),  # The last is `terminate`'s default.
+        *(REPLACED, NEW_LOGIN, MOVED, DETACHED, LOGOUT, TTL_EXPIRED, "POLICY"),  # The last is `terminate`'s default.
         *(LEASE_LAPSED, LOOP_STALLED, WORKER_LOST, Reason.NODE_STOPPING, *FATAL_KINDS),
         *(GIVEN_UP, LATE_COMMIT, SNAPSHOT_INSTALLED, OWNER_LOST, "OWNER_CHANGED", "FAILOVER", "AUTOMATIC_FAILOVER"),
     }

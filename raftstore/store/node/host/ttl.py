@@ -1,7 +1,8 @@
 """The timers that follow the TTL of each session with a live handle.
 
-`KeepAlive` renews the TTL when half of it remains. It goes on for a handle that the node's stop has ended, because no
-other node can take that session over before the stop is complete.
+`KeepAlive` renews the TTL when half of it remains. It goes on for a handle that has ended because its session is to
+move, since no other node can renew that session yet. A drain or a hand-over moves it right after its release. After a
+stop, other nodes take it over only when the whole stop is complete.
 
 `Expiries` ends a worker's handle when its session expires, without waiting for the cluster to record that. An embedded
 handle compares the expiry with the clock at each check. A worker cannot, because it does not hear of renewals. If the
@@ -28,6 +29,7 @@ from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
 from raftstore.store.node.host.session_timers import SessionTimers
 from raftstore.store.node.host.states import State
 from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.serving.releases import MOVED
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
@@ -57,18 +59,29 @@ class KeepAlive:
     def plan(self, entry: HandleEntry, pause_s: float = 0.0) -> None:
         """Schedule the next renewal of the handle's session, no sooner than after the pause."""
         ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
-        if ttl_ms is None or (entry.state is not State.LIVE and entry.session_id not in self._ended_by_stop):
+        if ttl_ms is None or (entry.state is not State.LIVE and self._leaving(entry.session_id) is not entry):
             return
         left_ms = entry.handle.session.expires_at_ms - self._runtime.core.cluster_clock.now_ms()
         delay_s = max(pause_s, (left_ms - ttl_ms / 2) / 1_000)
         self._timers.set(entry.session_id, self._runtime.clock.now_ns() + round(delay_s * 1e9))
 
     def note_ended(self, entry: HandleEntry) -> None:
-        """Drop the scheduled renewal of a handle that has ended, unless the node's stop has ended it."""
+        """Drop the scheduled renewal of a handle that has ended, unless its session is waiting to move."""
         if entry.handle.reason == Reason.NODE_STOPPING and self._runtime.core.is_still_serving:
             self._ended_by_stop[entry.session_id] = entry
-        else:
-            self._timers.cancel(entry.session_id)
+        self.review(entry.session_id)
+
+    def review(self, session_id: str) -> None:
+        """Drop the scheduled renewal of a session that needs none any more."""
+        if session_id not in self._index.live and self._leaving(session_id) is None:
+            self._timers.cancel(session_id)
+
+    def _leaving(self, session_id: str) -> HandleEntry | None:
+        """Return the ended handle of a session that waits to move. A failed release ends that wait."""
+        entry = self._index.unreleased.get(session_id)
+        if entry is not None and entry.handle.reason == MOVED and self._runtime.owned.is_giving_up(session_id):
+            return entry
+        return self._ended_by_stop.get(session_id)
 
     def stop(self) -> None:
         """Cancel the renewals in progress."""
@@ -78,7 +91,7 @@ class KeepAlive:
     async def _renew(self, session_id: str) -> None:
         entry = self._index.live.get(session_id)
         if entry is None or not entry.handle:
-            entry = self._ended_by_stop.get(session_id)
+            entry = self._leaving(session_id)
         if entry is None:
             return
         ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)

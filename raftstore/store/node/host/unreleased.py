@@ -33,8 +33,11 @@ from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.pacing import ReleasePacer
+from raftstore.store.node.serving.releases import MOVED
 from raftstore.store.node.serving.server import LastValueNotSavedError
 from raftstore.store.node.serving.serving_node import ServingNode
+from raftstore.store.ownership import TERMINATED
+from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.store.ownership.transitions import standing
 from raftstore.system.tasks import shielded
 from raftstore.types import Reason
@@ -107,10 +110,22 @@ class Unreleased:
         elif event is Event.DEADLINE_PASSED and self._runtime.core.is_stopping:
             self.skipped.add(entry.session_id)
         if entry.state in SETTLED:
+            if entry.handle.reason in (MOVED, Reason.NODE_STOPPING) and self._has_expired(entry):
+                self._runtime.dispatcher.losses.expired += 1
             self._runtime.releases.forget_problem(entry.session_id)
             if event is not Event.SUPERSEDED:  # The holder needs that handle to announce its successor.
                 entry.holder.forget(entry.handle)
                 self.on_settled(entry.session_id)
+
+    def _has_expired(self, entry: HandleEntry) -> bool:
+        """Return whether the TTL has ended the handle's life."""
+        machine = self._runtime.machine
+        record = machine.sessions.get(entry.session_id)
+        if record is None or record.created_at_ms != entry.bound.created_at_ms:
+            return entry.handle.session.expires_at_ms <= machine.clock_ms
+        if record.state == TERMINATED:
+            return record.reason == TTL_EXPIRED
+        return record.expires_at_ms <= machine.clock_ms
 
     # --- what happens to a handle ----------------------------------------------------------------------------------
     def add(self, entry: HandleEntry) -> None:

@@ -28,13 +28,14 @@ from raftstore.store.node.host.callbacks import refuse_inside_release
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex
 from raftstore.store.node.host.handles import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle
 from raftstore.store.node.host.sleepers import Sleepers, may_recover
-from raftstore.store.node.host.states import Logout, State
+from raftstore.store.node.host.states import SETTLED, Logout, State
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.undecided import UndecidedWrites
 from raftstore.store.node.host.write_queue import Save, WriteQueue
 from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.moves.fetch import TRANSIENT
+from raftstore.store.node.serving.releases import MOVED
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import RECOVERING, lease_length_ms
@@ -255,7 +256,7 @@ class HandleWrites:
         """Renew the session's TTL, unless that would move its expiry earlier."""
         time = self._time()
         async with _queue_of(entry).turns.take(time):
-            await self._write(entry, ops.renew, (ttl_ms,), time, self._record_of)
+            await self._write(entry, ops.renew, (ttl_ms,), time, self._record_for_renewal)
 
     async def save_last_value(self, entry: HandleEntry, timeout_ms: int) -> None:
         """Save what the handle's `on_release` has returned. Raises Rejected if the session has changed since."""
@@ -305,6 +306,10 @@ class HandleWrites:
         """Return the session if it is detached, and still has the handle's life and owner."""
         record = self._index.own_record_of(entry)
         return record if record is not None and record.state == RECOVERING else None
+
+    def _record_for_renewal(self, entry: HandleEntry) -> SessionRecord | None:
+        """A move follows its release at once, and would be rejected if a renewal came between the two."""
+        return None if entry.handle.reason == MOVED and entry.state in SETTLED else self._record_of(entry)
 
     def _record_for_save(self, entry: HandleEntry) -> SessionRecord | None:
         """Saves that were called before a close keep their place. Otherwise a last value overtakes those that wait."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 
 from raftstore.system.wording import counted
 
@@ -14,6 +14,7 @@ class Losses:
     unstarted: int = 0  # releases that have counted as done without a veto, although their callback never started
     lost: int = 0  # last values that are certainly lost
     unconfirmed: int = 0  # writes that may still commit, and callbacks without a veto that have failed
+    expired: int = 0  # sessions that have expired during their release
 
     def count(self, *, is_certain: bool) -> None:
         """Record one last value that was not saved, or may not have been."""
@@ -23,10 +24,11 @@ class Losses:
             self.unconfirmed += 1
 
     def __sub__(self, before: Losses) -> Losses:
-        return Losses(self.unstarted - before.unstarted, self.lost - before.lost, self.unconfirmed - before.unconfirmed)
+        return Losses(*(now - then for now, then in zip(astuple(self), astuple(before), strict=True)))
 
     def as_sentence(self) -> str:
-        """Return what a summary appends about last values, which is nothing if all were saved."""
+        """Return what a summary appends about sessions and last values, which is nothing if none was lost."""
         counts = (("lost", self.lost), ("may have lost", self.unconfirmed))
         parts = [f"{verb} {counted(count, 'last value')}" for verb, count in counts if count]
-        return f". It {' and '.join(parts)}" if parts else ""
+        expired = f". {counted(self.expired, 'session')} expired during on_release" if self.expired else ""
+        return expired + (f". It {' and '.join(parts)}" if parts else "")

@@ -46,6 +46,7 @@ from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.callbacks")
 
+MOVED = "MOVED"  # the end reason when the session is to go to another node
 UNRELEASED_SHOWN_MAX = 256  # how many unreleased sessions the status lists
 
 Propose = Callable[[Request], Awaitable[Answer]]
@@ -164,7 +165,7 @@ class Releases:
         if node.core.replica.will_refuse(request):
             stop_timer()
             return await node.execute(request)  # The session stays, so the application need not notice.
-        reason = "MOVED" if request.op is ops.freeze else request.field("reason")
+        reason = MOVED if request.op is ops.freeze else request.field("reason")
         reason = self._server.why_lapsed(session_id) or reason
         is_patient = request.op is ops.freeze and request.field("reason") == "DRAIN"
         node.core.owned.begin_release(session_id, reason)
