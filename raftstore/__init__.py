@@ -27,7 +27,7 @@ from raftstore.errors import (
 )
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.system.lazy_imports import import_name
-from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
+from raftstore.types import Binding, ListedSession, OpId, Reason, Session, SessionState, Table
 from raftstore.version import __version__
 
 __all__ = [
@@ -44,6 +44,7 @@ __all__ = [
     "FormatError",
     "Gateway",
     "InvalidArgument",
+    "ListedSession",
     "Node",
     "OpId",
     "OutcomeUnknown",

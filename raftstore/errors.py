@@ -19,6 +19,9 @@ _PERMANENT = (EACCES, EPERM, ENOTDIR, ENOTSOCK, EPROTOTYPE, ELOOP, ENAMETOOLONG)
 class RaftstoreError(Exception):
     """Base class for all raftstore errors."""
 
+    #: The reason code of a `Rejected`, an `Unavailable` or an `OutcomeUnknown`. For other errors it is None.
+    reason: Reason | None = None
+
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle the message and the fields. By default, the message would be passed in place of the fields."""
         return _unpickle, (type(self), self.args), self.__dict__
@@ -92,6 +95,8 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
     create the session. `ask_instead` is set only by `end`, and names a node that can do what this one cannot.
     """
 
+    reason: Reason
+
     def __init__(
         self,
         reason: Reason,
@@ -145,6 +150,7 @@ class Unavailable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
     node's socket, the reason is NODE_STOPPING, and `errno` is the operating system's error. Otherwise that is None.
     """
 
+    reason: Reason
     errno: int | None = None
 
     def __init__(self, reason: Reason, detail: str = "") -> None:
@@ -175,6 +181,8 @@ class OutcomeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
     `session_id` identifies the affected session. After a `create` without an id, this is the only way to learn the id
     of the session that may now exist.
     """
+
+    reason: Reason
 
     def __init__(
         self,

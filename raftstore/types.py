@@ -16,12 +16,21 @@ POLICIES: Final = ("deny", "terminate")  # what happens to a session when its ow
 
 
 class SessionState(IntEnum):
-    """The state of a session. Logs and snapshots store the numbers, so never reuse one."""
+    """The state of a session. It prints as its name."""
+
+    # Logs and snapshots store the numbers, so never reuse one.
 
     ATTACHED = 1  #: It has a binding, and its owner may act for it.
     RECOVERING = 2  #: It has no binding. Its client may reattach until `reattach_by_ms`.
     FROZEN = 3  #: It is being moved to another node. It cannot be bound.
     TERMINATED = 4  #: It has ended. The cluster remembers it for a while.
+
+    def __str__(self) -> str:
+        return self.name
+
+    def __format__(self, spec: str) -> str:
+        """Format the name, unless the specification asks for a number, as `d` does."""
+        return format(int(self) if spec.endswith(tuple("bdnoxX")) else self.name, spec)
 
 
 class Reason(StrEnum):
@@ -189,6 +198,30 @@ def with_value(session: Session, value: bytes | None) -> Session:
     carrier = _SessionWithValue(*session)
     carrier._value = value
     return carrier
+
+
+class ListedSession(Session):
+    """A `Session` from a host's `sessions`. It is the same tuple, and `reconnect` and `end` accept it."""
+
+    #: Whether its owner's lease had expired, so that no node served it although its state may be ATTACHED.
+    is_owner_lost: bool
+    _value: bytes | None
+
+    @property
+    def value(self) -> bytes | None:
+        """The value stored for the next owner, or None."""
+        return self._value
+
+    def _replace(self, /, **changes: Any) -> Session:  # type: ignore[override]
+        return listed(with_value(Session(*self)._replace(**changes), self._value), is_owner_lost=self.is_owner_lost)
+
+
+def listed(session: Session, *, is_owner_lost: bool) -> ListedSession:
+    """Return `session` as a host lists it."""
+    found = tuple.__new__(ListedSession, session)
+    found._value = session.value
+    found.is_owner_lost = is_owner_lost
+    return found
 
 
 def _binding_as_dict(binding: Binding | None) -> BindingJson | None:

@@ -235,7 +235,7 @@ class Cluster(ProcessCluster):
         async with Client(self.endpoint(node), timeout_s=CALL_TIMEOUT_S) as client:
             status = await client.status()
             sessions: list[SessionJson] = []
-            while page := await client.list_sessions(limit=1_000, after=_last_id(sessions)):
+            while page := await client.list_sessions(limit=1_000, after=_last_id(sessions), consistency="local"):
                 sessions += [session.as_dict() for session in page]
         return {
             "sessions": sessions,

@@ -14,7 +14,12 @@ from raftstore.types import Session, SessionState
 def warn_if_stale(status: Status, what: str) -> None:
     """Warn if the node with this status cannot keep its replica up to date. `what` was read from that replica."""
     if not status["quorum"]:
-        print_progress(f"{status['node']} has no majority, so {what} may be stale. `raftstore status` says why.")
+        warn_of_stale(status["node"], what)
+
+
+def warn_of_stale(node_id: str, what: str) -> None:
+    """Warn that `what` was read from that node's replica, because no majority could confirm it."""
+    print_progress(f"{node_id} has no majority, so {what} may be stale. `raftstore status` says why.")
 
 
 def gone_owners(status: Status, sessions: Iterable[Session]) -> list[str]:

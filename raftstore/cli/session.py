@@ -14,7 +14,7 @@ from click.core import ParameterSource
 from rich.table import Table
 
 from raftstore.cli.exits import USAGE, Failure
-from raftstore.cli.notes import explain_placeholders, gone_owners, warn_if_stale, warn_of_gone_owners
+from raftstore.cli.notes import explain_placeholders, gone_owners, warn_if_stale, warn_of_gone_owners, warn_of_stale
 from raftstore.cli.output import (
     SESSION_HEADINGS,
     fitted_table,
@@ -28,7 +28,7 @@ from raftstore.cli.session_end import run_end
 from raftstore.cli.target import STDIN, Option, Target, api_command, slow_command
 from raftstore.client import Client, Forbidden, Placed
 from raftstore.config import NodeConfig
-from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
+from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
 from raftstore.protocol.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson, Status
@@ -225,31 +225,43 @@ def _show(target: Target, found: Placed, now_ms: int, **more: object) -> None:
 def list_(target: Target, limit: int, after: str | None, wants_all: bool, **filters: Any) -> None:
     """List sessions, sorted by id.
 
-    The list comes from one node's replica, which may be slightly stale. If that node has no majority, the list may be
-    much older, and the command says so on stderr. It also says there if an owner is gone. The list includes terminated
-    sessions.
+    The list is up to date, and includes terminated sessions. If the node has no majority, it comes from that node's
+    replica instead. The command then says on stderr that it may be stale, and JSON has "may_be_stale": true. It also
+    says on stderr if an owner is gone.
 
     With WireGuard gateways, each enabled client has a session, connected or not. @address is the virtual IP.
     """
     if wants_all and click.get_current_context().get_parameter_source("limit") is ParameterSource.COMMANDLINE:
         raise click.UsageError("--all lists every session, so leave out either --all or --limit.")
 
-    async def look(client: Client) -> tuple[Status, list[Placed]]:
-        status = await client.status()
+    async def read(client: Client, consistency: str) -> list[Placed]:
+        options = {"consistency": consistency, "timeout_ms": target.timeout_ms, **filters}
         if wants_all:
-            return status, await _all_pages(client, after, filters)
-        return status, await client.list_placed(limit=limit, after=after, **filters)
+            return await _all_pages(client, after, options)
+        return await client.list_placed(limit=limit, after=after, **options)
 
-    status, found = target.ask(look)
+    async def look(client: Client) -> tuple[Status, list[Placed], bool]:
+        status = await client.status()
+        try:
+            if status["quorum"]:
+                return status, await read(client, "linearizable"), False
+        except Unavailable as refusal:
+            if refusal.reason is Reason.OVERLOADED:
+                raise
+        return status, await read(client, "local"), True
+
+    status, found, may_be_stale = target.ask(look)
     sessions = [placed.session for placed in found]
     more = sessions[-1].session_id if len(found) == limit and not wants_all else None
     gone = gone_owners(status, sessions)
     if target.output == "json":
-        show("json", {"sessions": [placed.as_dict() for placed in found], "next": more, "gone_owners": gone})
+        shown = [placed.as_dict() for placed in found]
+        show("json", {"sessions": shown, "next": more, "gone_owners": gone, "may_be_stale": may_be_stale})
     else:
         show(target.output, None, *fitted_table(SESSION_HEADINGS, [session_row(one) for one in sessions]))
         explain_placeholders(sessions)
-    warn_if_stale(status, "these rows")
+    if may_be_stale:
+        warn_of_stale(status["node"], "these rows")
     warn_of_gone_owners(gone)
     if not found and (filters["prefix"] or "").endswith("*"):
         print_progress("--prefix takes no wildcards. Leave out the *.")

@@ -26,6 +26,8 @@ from raftstore.client.reading import (
     Placed,
     RequestFailed,
     Unreachable,
+    is_unknown_field,
+    needing_field,
     placed_from,
 )
 from raftstore.client.streams import BACKUP_SILENCE_S
@@ -34,7 +36,7 @@ from raftstore.client.writing import check_field
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet
-from raftstore.protocol.ending import FORCE, REASON
+from raftstore.protocol.ending import FORCE, REASON, life_of
 from raftstore.protocol.ops import (
     SESSION_ID,
     Operation,
@@ -146,7 +148,7 @@ class Client(SessionOps):
         return self._placed(await self._transport.json("POST", path, body))
 
     async def end(
-        self, session_id: str, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
+        self, session_id: str | Session, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
     ) -> bool:
         """End the session, and return when nobody serves it. See `Node.end`. Only an operator may pass `force`.
 
@@ -155,7 +157,11 @@ class Client(SessionOps):
         check_field(REASON, reason)
         check_field(FORCE, force)
         body: dict[str, object] = {"reason": reason, "force": force, "timeout_ms": timeout_ms}
-        return bool((await self._transport.json("POST", _of(session_id, "/end"), body))["found"])
+        session_id, created_at_ms = life_of(session_id)
+        if created_at_ms is not None:  # A node of 0.10.0 refuses this key, even as null.
+            body["created_at_ms"] = created_at_ms
+        with needing_field("created_at_ms", self.endpoint, "end one life of a session"):
+            return bool((await self._transport.json("POST", _of(session_id, "/end"), body))["found"])
 
     async def look(
         self, session_id: str, consistency: str = "linearizable", *, timeout_ms: int | None = None
@@ -218,12 +224,17 @@ class Client(SessionOps):
         after: str | None = None,
         *,
         prefix: str | None = None,
+        consistency: str = "linearizable",
+        timeout_ms: int | None = None,
     ) -> list[Session]:
         """A page of at most `limit` sessions, sorted by id.
 
-        For the next page, pass the last id as `after`. With `prefix`, you get only the ids that begin with it.
+        For the next page, pass the last id as `after`. With `prefix`, you get only the ids that begin with it. With
+        `consistency="local"` the node reads its local copy, which may be stale.
         """
-        found = await self.list_placed(owner=owner, state=state, limit=limit, after=after, prefix=prefix)
+        found = await self.list_placed(
+            owner, state, limit, after, prefix=prefix, consistency=consistency, timeout_ms=timeout_ms
+        )
         return [placed.session for placed in found]
 
     async def list_placed(
@@ -234,6 +245,8 @@ class Client(SessionOps):
         after: str | None = None,
         *,
         prefix: str | None = None,
+        consistency: str = "linearizable",
+        timeout_ms: int | None = None,
     ) -> list[Placed]:
         """Like `list_sessions`, but with each session's preferred node."""
         state = state.name if isinstance(state, SessionState) else state
@@ -241,11 +254,24 @@ class Client(SessionOps):
         if prefix is not None and prefix != "":
             PREFIX.validate(prefix)
             query["prefix"] = prefix
-        body = await self._transport.json("GET", "/v1/sessions", query=query)
+        of_read = {"consistency": consistency, "timeout_ms": timeout_ms}
+        try:
+            body = await self._transport.json("GET", "/v1/sessions", query=query | of_read)
+        except InvalidArgument as refusal:
+            if not is_unknown_field(refusal, "consistency"):
+                raise
+            await self._catch_up(consistency)  # A node of 0.10.0 always lists its local copy.
+            body = await self._transport.json("GET", "/v1/sessions", query=query)
         try:
             return [placed_from(item) for item in body["sessions"]]
         except (KeyError, TypeError, ValueError):
             raise RequestFailed(self.endpoint, 200, "the response contains no sessions") from None
+
+    async def _catch_up(self, consistency: str) -> None:
+        """Unless `consistency` is "local", return once the node's copy has every change that completed before."""
+        if consistency != "local":
+            query = {"consistency": consistency, "after": AFTER_MOST_NAMES}
+            await self._transport.json("GET", "/v1/table", query=query)
 
     def _placed(self, body: CheckedAnswer) -> Placed:
         try:
@@ -289,11 +315,7 @@ class Client(SessionOps):
         A partitioned node returns a stale map. With `consistency="linearizable"` it raises Unavailable instead, as does
         any node before bootstrap.
         """
-        if consistency != "local":
-            # After this read, the node's copy includes every change completed before it.
-            await self._transport.json(
-                "GET", "/v1/table", query={"consistency": consistency, "after": AFTER_MOST_NAMES}
-            )
+        await self._catch_up(consistency)
         body = await self._transport.json("GET", "/v1/map")
         return None if body.get("map") is None else self._map_in(body)
 

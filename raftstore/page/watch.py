@@ -7,6 +7,7 @@ import heapq
 import time
 from collections import deque
 from contextlib import aclosing, suppress
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -289,13 +290,14 @@ class ClusterWatch:
 
 async def _living(client: Client, selection: dict[str, Any]) -> list[Session]:
     """Return the first live sessions in this selection. If there are enough, return more than there are lanes."""
-    page = await client.list_sessions(limit=LISTED, **selection)
+    list_sessions = partial(client.list_sessions, limit=LISTED, consistency="local", **selection)  # for an outage
+    page = await list_sessions()
     living = [session for session in page if session.state is not SessionState.TERMINATED]
     if len(page) < LISTED or len(living) > LANES_MAX:
         return living
     living = []  # Ended sessions have filled the page.
     for state in LIVING_STATES:
-        living += await client.list_sessions(state=state, limit=LISTED, **selection)
+        living += await list_sessions(state=state)
     return living
 
 

@@ -5,7 +5,15 @@ from __future__ import annotations
 from raftstore.protocol.ops import ID_CHARS_MAX, Word
 
 PREFIX = Word("prefix", optional=True)
+_AFTER = Word("after", optional=True)
 _FIRST_CHAR, _LAST_CHAR = "!", "~"  # of those that an id may contain
+
+
+def check_page(after: str | None, prefix: str | None) -> None:
+    """Raise InvalidArgument unless `after` can be an id, and an id can begin with `prefix`."""
+    _AFTER.validate(after)
+    if prefix != "":
+        PREFIX.validate(prefix)
 
 
 def id_before(prefix: str) -> str | None:

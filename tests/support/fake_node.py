@@ -152,14 +152,16 @@ class FakeNode(SessionOps):
         limit: int = 100,
         after: str | None = None,
         prefix: str | None = None,
+        consistency: str = "linearizable",
+        timeout_ms: int | None = None,
     ) -> list[Session]:
         await self._op("list", "", {})
         found = [s for _, s in sorted(self.sessions.items()) if after is None or s.session_id > after]
         found = [s for s in found if s.session_id.startswith(prefix or "")]
         return [s for s in found if owner in (None, s.owner) and state in (None, s.state)][:limit]
 
-    async def end(
-        self, session_id: str, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
+    async def _end_life(
+        self, session_id: str, created_at_ms: int | None, *, reason: str, force: bool, timeout_ms: int | None
     ) -> bool:
         await self._op("end", session_id, {"reason": reason, "force": force, "timeout_ms": timeout_ms})
         return session_id in self.sessions

@@ -68,7 +68,7 @@ class Operators:
             answer = await call()
         except RaftstoreError as problem:
             outcome = "info" if isinstance(problem, OutcomeUnknown) else "fail"
-            reason = str(getattr(problem, "reason", problem))
+            reason = str(getattr(problem, "reason", None) or problem)
             self._world.record(caller, outcome, f, value={"reason": reason}, node=node, error=reason)
             return None
         reported = table_value(answer) if isinstance(answer, Table) else {"version": answer}

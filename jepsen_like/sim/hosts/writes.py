@@ -116,4 +116,4 @@ def outcome_of(problem: Exception) -> str:
 
 def reason_of(problem: Exception) -> str:
     """Return the error's reason, or else its type."""
-    return str(getattr(problem, "reason", type(problem).__name__))
+    return str(getattr(problem, "reason", None) or type(problem).__name__)

@@ -24,9 +24,12 @@ from raftstore.types import Reason
 WORKER_BINDS_SENT_MAX = 1_024
 WORKER_READS_SENT_MAX = 512  # How many reads it sends at once. A node runs no more, so others would only queue there.
 WORKER_ENDS_SENT_MAX = 16  # How many calls of `end` it sends at once. They have their own line, and delay no client.
-# How many logins and reconnects may wait in a `WorkerHost`, and as many reads and ends. Further ones get OVERLOADED.
+# How many pages of sessions it requests at once, also in a line of their own. At their largest, the responses stay
+# below WORKER_UNSENT_BYTES_MAX.
+WORKER_PAGES_SENT_MAX = 16
+# How many logins and reconnects may wait in a `WorkerHost`, and as many of each other call. More get OVERLOADED.
 WORKER_WAITING_MAX = 65_536
-# How long a `get` or an `end` without a timeout may wait in a `WorkerHost`. It then gets OVERLOADED.
+# How long a read or an `end` without a timeout may wait in a `WorkerHost`. It then gets OVERLOADED.
 WORKER_READ_WAIT_MS = 60_000
 # How long a login or a reconnect without a timeout may wait in a `WorkerHost`. That is short, because a late one could
 # disconnect a client that has given up and connected elsewhere.
@@ -100,14 +103,14 @@ class WaitingCalls:
         self._binds: OrderedDict[Call, int] = OrderedDict()  # Each has the time at which it began to wait.
         self._reads: OrderedDict[Call, int] = OrderedDict()
         self._ends: OrderedDict[Call, int] = OrderedDict()
+        self._pages: OrderedDict[Call, int] = OrderedDict()
+        self._lines = {"login": self._binds, "get": self._reads, "end": self._ends, "sessions": self._pages}
 
     def __len__(self) -> int:
-        return len(self._binds) + len(self._reads) + len(self._ends)
+        return len(self._binds) + len(self._reads) + len(self._ends) + len(self._pages)
 
     def _line_of(self, op: str) -> OrderedDict[Call, int]:
-        if op == "end":
-            return self._ends
-        return self._reads if op == "get" else self._binds
+        return self._lines.get(op, self._binds)
 
     def is_full(self, op: str) -> bool:
         """Return whether no more calls like this may wait."""
@@ -125,6 +128,8 @@ class WaitingCalls:
             return not self._binds and in_flight.of("get") < WORKER_READS_SENT_MAX
         if op == "end":
             return in_flight.of("end") < WORKER_ENDS_SENT_MAX
+        if op == "sessions":
+            return in_flight.of("sessions") < WORKER_PAGES_SENT_MAX
         return in_flight.of("login") + in_flight.of("reconnect") < WORKER_BINDS_SENT_MAX
 
     def add(self, call: Call, now_ns: int) -> None:
@@ -137,19 +142,15 @@ class WaitingCalls:
 
     def pop_due(self) -> Iterator[tuple[Call, int]]:
         """Remove and yield each call whose turn has come, and since when it has waited. Send it before the next."""
-        while self._binds and self._has_room("login"):
-            yield self._binds.popitem(last=False)
-        while self._reads and self._has_room("get"):
-            yield self._reads.popitem(last=False)
-        while self._ends and self._has_room("end"):
-            yield self._ends.popitem(last=False)
+        for op, line in self._lines.items():
+            while line and self._has_room(op):
+                yield line.popitem(last=False)
 
     def pop_all(self) -> list[Call]:
         """Remove and return all calls."""
-        calls = [*self._binds, *self._reads, *self._ends]
-        self._binds.clear()
-        self._reads.clear()
-        self._ends.clear()
+        calls = [call for line in self._lines.values() for call in line]
+        for line in self._lines.values():
+            line.clear()
         return calls
 
 

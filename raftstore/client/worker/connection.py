@@ -23,7 +23,7 @@ from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.serving import dispatch
-from raftstore.store.node.workers.wire import CallCount, Message, too_many_calls
+from raftstore.store.node.workers.wire import READS, CallCount, Message, too_many_calls
 from raftstore.system.clock import Clock
 from raftstore.types import OpId, Reason
 
@@ -273,6 +273,6 @@ class Connection:
 
     def _no_answer(self, call: Call, reason: Reason, what: str) -> RaftstoreError:
         detail = f"the node at {self._endpoint} {what}"
-        if call.link is None or call.request["op"] == "get":
+        if call.link is None or call.request["op"] in READS:
             return Unavailable(Reason.OVERLOADED if reason is Reason.DEADLINE_PASSED else reason, detail)
         return OutcomeUnknown(call.link.op_id, reason, call.session_id, detail=detail)

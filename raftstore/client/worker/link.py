@@ -61,6 +61,8 @@ class NodeLink(Lines):
 
     op_id: OpId  # identifies the node's process in an OutcomeUnknown. Set after the hello.
 
+    takes_long_lines = True
+
     def __init__(self, clock: Clock, observer: LinkObserver) -> None:
         super().__init__()
         self.closed: asyncio.Future[None] = self._loop.create_future()

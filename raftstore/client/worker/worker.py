@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from raftstore.client.reading import raise_outcome, session_from
+from raftstore.client.reading import needing_field, node_too_old, raise_outcome, session_from
 from raftstore.client.worker.application import Application
 from raftstore.client.worker.calls import Call, too_many_waiting
 from raftstore.client.worker.connection import Connect, Connection, stopped
@@ -24,6 +24,7 @@ from raftstore.client.worker.stop import Stop
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.protocol.ending import REASON
+from raftstore.protocol.prefixes import check_page
 from raftstore.store.node.host.arguments import (
     BINDING,
     MAYBE_VALUE,
@@ -35,12 +36,13 @@ from raftstore.store.node.host.arguments import (
 )
 from raftstore.store.node.host.callbacks import Options, refuse_inside_release
 from raftstore.store.node.host.handles import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle, MakeHandle
+from raftstore.store.node.host.methods import Page
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.wire import Message, encoded
 from raftstore.system.clock import Clock
 from raftstore.system.log_queue import LOG_QUEUE
-from raftstore.types import POLICIES, Binding, Reason, Session
+from raftstore.types import POLICIES, Binding, Reason, Session, listed
 
 _MAYBE_SESSION_ID = ops.Word("session_id", optional=True)
 _POLICY = ops.Choice("policy", POLICIES, optional=True)
@@ -227,6 +229,21 @@ class WorkerClient:
         answer = await self._call(Call(request, session_id, is_urgent=is_urgent))
         return session_from(answer["session"])
 
+    async def list_page(self, prefix: str | None, after: str | None, timeout_ms: int | None) -> Page:
+        """Return the next sessions that have not ended."""
+        check_page(after, prefix)
+        _TIMEOUT_MS.validate(timeout_ms)
+        self._enter()
+        request = {"op": "sessions", "prefix": prefix, "after": after, "timeout_ms": timeout_ms}
+        try:
+            answer = await self._call(Call(request, None))
+        except InvalidArgument as refusal:
+            if refusal.field == "op":
+                raise node_too_old(self._endpoint, "list sessions for a worker") from None
+            raise
+        found = [listed(session_from(one), is_owner_lost=one["is_owner_lost"]) for one in answer["sessions"]]
+        return Page(found, answer.get("next"))
+
     async def reconnect(
         self,
         verified: Verified,
@@ -247,15 +264,18 @@ class WorkerClient:
         self._enter()
         return await self._bind(Call(request, session_id))
 
-    async def end(self, session_id: str, reason: str, timeout_ms: int | None) -> bool:
-        """End the session's current life, and return whether it had one."""
+    async def end(self, session_id: str, created_at_ms: int | None, reason: str, timeout_ms: int | None) -> bool:
+        """End that life, or else the current one, and return whether it was still going on."""
         ops.SESSION_ID.validate(session_id)
         REASON.validate(reason)
         _TIMEOUT_MS.validate(timeout_ms)
         self._enter()
         await refuse_inside_release(self.dispatcher, session_id)
-        request = {"op": "end", "session_id": session_id, "reason": reason, "timeout_ms": timeout_ms}
-        answer = await self._awaiting_release(Call(request, session_id))
+        request: Message = {"op": "end", "session_id": session_id, "reason": reason, "timeout_ms": timeout_ms}
+        if created_at_ms is not None:  # A node of 0.10.0 refuses this key, even as null.
+            request["created_at_ms"] = created_at_ms
+        with needing_field("created_at_ms", self._endpoint, "end one life of a session"):
+            answer = await self._awaiting_release(Call(request, session_id))
         return bool(answer["found"])
 
     async def _bind(self, call: Call) -> Any:

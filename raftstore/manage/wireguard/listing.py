@@ -88,9 +88,10 @@ async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> 
 
 
 async def _live_sessions(client: Client) -> dict[str, Session]:
+    """Read the node's copy, which the caller has just brought up to date."""
     live: dict[str, Session] = {}
     after = None
-    while page := await client.list_sessions(limit=PAGE, after=after):
+    while page := await client.list_sessions(limit=PAGE, after=after, consistency="local"):
         live |= {each.session_id: each for each in page if each.state is not SessionState.TERMINATED}
         after = page[-1].session_id
     return live

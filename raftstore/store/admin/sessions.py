@@ -17,7 +17,7 @@ from aiohttp import web
 
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.protocol import ops
-from raftstore.protocol.ending import FORCE, REASON
+from raftstore.protocol.ending import CREATED_AT_MS, FORCE, REASON
 from raftstore.session_ops import PROMISE_MAX_MS, PROMISE_MS, SESSION_OPS, SessionOps
 from raftstore.status import Explanation, Outcome, Ownership, SessionJson
 from raftstore.store.admin import bodies, values
@@ -56,6 +56,7 @@ WRITTEN_AT_ONCE = 100  # how many sessions of a page are serialized before yield
 _ONE = "/v1/sessions/{session_id}"
 _SESSION_ID = {"session_id": Argument(values.SESSION_ID_PART, "The id, percent-encoded.", True, example="alice")}
 _NOT_FOUND = ApiAnswer(404, "No such session. The reason is SESSION_NOT_FOUND.", bodies.RejectedAnswer)
+_READ_TIMEOUT = Argument(number_text(1, TIMEOUT_MS_MAX), "How long a linearizable read may wait.")
 _COMMITTED = ApiAnswer(200, "The operation is committed.", bodies.SessionAnswer)
 
 # -- the arguments of operations ---------------------------------------------------------------------------------------
@@ -130,22 +131,16 @@ def _body_of(op: ops.Operation) -> Arguments:
 # -- the routes --------------------------------------------------------------------------------------------------------
 
 
-class _Selection(TypedDict, total=False):
-    owner: str
-    state: SessionState
-    after: str
-    prefix: str
-
-
 class _ReadOptions(TypedDict, total=False):
     consistency: str
     timeout_ms: int
 
 
-class _EndOptions(TypedDict, total=False):
-    reason: str
-    force: bool
-    timeout_ms: int | None
+class _Selection(_ReadOptions, total=False):
+    owner: str
+    state: SessionState
+    after: str
+    prefix: str
 
 
 class SessionHandlers(Handlers):
@@ -167,13 +162,15 @@ class SessionHandlers(Handlers):
         "/v1/sessions",
         READ,
         ApiAnswer(200, "A page of sessions.", bodies.SessionPage),
-        description="Served from the node's replica, ordered by id.",
+        description="Ordered by id. It includes the sessions that have ended.",
         takes={
             "owner": Argument(values.NODE_ID, "Only this node's sessions."),
             "state": Argument(values.STATE_TEXT, "Only the sessions in this state. Lower case works too."),
             "limit": Argument(number_text(1, LIST_LIMIT_MAX), "The maximum page size.", default=100),
             "after": Argument(values.ID_TEXT, "The `next` of the previous page."),
             "prefix": Argument(values.ID_TEXT, "Only the sessions whose id begins with this."),
+            "consistency": CONSISTENCY_OF_READ,
+            "timeout_ms": _READ_TIMEOUT,
         },
     )
     async def list_sessions(self, request: web.Request, limit: int, **options: Unpack[_Selection]) -> web.Response:
@@ -207,10 +204,7 @@ class SessionHandlers(Handlers):
         READ,
         ApiAnswer(200, "The session.", bodies.SessionAnswer),
         in_path=_SESSION_ID,
-        takes={
-            "consistency": CONSISTENCY_OF_READ,
-            "timeout_ms": Argument(number_text(1, TIMEOUT_MS_MAX), "How long a linearizable read may wait."),
-        },
+        takes={"consistency": CONSISTENCY_OF_READ, "timeout_ms": _READ_TIMEOUT},
         errors=(
             _NOT_FOUND,
             ApiAnswer(409, "The id belongs to another sticky node. Ask the `owner`.", bodies.RejectedAnswer),
@@ -301,6 +295,11 @@ class SessionHandlers(Handlers):
         description="Works at any node, and needs no version. If the owner is lost, it takes up to a lease.",
         in_path=_SESSION_ID,
         takes={
+            "created_at_ms": Argument(
+                checked(CREATED_AT_MS),
+                "That of the session that you have read. Only that life ends then, and never a later one.",
+                nullable=True,
+            ),
             "reason": Argument(checked(REASON), _MEANINGS["reason"], default="POLICY"),
             "force": Argument(
                 checked(FORCE), "Whether to override a failed release. Requires the role `operator`.", default=False
@@ -313,11 +312,21 @@ class SessionHandlers(Handlers):
         },
         errors=(REJECTED, UNKNOWN),
     )
-    async def end(self, request: web.Request, session_id: str, **options: Unpack[_EndOptions]) -> web.Response:
+    async def end(
+        self,
+        request: web.Request,
+        session_id: str,
+        reason: str,
+        force: bool,
+        created_at_ms: int | None = None,
+        timeout_ms: int | None = None,
+    ) -> web.Response:
         """End a session, and wait until nobody serves it."""
-        if options.get("force"):
+        if force:
             check_role(request, self._node.node_id, OPERATOR)
-        return answer(bodies.EndAnswer(found=await asked(self._node, request).end(session_id, **options)))
+        node = asked(self._node, request)
+        found = await node._end_life(session_id, created_at_ms, reason=reason, force=force, timeout_ms=timeout_ms)
+        return answer(bodies.EndAnswer(found=found))
 
     async def carry_out(
         self, name: str, request: web.Request, session_id: str | None, arguments: Mapping[str, object]

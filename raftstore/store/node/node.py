@@ -22,6 +22,7 @@ from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.members import ClusterMap, plain_settings
 from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
 from raftstore.protocol import ops
+from raftstore.protocol.ending import life_of
 from raftstore.routing import Placement
 from raftstore.session_ops import CONSISTENCY, PROMISE_MS, PROMISED_FOR
 from raftstore.status import (
@@ -338,7 +339,7 @@ class Node(Caller):
         return self._propose(runtime, request)
 
     async def end(
-        self, session_id: str, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
+        self, session_id: str | Session, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None
     ) -> bool:
         """End the session on whichever node it is, and return when nobody serves it. See `SessionHost.end`.
 
@@ -346,7 +347,14 @@ class Node(Caller):
         waits until that owner's lease of the moment has expired, so the default timeout doubles. Traffic that checks
         neither a handle nor `owns` may go on. A hook that still cannot release the client closes its gate for all.
         """
-        return await end_session(self, self._runtime.bindings, session_id, reason, timeout_ms, force=force)
+        return await self._end_life(*life_of(session_id), reason=reason, force=force, timeout_ms=timeout_ms)
+
+    async def _end_life(
+        self, session_id: str, created_at_ms: int | None, *, reason: str, force: bool, timeout_ms: int | None
+    ) -> bool:
+        """Do the same for the HTTP API, whose caller names a life without sending its whole `Session`."""
+        bindings = self._runtime.bindings
+        return await end_session(self, bindings, session_id, created_at_ms, reason, timeout_ms, force=force)
 
     async def _migrate(
         self, runtime: Runtime, session_id: str, version: int, to: str, timeout_ms: int | None
@@ -505,8 +513,10 @@ class Node(Caller):
         limit: int = 100,
         after: str | None = None,
         prefix: str | None = None,
+        consistency: str = "linearizable",
+        timeout_ms: int | None = None,
     ) -> list[Session]:
-        """Return a page of sessions from this node's replica, ordered by id.
+        """Return a page of sessions, ordered by id. It includes those that have ended, unlike `SessionHost.sessions`.
 
         A page has at most `limit` sessions (1 to 1000). To get the next page, pass the last id as `after`. A page with
         fewer than `limit` sessions is the last one. Use `owner` and `state` to filter.
@@ -514,9 +524,14 @@ class Node(Caller):
         With `prefix`, you get only the ids that begin with it, and the node does not scan the others. To list the
         sessions of one account, include the separator, because "bob" also matches "bobby/0" and "bob/" does not.
 
+        `consistency` and `timeout_ms` are the same as for `get`, so without a majority this raises Unavailable. Pass
+        "local" only if an old list does no harm, as on a status page.
+
         Raises Unavailable with OVERLOADED if too many listings are in progress.
         """
-        return await self._bridge.run(self._opened().listings.page(owner, state, limit, after, prefix))
+        self._requests.timeout_ms.validate(timeout_ms)
+        runtime = await self._ready_to_read(consistency, timeout_ms)
+        return await self._bridge.run(runtime.listings.page(owner, state, limit, after, prefix))
 
     def status(self) -> Status:
         """Return this node's view of itself and the cluster, as plain JSON types."""

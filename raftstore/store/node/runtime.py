@@ -37,7 +37,7 @@ from raftstore.store.node.host.arguments import RELEASE_TIMEOUT_MS
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.server import HandleServer
 from raftstore.store.node.intake import waiting
-from raftstore.store.node.intake.listing import EventStream, Listings
+from raftstore.store.node.intake.listing import EventStream
 from raftstore.store.node.moves.drain import Drain, StickyDrain
 from raftstore.store.node.moves.hand_over import hand_over
 from raftstore.store.node.moves.takeover import Takeovers
@@ -69,7 +69,6 @@ class Runtime(ServingNode):
         self, config: ClusterConfig, node_id: str, insecure: bool, clock: Clock, environment: Environment
     ) -> None:
         super().__init__(config, node_id, clock, environment)
-        self.listings = Listings(lambda: self.machine)
         self.failed: tuple[str, str] | None = None
         self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
         self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They persist, so a stop starts none.

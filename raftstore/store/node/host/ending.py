@@ -2,7 +2,7 @@
 
 It takes a login's steps, and so adds no way to own a session. It fetches the session, keeps its turn so that no roaming
 client takes it away again, and terminates it as the owner. Each step names the version or the epoch that was checked
-against the life of the first read, so a later life is never touched.
+against one life, which is the caller's or else that of the first read. A later life is therefore never touched.
 
 **Why no handle of that life is live when the call returns, and none can become live.** The call returns only for what
 the committed log shows, and never because time has run out. It has seen one of these:
@@ -28,7 +28,7 @@ from contextlib import asynccontextmanager, suppress
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.protocol import ops
-from raftstore.protocol.ending import FORCE, REASON
+from raftstore.protocol.ending import CREATED_AT_MS, FORCE, REASON
 from raftstore.protocol.gateway_names import ADDRESS, CLIENTS
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import Request
@@ -55,14 +55,16 @@ async def end_session(
     node: Caller,
     bindings: Bindings,
     session_id: str,
+    created_at_ms: int | None,
     reason: str,
     timeout_ms: int | None,
     *,
     force: bool = False,
     queue_for: QueueFor = Slot.take,
 ) -> bool:
-    """End the session's current life, and return whether it had one. Any event loop may await this."""
+    """End that life, or else the current one, and return whether it was going on. Any event loop may await this."""
     ops.SESSION_ID.validate(session_id)
+    CREATED_AT_MS.validate(created_at_ms)
     REASON.validate(reason)
     FORCE.validate(force)
 
@@ -84,7 +86,7 @@ async def end_session(
             raise Unavailable(Reason.OVERLOADED, detail)
         bindings.ends += 1
         try:
-            return await End(node, bindings, queue_for, session_id, reason, force).run(time.left_ms)
+            return await End(node, bindings, queue_for, session_id, created_at_ms, reason, force).run(time.left_ms)
         finally:
             bindings.ends -= 1
 
@@ -96,9 +98,17 @@ class End(PatientCall[bool]):
     """One call of `end`. With `force`, it overrides the veto of another node."""
 
     def __init__(
-        self, node: Caller, bindings: Bindings, queue_for: QueueFor, session_id: str, reason: str, force: bool
+        self,
+        node: Caller,
+        bindings: Bindings,
+        queue_for: QueueFor,
+        session_id: str,
+        created_at_ms: int | None,
+        reason: str,
+        force: bool,
     ) -> None:
         super().__init__(node, bindings, HandOverRequest(session_id, None, is_certain=True), queue_for)
+        self._created_at_ms = created_at_ms  # of the life to end; the first read fills it in if the caller names none
         self._reason = reason
         self._force = force
         self._has_read = False
@@ -131,7 +141,10 @@ class End(PatientCall[bool]):
         if not self._has_read:
             self._has_read = True
             self._found = record
-            self._was_living = record is not None and not standing(self._runtime.machine, record, self._now_ms())
+            if record is not None and self._created_at_ms is None:
+                self._created_at_ms = record.created_at_ms
+            life = self._of_found_life(record)
+            self._was_living = life is not None and not standing(self._runtime.machine, life, self._now_ms())
 
     def _check(self, record: SessionRecord | None) -> None:
         if self._has_read:
@@ -150,8 +163,7 @@ class End(PatientCall[bool]):
             raise InvalidArgument("session_id", f"{ADDRESS} is the gateways' virtual IP, and not a client")
 
     def _of_found_life(self, record: SessionRecord | None) -> SessionRecord | None:
-        found = self._found
-        return record if record and found and record.created_at_ms == found.created_at_ms else None
+        return record if record and record.created_at_ms == self._created_at_ms else None
 
     # --- the steps ----------------------------------------------------------------------------------------------------
     async def _in_turn(self) -> bool | None:

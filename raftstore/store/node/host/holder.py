@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
+from raftstore.protocol.prefixes import check_page
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.host.arguments import (
     BINDING,
@@ -25,18 +27,22 @@ from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import refuse_inside_release
 from raftstore.store.node.host.ending import end_session
 from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.methods import Page
 from raftstore.store.node.host.new_login import NewLogin
-from raftstore.store.node.host.slots import Rank, Slot
+from raftstore.store.node.host.slots import Rank, Slot, Slots
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient
 from raftstore.store.node.intake.session_lists import peek_session
 from raftstore.store.node.moves.caller import Caller
 from raftstore.types import Binding, Reason, Session, SessionState
 
+T = TypeVar("T")
+
 log = logging.getLogger("raftstore.node")
 
 # How many logins and reconnects may be in progress for one session, and as many claims. More get OVERLOADED.
 SESSION_CALLS_MAX = 16
+PAGE_SESSIONS_MAX = 256  # Sessions in one page of a host's listing. At their largest, they fit one line to a worker.
 
 # After these refusals, a session that has arrived is offered again without backing off.
 _PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.SESSION_FROZEN)
@@ -45,7 +51,7 @@ Call = NewLogin | Reconnect
 
 
 class HandleHolder(ABC):
-    """Any event loop may await `login`, `get`, `reconnect` and `end`. All other methods run on the node's loop."""
+    """Any event loop may await the methods of `Calls`. All others run on the node's loop."""
 
     is_remote = False  # whether its handles are served by another process
 
@@ -61,6 +67,7 @@ class HandleHolder(ABC):
         self.keep_alive_ms = self._ttl_ms if keep_alive else None
         self._calls = 0  # logins and reconnects in progress
         self.calls_in_line = 0  # its calls that wait for a slot
+        self._listing_slots = Slots.for_listings()  # They are separate, so that a long scan delays no login.
 
     @abstractmethod
     def make_handle(self, session: Session) -> BaseHandle:
@@ -147,7 +154,7 @@ class HandleHolder(ABC):
             self._statistics.count_instant_get()
             return session
         with self._statistics.timed("get"):
-            session = await time.read(self._get(session_id, time))
+            session = await time.read(self._read(partial(self.node.get, session_id), session_id, time))
             if session.state is SessionState.TERMINATED:
                 raise Rejected(Reason.SESSION_TERMINATED, session)
             return session
@@ -160,14 +167,31 @@ class HandleHolder(ABC):
         runtime = self._runtime
         return runtime.why_elsewhere(session_id) is None and runtime.core.may_read_now()
 
-    async def _get(self, session_id: str, time: CallTime) -> Session:
+    async def list_page(self, prefix: str | None, after: str | None, timeout_ms: int | None) -> Page:
+        """Return the next sessions that have not ended, from a linearizable read."""
+        time = self._time(timeout_ms)
+        check_page(after, prefix)
+        return await time.read(self._list_page(prefix, after, time))
+
+    async def _list_page(self, prefix: str | None, after: str | None, time: CallTime) -> Page:
+        await self._read(partial(self.node._ready_to_read, "linearizable"), "", time)
+        slot = Slot(self._listing_slots)
+        try:
+            await slot.take(time.left_ms, Rank.READ)
+            found = await self._runtime.listings.living(PAGE_SESSIONS_MAX, after, prefix)
+        finally:
+            slot.give_back()
+        return Page(found, found[-1].session_id if len(found) == PAGE_SESSIONS_MAX else None)
+
+    async def _read(self, read: Callable[..., Awaitable[T]], session_id: str, time: CallTime) -> T:
+        """Call `read(timeout_ms=...)` in its turn, and repeat it during an election."""
         slot = Slot(self.bindings.slots)
         sleepers = self.bindings.sleepers
         attempts = 0
         while True:
             try:
                 await self.queue_for(slot, time.left_ms, Rank.READ)
-                return await self.node.get(session_id, timeout_ms=time.left_ms)
+                return await read(timeout_ms=time.left_ms)
             except Unavailable as refusal:
                 if time.is_over or not is_transient(self._runtime, refusal):
                     raise
@@ -197,9 +221,11 @@ class HandleHolder(ABC):
         with self._statistics.timed("reconnect"):
             return await self._bind(binder, session_id, binding, time)
 
-    async def end(self, session_id: str, reason: str, timeout_ms: int | None) -> bool:
-        """End the session's current life, and return whether it had one."""
-        return await end_session(self.node, self.bindings, session_id, reason, timeout_ms, queue_for=self.queue_for)
+    async def end(self, session_id: str, created_at_ms: int | None, reason: str, timeout_ms: int | None) -> bool:
+        """End that life, or else the current one, and return whether it was still going on."""
+        return await end_session(
+            self.node, self.bindings, session_id, created_at_ms, reason, timeout_ms, queue_for=self.queue_for
+        )
 
     async def _bind(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
         await refuse_inside_release(self._runtime.dispatcher, session_id)

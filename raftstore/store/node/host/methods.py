@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine
-from typing import Any, Protocol, TypeVar, overload
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from typing import Any, NamedTuple, Protocol, TypeVar, overload
 
+from raftstore.protocol.ending import life_of
 from raftstore.store.node.host.arguments import Verified, checked_session
 from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
-from raftstore.types import Binding, Session
+from raftstore.types import Binding, ListedSession, Session
 
 T = TypeVar("T")
+
+
+class Page(NamedTuple):
+    """One part of a listing."""
+
+    sessions: list[ListedSession]
+    next: str | None  # the id after which the listing continues, or None at its end
 
 
 class Calls(Protocol):
@@ -35,6 +43,9 @@ class Calls(Protocol):
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the session if it has not ended."""
 
+    async def list_page(self, prefix: str | None, after: str | None, timeout_ms: int | None) -> Page:
+        """Return the next sessions that have not ended, from a linearizable read."""
+
     async def reconnect(
         self,
         verified: Verified,
@@ -47,8 +58,8 @@ class Calls(Protocol):
     ) -> Any:
         """Continue the life that the caller has verified, and return the new handle."""
 
-    async def end(self, session_id: str, reason: str, timeout_ms: int | None) -> bool:
-        """End the session's current life, and return whether it had one."""
+    async def end(self, session_id: str, created_at_ms: int | None, reason: str, timeout_ms: int | None) -> bool:
+        """End that life, or else the current one, and return whether it was still going on."""
 
 
 class HostMethods:
@@ -114,6 +125,31 @@ class HostMethods:
         Raises Rejected with SESSION_NOT_FOUND if there is no such session, or with SESSION_TERMINATED if it has ended.
         """
         return await self._host.get(session_id, timeout_ms)
+
+    async def sessions(
+        self, *, prefix: str | None = None, timeout_ms: int | None = None
+    ) -> AsyncIterator[ListedSession]:
+        """Yield the sessions of all nodes that have not ended, ordered by id.
+
+        With `prefix`, you get only the ids that begin with it, and the node does not scan the others. Include the
+        separator, because "bob" also matches "bobby/0" and "bob/" does not.
+
+        A client is connected if its session is ATTACHED and `is_owner_lost` is false. The other sessions wait for their
+        clients to come back.
+
+        The listing reflects every change that completed before it began, and has each session that lasts throughout
+        exactly once. It is not a snapshot, because it reads a page at a time. Each page may take `timeout_ms`, as a
+        `get` does. Without a majority it raises Unavailable, also halfway, so a listing that ends is complete.
+
+        With the sticky strategy, you get only the sessions of this host's node.
+        """
+        page = await self._host.list_page(prefix, None, timeout_ms)
+        while True:
+            for session in page.sessions:
+                yield session
+            if page.next is None:
+                return
+            page = await self._host.list_page(prefix, page.next, timeout_ms)
 
     # The overloads make a call without a proof a type error. They accept two, because a program may pass on two
     # optional ones. raftstore/testing/mypy_plugin.py can tell the difference.
@@ -191,12 +227,15 @@ class HostMethods:
         )
         return handle
 
-    async def end(self, session_id: str, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
+    async def end(self, session_id: str | Session, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
         """End the session on whichever node it is, and return when none of its handles is live or can become live.
 
         That also holds if its owner is dead, paused or cut off, and the call then takes up to a lease. The result says
         whether there was a session. For one that has already ended, the call still waits until its last owner has
         stopped. It never ends a later life than the one that it finds, so disable the account first.
+
+        Pass a `Session` from `get` or `sessions` in place of the id to end only that life, wherever it has moved since.
+        If a later login has taken the id, that client stays connected, and the result is false.
 
         `reason` is one word for the audit trail. A handle at this node gets it as its reason. One at another node may
         show MOVED, because the session is fetched first.
@@ -205,7 +244,7 @@ class HostMethods:
         and this raises Unavailable with NOT_RELEASED. A node that cannot fetch the session, for example because it is
         being drained, raises Rejected with another node in `ask_instead`. The timeout is that of `login`.
         """
-        return await self._host.end(session_id, reason, timeout_ms)
+        return await self._host.end(*life_of(session_id), reason, timeout_ms)
 
 
 class BlockingHostMethods(ABC):
@@ -242,6 +281,14 @@ class BlockingHostMethods(ABC):
     def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
         """Return the session if it has not ended. See `SessionHost.get`."""
         return self._run(self._host.get(session_id, timeout_ms))
+
+    def sessions(self, *, prefix: str | None = None, timeout_ms: int | None = None) -> Iterator[ListedSession]:
+        """Yield the sessions of all nodes that have not ended. See `SessionHost.sessions`."""
+        page = self._run(self._host.list_page(prefix, None, timeout_ms))
+        yield from page.sessions
+        while page.next is not None:
+            page = self._run(self._host.list_page(prefix, page.next, timeout_ms))
+            yield from page.sessions
 
     @overload
     def reconnect(
@@ -291,6 +338,6 @@ class BlockingHostMethods(ABC):
         )
         return handle
 
-    def end(self, session_id: str, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
+    def end(self, session_id: str | Session, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
         """End the session, and return when none of its handles is live. See `SessionHost.end`."""
-        return self._run(self._host.end(session_id, reason, timeout_ms))
+        return self._run(self._host.end(*life_of(session_id), reason, timeout_ms))

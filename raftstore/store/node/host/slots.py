@@ -29,6 +29,7 @@ HAND_OVER_SLOTS_MAX = 128
 # How many releases a node requests from each owner at once for `end`. The others are queued. A program may release one
 # session after the other, and its roaming clients must not wait behind a job that ends thousands.
 END_SLOTS_MAX = 8
+LISTING_SLOTS_MAX = 8  # How many pages of `sessions` a node reads at once for each host. The others are queued.
 CALL_WAKES_MAX = 32  # How many of the queued or sleeping ones it lets continue in one iteration of its event loop.
 # A call stops waiting for a slot this long before its timeout, or after three quarters of a short one. With less time,
 # it could disconnect a client and then fail.
@@ -77,6 +78,11 @@ class Slots:
     def for_ends(cls) -> Slots:
         """Return the slots for the releases that `end` requests from one owner."""
         return cls(END_SLOTS_MAX)
+
+    @classmethod
+    def for_listings(cls) -> Slots:
+        """Return the slots for the pages that one host lists."""
+        return cls(LISTING_SLOTS_MAX)
 
     def take_if_free(self, rank: Rank) -> bool:
         """Return whether the caller has got a slot without waiting."""

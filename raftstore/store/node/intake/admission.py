@@ -42,6 +42,7 @@ from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Request, Req
 from raftstore.store.node.environment import Environment
 from raftstore.store.node.event_log import EventLog
 from raftstore.store.node.intake.bridge import settle
+from raftstore.store.node.intake.listing import Listings
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.ownership import StateMachine
 from raftstore.system.clock import Clock
@@ -69,6 +70,7 @@ class Admission:
         self.clock = clock
         self.environment = environment
         self.requests = Requests(config, self.current_map)  # for the node's own operations
+        self.listings = Listings(lambda: self.machine)
         self.event_log = EventLog(clock)
         self.counters: Counter[str] = Counter()
         self.is_open = False

@@ -14,6 +14,7 @@ import asyncio
 import heapq
 from collections.abc import Callable
 from itertools import islice, takewhile
+from typing import TypeVar
 
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.protocol.ops import Choice
@@ -21,12 +22,16 @@ from raftstore.protocol.prefixes import start_of_page
 from raftstore.store.audit.lines import Line
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.core.replica import Replica
-from raftstore.store.ownership import StateMachine, to_session
+from raftstore.store.ownership import SessionRecord, StateMachine, to_session
 from raftstore.store.ownership.events import event_as_dict
+from raftstore.store.ownership.records import is_lost
 from raftstore.store.ownership.sessions import IdOrder, Sessions
 from raftstore.store.ownership.sweep import as_swept
+from raftstore.store.ownership.transitions import standing
 from raftstore.system.threads import DaemonExecutor
-from raftstore.types import Reason, Session, SessionState
+from raftstore.types import ListedSession, Reason, Session, SessionState, listed
+
+T = TypeVar("T")
 
 LIST_LIMIT_MAX = 1_000  # sessions in one page
 LISTINGS_MAX = 32  # concurrent session listings; further ones are refused with OVERLOADED
@@ -80,21 +85,38 @@ class Listings:
         if self._under_way >= LISTINGS_MAX:
             problem = f"{LISTINGS_MAX} session listings are in progress on this node; try again later"
             raise Unavailable(Reason.OVERLOADED, problem)
+
+        def select(machine: StateMachine, record: SessionRecord) -> Session | None:
+            if record.policy == "terminate":  # No other session ends with its owner.
+                record = as_swept(machine, record)
+            return to_session(record) if owner in (None, record.owner) and wanted in (None, record.state) else None
+
         self._under_way += 1
         try:
-            return await self._page(owner, wanted, limit, after or "", prefix or "")
+            return await self._scan(select, limit, after or "", prefix or "", owner, wanted)
         finally:
             self._under_way -= 1
 
-    async def _page(
-        self, owner: str | None, state: SessionState | None, limit: int, after: str, prefix: str
-    ) -> list[Session]:
+    async def living(self, limit: int, after: str | None, prefix: str | None) -> list[ListedSession]:
+        """Return a page of the sessions that have not ended. The caller bounds how many such calls run at once."""
+        return await self._scan(_if_living, limit, start_of_page(after, prefix) or "", prefix or "")
+
+    async def _scan(
+        self,
+        select: Callable[[StateMachine, SessionRecord], T | None],
+        limit: int,
+        after: str,
+        prefix: str,
+        owner: str | None = None,
+        state: SessionState | None = None,
+    ) -> list[T]:
+        """Return the first results of `select`. Most sessions with another `owner` or `state` are not even unpacked."""
         machine = self._machine()  # The page keeps using this one, even if a snapshot replaces it.
         sessions = machine.sessions
         async with self._ordering:
             order = await self._order_of(sessions)
         may_match = sessions.may_match(owner, state)
-        found: list[Session] = []
+        found: list[T] = []
         while len(found) < limit:
             await self._turns.next()
             ids = tuple(takewhile(lambda one: one.startswith(prefix), islice(order.beyond(after), IDS_AT_ONCE)))
@@ -103,12 +125,8 @@ class Listings:
             enough = min(limit, len(found) + RECORDS_AT_ONCE)
             for after in ids:  # `after` keeps the last id, and the next slice continues from there.
                 record = sessions.get(after) if may_match(after) else None
-                if record is None:
-                    continue
-                if record.policy == "terminate":  # No other session ends with its owner.
-                    record = as_swept(machine, record)
-                if owner in (None, record.owner) and state in (None, record.state):
-                    found.append(to_session(record))
+                if record is not None and (selected := select(machine, record)) is not None:
+                    found.append(selected)
                     if len(found) == enough:
                         break
         return found
@@ -148,6 +166,14 @@ class Listings:
             await self._turns.next()
         order.fill(pages)
         return order
+
+
+def _if_living(machine: StateMachine, record: SessionRecord) -> ListedSession | None:
+    """Judge by the time of the last entry, and not by this node's estimate, so that no later entry disagrees."""
+    now_ms = machine.clock_ms
+    if standing(machine, record, now_ms):
+        return None
+    return listed(to_session(record), is_owner_lost=is_lost(machine.nodes.get(record.owner), now_ms))
 
 
 def state_of(state: SessionState | str | None) -> SessionState | None:

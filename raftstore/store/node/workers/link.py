@@ -16,6 +16,7 @@ from raftstore.store.node.host import slots
 from raftstore.store.node.host.arguments import MAYBE_VALUE, Verified
 from raftstore.store.node.workers.queues import RequestQueues
 from raftstore.store.node.workers.wire import (
+    READS,
     CallCount,
     Lines,
     Message,
@@ -43,8 +44,9 @@ _FIELDS = {
         "leave": (),
         "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms", "replace"),
         "get": ("session_id", "timeout_ms"),
+        "sessions": ("prefix", "after", "timeout_ms"),
         "reconnect": (*Verified._fields, "binding", "counter", "token", "value", "ttl_ms", "timeout_ms"),
-        "end": ("session_id", "reason", "timeout_ms"),
+        "end": ("session_id", "created_at_ms", "reason", "timeout_ms"),
         "save": ("handle", "value", "timeout_ms"),
         "close": ("handle",),
         "logout": ("handle", "timeout_ms"),
@@ -84,6 +86,7 @@ class WorkerLink(Lines):
         self._calls: dict[str, Call] = {
             "login": self._login,
             "get": self._get,
+            "sessions": self._sessions,
             "reconnect": self._reconnect,
             "end": self._end,
             "save": self._save,
@@ -150,7 +153,7 @@ class WorkerLink(Lines):
         else:
             request["timeout_ms"] = request.get("timeout_ms") or self._worker.bindings.writes.default_timeout_ms()
             self._queues.add_new_call(
-                request["timeout_ms"], start, partial(self._refuse_late, request), is_read=op == "get"
+                request["timeout_ms"], start, partial(self._refuse_late, request), is_read=op in READS
             )
 
     def _is_crowded(self) -> bool:
@@ -250,6 +253,11 @@ class WorkerLink(Lines):
         age_ms = self._worker.bindings.recent_connects.age_ms(session.session_id)
         return {"session": shown(session), "connected_ms_ago": age_ms}
 
+    async def _sessions(self, request: Message) -> Message:
+        page = await self._worker.list_page(request.get("prefix"), request.get("after"), request.get("timeout_ms"))
+        found = [shown(session) | {"is_owner_lost": session.is_owner_lost} for session in page.sessions]
+        return {"sessions": found, "next": page.next}
+
     async def _reconnect(self, request: Message) -> Message:
         get = request.get
         _CREATED_AT_MS.validate(_required(request, "created_at_ms"))
@@ -263,7 +271,8 @@ class WorkerLink(Lines):
 
     async def _end(self, request: Message) -> Message:
         reason = "POLICY" if request.get("reason") is None else request["reason"]
-        return {"found": await self._worker.end(_required(request, "session_id"), reason, request.get("timeout_ms"))}
+        life = (_required(request, "session_id"), request.get("created_at_ms"))
+        return {"found": await self._worker.end(*life, reason, request.get("timeout_ms"))}
 
     async def _save(self, request: Message) -> Message:
         value = decoded(request, "value")

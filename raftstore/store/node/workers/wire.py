@@ -22,6 +22,8 @@ WORKER_SKIPPED_BYTES_MAX = 1 << 20  # A longer line closes a worker's connection
 WORKER_UNSENT_BYTES_MAX = 32 << 20  # It is also closed if this much data is queued for a peer that does not read.
 WORKER_CALLS_MAX = 4_096  # Calls of one worker at its node, and as many reads. Further ones get OVERLOADED.
 
+READS = ("get", "sessions")  # the calls that change nothing
+
 Message = dict[str, Any]
 
 
@@ -71,6 +73,8 @@ class Lines(asyncio.Protocol, ABC):
     It needs only `write`, `get_write_buffer_size`, `close` and `abort` from its transport.
     """
 
+    takes_long_lines = False  # whether it accepts lines beyond WORKER_LINE_BYTES_MAX, as a page of sessions needs
+
     def __init__(self) -> None:
         self.is_connected = False
         self._loop = asyncio.get_running_loop()
@@ -110,8 +114,9 @@ class Lines(asyncio.Protocol, ABC):
     def _read_line(self, line: bytes) -> None:
         if len(line) > WORKER_LINE_BYTES_MAX:
             _check_length(line)
-            self.garbled(line, f"is longer than {WORKER_LINE_BYTES_MAX} bytes")
-            return
+            if not self.takes_long_lines:
+                self.garbled(line, f"is longer than {WORKER_LINE_BYTES_MAX} bytes")
+                return
         try:
             message = orjson.loads(line)
         except orjson.JSONDecodeError as problem:
