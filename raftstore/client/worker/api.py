@@ -21,6 +21,7 @@ from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving.callback_threads import CallbackThreads
 from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
 from raftstore.system.clock import SystemClock
+from raftstore.system.interpreter_exit import ExitStop
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.system.threads import LoopThread, NoThreadError
 from raftstore.types import Reason
@@ -179,6 +180,8 @@ class BlockingWorkerHost(BlockingHostMethods):
         self._callbacks.start()
         self._calls.start(asyncio.new_event_loop())
         self._run(self._begin())
+        self._at_exit = ExitStop()
+        self._at_exit.arm(self.stop)
 
     async def _begin(self) -> None:
         self._worker.begin()
@@ -211,10 +214,15 @@ class BlockingWorkerHost(BlockingHostMethods):
         self._run(self._worker.start(wait_ms))
 
     def stop(self, *, release_timeout_ms: int | None = None) -> None:
-        """End and release all handles, disconnect, and stop the host's threads. See `WorkerHost.stop`."""
+        """End and release all handles, disconnect, and stop the host's threads. See `WorkerHost.stop`.
+
+        If you do not call this, the host stops when the interpreter exits, except in a forked child. See "When the
+        program exits" in the manual.
+        """
         if self._calls.is_running:
             with suppress(Unavailable):  # Another thread has stopped the host meanwhile.
                 self._run(self._worker.stop(release_timeout_ms))
+            self._at_exit.disarm()
             self._calls.stop(WORKER_LAST_CALLBACKS_S)
             self._calls.ended.result()
             self._callbacks.stop(self._grace_s())

@@ -19,6 +19,7 @@ from raftstore.status import AuditEvent
 from raftstore.store.node.node import START_TIMEOUT_MS, Node
 from raftstore.store.node.serving.callback_threads import CallbackThreads
 from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
+from raftstore.system.interpreter_exit import ExitStop
 from raftstore.system.threads import LoopThread
 from raftstore.types import Reason
 
@@ -102,6 +103,7 @@ class BlockingNode:
         self._calls = LoopThread(f"raftstore-{node_id}-calls")
         self._callbacks = CallbackThreads(f"raftstore-{node_id}-callbacks")
         self._node._runtime.dispatcher.threads = self._callbacks
+        self._at_exit = ExitStop()
 
     @property
     def node_id(self) -> str:
@@ -139,6 +141,7 @@ class BlockingNode:
         self._calls.start(asyncio.new_event_loop())  # Not in the constructor, because the program may fork in between.
         try:
             self._callbacks.start()
+            self._at_exit.arm(self.stop)
             self._run(self._node.start(wait_ms=wait_ms))
         except BaseException:
             self._end()
@@ -148,6 +151,9 @@ class BlockingNode:
         """Shut the node down gracefully. See `Node.stop`.
 
         Finally, it waits up to five seconds for pending and running callbacks.
+
+        If you do not call this, the node stops when the interpreter exits, except in a forked child. See "When the
+        program exits" in the manual.
         """
         if self._calls.is_running:
             with suppress(Unavailable):  # Another thread has already stopped the node.
@@ -156,6 +162,7 @@ class BlockingNode:
 
     def _end(self) -> None:
         """Stop the threads once the other callers have their results and the last callbacks have run."""
+        self._at_exit.disarm()
         self._calls.stop(LAST_ANSWERS_S)
         self._calls.ended.result()
         self._callbacks.stop(LAST_ANSWERS_S)
