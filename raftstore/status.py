@@ -320,7 +320,7 @@ class AuditEvent(_Gap):
     An "AuditGap" has only `number`, `event`, and the first and last missing number as `from` and `to`.
     """
 
-    number: int  #: The sequence number, counted from 1 at bootstrap. A gap has the number of its last event.
+    number: int  #: The sequence number, from 1 at bootstrap. It jumps at a restore. A gap has that of its last event.
     event: str  #: What happened, such as "OwnerChanged". "AuditGap" represents events that this node lacks.
     index: NotRequired[int]  #: The index of the log entry that caused the event.
     at_ms: NotRequired[int]  #: When it happened, in cluster time.

@@ -8,7 +8,8 @@ of the previous one, but not what happened after they were saved, so a history w
               `sessions`, its `table`, its `floor` and `last_event`, the number of the last audit event before it.
               `saved` has the state that was restored, as readers saw it. `saved_from` is when the backup started, or
               null if the data of a survivor was used, which may lack anything. `former` lists the nodes that may
-              still run on their old data. They belong to the previous era for now.
+              still run on their old data. They belong to the previous era for now. The simulator adds `event_seq`,
+              the newest audit event of any earlier era, which a real run takes from the nodes' statuses.
     emptied   `node` received an empty data directory, and belongs to the newest era from then on.
     returned  `node` runs on an old data directory again. The value is the number of its era, and the first one is 0.
 
@@ -17,6 +18,7 @@ An op belongs to the era in which it was invoked. Events without a node belong t
 These are errors across eras, because an old token could be valid again, or a client would lose its session:
 
     an epoch or a version that is not greater than all those issued in earlier eras
+    an audit event whose number is not greater than all those of earlier eras, so that a reader's cursor skips it
     a saved session that is missing from the new cluster's initial state
     a session that had ended in the saved state, and is alive in the new cluster's initial state
     a change that was acknowledged before the backup started but is missing from the backup
@@ -25,6 +27,7 @@ These are errors across eras, because an old token could be valid again, or a cl
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from jepsen_like.checkers.verdict import Comparisons, Verdict
@@ -32,6 +35,7 @@ from jepsen_like.history import Event, Finals, finals_of, pair, sessions_of
 
 NAME = "eras"
 NOT_ABOVE = "a restored cluster told a number that is not above those of the past"
+SKIPPED = "a restored cluster has events that an earlier cursor skips"
 FORGOTTEN = "a restored cluster has lost a session that was saved"
 NOT_SAVED = "what was acknowledged before a backup is not in it"
 REVIVED = "a restored cluster has revived a session that had ended"
@@ -96,12 +100,13 @@ def _number(line: Mapping[str, Any]) -> int:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Compare the eras of a run with each other. "not checked" if there was no restore."""
-    errors = Comparisons(NOT_ABOVE, FORGOTTEN, NOT_SAVED, REVIVED)
+    errors = Comparisons(NOT_ABOVE, SKIPPED, FORGOTTEN, NOT_SAVED, REVIVED)
     eras = split(history, finals)
     highest = (0, "")
     for number, era in enumerate(eras):
         if number:
             _kept(eras[number - 1].history, era.history[0], errors)
+            _cursors(history, era.history[0], errors)
         seen = list(_numbers(era))
         if highest[0]:
             errors.looked_for(NOT_ABOVE, len(seen))
@@ -133,6 +138,16 @@ def _of(seen: Mapping[str, Any], who: str) -> Iterator[tuple[int, str]]:
     for name in ("epoch", "state_version", "version"):
         if seen.get(name):
             yield seen[name], who
+
+
+def _cursors(history: Sequence[Event], restore: Event, errors: Comparisons) -> None:
+    """Check that the new cluster numbers its events above any that a reader may have handled."""
+    values = [event.get("value") for event in (*takewhile(lambda event: event is not restore, history), restore)]
+    cursors = [value["event_seq"] for value in values if isinstance(value, Mapping) and "event_seq" in value]
+    first = restore["value"]["last_event"] + 1
+    errors.looked_for(SKIPPED, len(cursors))
+    if cursors and first <= max(cursors):
+        errors.add(SKIPPED, f"a restored cluster's events begin at {first}, but a cursor may be at {max(cursors)}")
 
 
 def _kept(before: Iterable[Event], restore: Event, errors: Comparisons) -> None:

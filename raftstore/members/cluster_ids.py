@@ -1,7 +1,8 @@
 """Checks the cluster id that a reader of audit events has stored with its cursor.
 
-An event's number means something only within one cluster id, because a restore starts a new cluster that repeats the
-numbers after its backup. A cursor that is merely ahead proves nothing, because a lagging node sees that too.
+An event's number means something only within one cluster id, because every new cluster counts from 1, and a restored
+one has undone the events after its backup. A cursor that is merely ahead proves nothing, because a lagging node sees
+that too.
 """
 
 from __future__ import annotations

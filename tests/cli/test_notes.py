@@ -42,7 +42,7 @@ def test_local_state_without_a_majority_is_said_to_be_stale(cluster, command, op
     assert (before.exit_code, before.stderr) == (0, "")
     lose_majority(cluster)
     after = cluster.run(*words)
-    assert (after.exit_code, after.stdout) == (0, before.stdout)
+    assert (after.exit_code, after.stdout) == (0, before.stdout.replace('stale": false', 'stale": true'))
     assert after.stderr.startswith("vpn-1 has no majority, so ") and after.stderr.count("may be stale") == 1
 
 

@@ -167,7 +167,7 @@ async def test_a_local_backup_after_a_restart_without_a_majority_has_the_whole_l
         saved = await run(cluster, "snapshot", "save", "--local", str(file))
         assert saved.returncode == 0, saved.stderr
         assert {record.session_id for record in load_backup(file).machine.sessions.values()} == set(owners)
-        assert await cluster.clients["vpn-1"].list_sessions() == []
+        assert await cluster.clients["vpn-1"].list_sessions(consistency="local") == []
 
 
 async def test_a_backup_is_saved_after_the_level_is_raised_beyond_this_release(cluster):

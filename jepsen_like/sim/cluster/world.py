@@ -68,6 +68,7 @@ class World:
         self.history: list[dict[str, Any]] = []
         self.violations: list[tuple[str, str]] = []
         self.reached: Counter[str] = Counter()  # counts of the events that only some seeds produce
+        self.event_seq = 0  # the highest number of an audit event in any cluster
         self.is_ending = self.is_over = False
         self.make_gateway: Callable[[Process], SimGateway] = _shared_gateway
         self.on_started: Callable[[Process], object] = _ignore
@@ -372,6 +373,7 @@ class World:
         """Handle a log entry that the process has applied, given its audit events."""
         machine = None if process.core is None else process.core.replica.machine  # A starting node only replays.
         if machine is not None and machine.cluster_map is not None:
+            self.event_seq = max(self.event_seq, machine.event_seq)
             cluster_id = machine.cluster_map.cluster_id
             if cluster_id not in self._losses:
                 self._losses[cluster_id] = Losses(machine, self.record)

@@ -224,6 +224,7 @@ FINDINGS: dict[str, Finding] = {
     "restart-taken-for-a-copy": Finding(CALLERS, 0),
     # Restored clusters
     "restored-numbers-go-on": Finding(RESTORE, 1),
+    "restored-events-repeat": Finding(RESTORE, 1),
     "former-cluster-let-in": Finding(RESTORE, 0),
     # Elections, replication and reads
     "commit-by-a-minority": Finding(ISOLATION, 0),
@@ -258,6 +259,7 @@ WORDS: dict[str, str] = {
     "worker-stop-skips-the-queue": "did not release",
     "drain-skips-the-save": "lost the last value",
     "summary-hides-a-loss": "reported success",
+    "restored-events-repeat": "a cursor may be at",
     "end-takes-any-life": "but terminated that of version",
     "end-skips-the-release": "was released",
     "end-gives-up-quietly": "had not ended",

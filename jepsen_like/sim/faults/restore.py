@@ -95,7 +95,7 @@ def begin_again(world: World, founder: SimMachine, source: Source, rng: Random, 
         entropy=rng.randbytes,
     )
     disk.kill(disk.cursor)  # Everything that was synced is durable.
-    value = restore_value(source.saved.machine, begun, source.saved_from, away(world))
+    value = restore_value(source.saved.machine, begun, source.saved_from, away(world)) | {"event_seq": world.event_seq}
     world.record("nemesis", "info", "restore", node=founder.node_id, value=value)
     return begun.floor
 

@@ -36,6 +36,17 @@ def _continues_counting(original: Any) -> Any:
     return begin_again
 
 
+def _repeats_event_numbers(original: Any) -> Any:
+    """Audit events continue from the saved number."""
+
+    def begin_again(former: StateMachine, cluster_map: Any, **more: Any) -> StateMachine:
+        machine: StateMachine = original(former, cluster_map, **more)
+        machine.event_seq = former.event_seq
+        return machine
+
+    return begin_again
+
+
 def _leads_at_once(original: Any) -> Any:
     """A node with a restored backup becomes leader immediately, without waiting for all the others."""
 
@@ -64,7 +75,7 @@ RESTORE_MUTANTS: dict[str, Defect] = {
         attribute(nodes, "FORMER_CLUSTER", lambda _: -1),
     ),
     "audit-trail-overlaps": Defect(
-        "A restored cluster reuses audit event numbers that are already in the survivor's files.",
+        "A restored cluster reuses log indexes that are already in the survivor's audit files.",
         "audit",
         attribute(recovery, "read_events", lambda _: lambda directory, after, up_to, disk: ()),
     ),
@@ -77,6 +88,11 @@ RESTORE_MUTANTS: dict[str, Defect] = {
         "Epochs and versions continue from the saved values, although the previous cluster went further.",
         "eras",
         attribute(recovery, "begin_again", _continues_counting),
+    ),
+    "restored-events-repeat": Defect(
+        "Audit events continue from the saved number, so a reader that got further skips the restore.",
+        "eras",
+        attribute(recovery, "begin_again", _repeats_event_numbers),
     ),
     "restored-node-leads-alone": Defect(
         "A node with a restored backup becomes leader before all the others have joined it.",

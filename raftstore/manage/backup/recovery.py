@@ -244,13 +244,11 @@ def make_directory(
     source = f"entry {machine.index} with chain head {machine.head.hex()} of cluster {found.cluster_map.cluster_id}"
     index, term = found.end
     # The node's audit files may contain events that its log has lost, because a node applies an entry as soon as a
-    # majority has it on disk. So the new cluster continues numbering after them, and the trail records the numbers in
-    # between as a gap.
+    # majority has it on disk. So the new cluster continues after their numbers and log indexes.
     audit = config.node(node_id).audit_dir
-    for event in read_events(audit, machine.event_seq - 1, NUMBER_MAX, disk) if disk.exists(str(audit)) else ():
-        if event.get("head") != machine.head.hex():
-            machine.event_seq = event["number"] + 1
-            machine.index = index = max(index, event.get("index", 0))
+    for event in read_events(audit, found.machine.event_seq - 1, NUMBER_MAX, disk) if disk.exists(str(audit)) else ():
+        machine.event_seq = max(machine.event_seq, event["number"] + 1)
+        machine.index = index = max(index, event.get("index", 0))
     asked_by = f"{who}, from {source}"
     write_founder(
         disk,

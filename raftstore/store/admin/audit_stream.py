@@ -61,7 +61,7 @@ class AuditStream(Handlers):
             "follow": Argument(values.FLAG_TEXT, "Whether to keep streaming new events.", default=False),
             "cluster_id": Argument(
                 values.CLUSTER_ID_TEXT,
-                "The cluster that `after` came from, as in the status. Event numbers can repeat after a restore.",
+                "The cluster that `after` came from, as in the status. A restore starts a new cluster.",
             ),
         },
         errors=(ApiAnswer(409, "This is another cluster. The reason is CLUSTER_MISMATCH.", bodies.RejectedAnswer),),

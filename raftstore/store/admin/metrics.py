@@ -44,7 +44,7 @@ _GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("floor", "raftstore_floor", "Highest version among all forgotten sessions", 1),
     ("certificate_end_ms", "raftstore_certificate_end_timestamp_seconds", "When the certificate expires", 0.001),
     ("certificate_renew_ms", "raftstore_certificate_renew_timestamp_seconds", "When to renew the certificate", 0.001),
-    ("event_seq", "raftstore_audit_events", "Audit events since the bootstrap", 1),
+    ("event_seq", "raftstore_audit_events", "The number of the newest audit event", 1),
 )
 # The status lists these as counters, but they can decrease.
 _LEVELS: Mapping[str, tuple[str, str]] = {

@@ -4,7 +4,8 @@ Each line is compact JSON, of one of three kinds:
 
 - A **header** is the first line of every file. It is an object, and names the columns of the events.
 - An **event** is an array with one value for each column. `layouts.py` defines the columns of each release.
-- A **gap** is an object. It represents events that happened, but that this node never saw individually.
+- A **gap** is an object. It represents events that happened, but that this node never saw individually. With
+  `skipped`, it represents numbers that a restore has jumped over. Nothing is missing then, so the chain head stays.
 
 The events of one log entry are a *batch*, and the last line of a batch also holds the chain head. No chain head covers
 headers and gaps, so these hold a CRC-32 instead. The same content always produces the same bytes, so a reader can
@@ -45,7 +46,7 @@ class Stretch(NamedTuple):
     last: int
     log_index: int
     head: bytes
-    events: list[Event] | None  # None for events that were dropped.
+    events: list[Event] | None  # None for events that were dropped, and empty for numbers that were skipped.
     data: bytes = b""  # Complete lines, once rendered. The last one has the chain head.
 
 
@@ -101,9 +102,15 @@ def layout_of(path: Path, header: bytes) -> Layout | None:
     raise FormatError(str(path), version, f"{problem}; {advice}")
 
 
-def gap_line(first: int, last: int, index: int, head: bytes) -> bytes:
+def gap_line(first: int, last: int, index: int, head: bytes, *, skipped: bool = False) -> bytes:
     """Return the line that marks events `first` to `last` as missing, and gives the chain head after them."""
-    return _seal({"event": GAP_EVENT, "from": first, "to": last, "index": index, "head": head.hex()})
+    fields = {"event": GAP_EVENT, "from": first, "to": last, "index": index, "head": head.hex()}
+    return _seal(fields | {"skipped": True} if skipped else fields)
+
+
+def is_skip(fields: Line) -> bool:
+    """Whether the line is a gap whose numbers no event has."""
+    return fields.get("skipped") is True
 
 
 def is_sealed(line: bytes, fields: Line) -> bool:

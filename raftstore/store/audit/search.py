@@ -17,7 +17,7 @@ import orjson
 
 from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.store.audit.layouts import Layout
-from raftstore.store.audit.lines import GAP_EVENT, LINE_BYTES_MAX, TIME_ENDS, Line, first_of
+from raftstore.store.audit.lines import GAP_EVENT, LINE_BYTES_MAX, TIME_ENDS, Line, first_of, is_skip
 from raftstore.store.audit.read import OS_DISK, Source, Trail, event_in, lines_of, open_lines, read_layout
 from raftstore.store.audit.verify import BATCH_BYTES_MAX, GAPS_MAX, VerifyReport
 
@@ -181,7 +181,7 @@ def _with_head(batch: Sequence[tuple[bytes, bytes]], layout: Layout | None) -> I
 def _event_or_gap(line: bytes, before: bytes, layout: Layout | None) -> Line | None:
     fields = event_in(line, layout)
     if fields is not None and fields["event"] == GAP_EVENT:
-        return _gap(fields.get("from"), fields["to"], event_in(before, layout) or {})
+        return None if is_skip(fields) else _gap(fields.get("from"), fields["to"], event_in(before, layout) or {})
     return fields if fields and fields["event"] else None
 
 

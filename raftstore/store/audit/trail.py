@@ -23,12 +23,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 from typing import NamedTuple
 
 from raftstore.config.tables import AuditTable
 from raftstore.store.audit.files import AuditFileWriter, Trouble
-from raftstore.store.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batch_lines, gap_line
+from raftstore.store.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batch_lines, gap_line, is_skip
 from raftstore.store.audit.read import OS_DISK, read_events
 from raftstore.store.ownership.events import GENESIS_HEAD, Event
 from raftstore.system.disk import Disk
@@ -136,6 +137,9 @@ class AuditTrail:
                 return
             if last <= self.last_number:
                 self._pass_over(index, last, head, troubles)
+            elif head == self._last_head and not events:  # Every event changes the head, so none is missing.
+                self._queue.append(Stretch(self.last_number + 1, last, index, head, []))
+                self._advance(index, last, head)
             elif first_number != self.last_number + 1:
                 detail = f"events {self.last_number + 1} to {last} did not arrive one by one (log index {index})"
                 troubles.append(("AUDIT_GAP", detail))
@@ -152,7 +156,8 @@ class AuditTrail:
     def skip_to(self, number: int, index: int, head: bytes) -> None:
         """Continue after event `number` and log index `index`, because the node has installed a snapshot taken there.
 
-        The trail records the events that it never saw as a gap. Never waits for the disk and never raises.
+        The trail records the events that it never saw as a gap, and likewise the numbers that a restore has skipped.
+        Never waits for the disk and never raises.
         """
         self.append(index, number + 1, [], head)
 
@@ -176,7 +181,7 @@ class AuditTrail:
         Missing events appear as one `{"event": "AuditGap", "from", "to", "number"}`, including events whose file was
         rotated out. `number` is that of the last missing event, so that a reader can continue from it.
         """
-        return read_events(self._directory, after, self.durable_number, self._disk)
+        return filterfalse(is_skip, read_events(self._directory, after, self.durable_number, self._disk))
 
     def close(self, timeout_s: float) -> None:
         """Write what is queued, and stop. Gives up if the disk fails or after `timeout_s` seconds.
@@ -306,7 +311,7 @@ class AuditTrail:
 
     def _render(self, item: Stretch) -> Stretch:
         data = None
-        if item.events is not None:
+        if item.events:
             try:
                 data = batch_lines(item.events, item.head, self._pause_briefly)
             except (ValueError, TypeError, LookupError) as error:  # A bug here must not stop the trail.
@@ -316,7 +321,7 @@ class AuditTrail:
             if self._rendered_since_pause >= RENDER_SLICE_EVENTS:  # Many small batches add up, too.
                 self._pause_briefly()
         if data is None:
-            data = gap_line(item.first, item.last, item.log_index, item.head)
+            data = gap_line(item.first, item.last, item.log_index, item.head, skipped=item.events == [])
         return item._replace(data=data)
 
     def _pause_briefly(self) -> None:

@@ -31,6 +31,7 @@ from raftstore.store.audit.lines import (
     first_of,
     head_of,
     is_sealed,
+    is_skip,
     layout_of,
     parse_line,
     position_of,
@@ -225,7 +226,10 @@ class _Walk(VerifyReport):
         if self.batch or not self.batch_is_whole:
             self.problem("a gap inside a batch")
         self.in_order(start, position.log_index)
-        self.missing(start, position.number)
+        if not is_skip(fields):
+            self.missing(start, position.number)
+        elif self.head not in (b"", position.head):
+            self.problem("the chain head changes where only numbers were skipped")
         self.last, self.last_index, self.head = position
         self.next_number = position.number + 1
         self.batch = []

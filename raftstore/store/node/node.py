@@ -588,9 +588,12 @@ class Node(Caller):
     async def events(self, after: int = 0, *, cluster_id: str | None = None) -> AsyncIterator[Mapping[str, Any]]:
         """Yield the audit events after number `after`, and wait for new ones. Raises Unavailable after a stop.
 
-        Event numbers can repeat after a restore. If you store a number to continue from, store `cluster_id()` with it,
-        and pass both. In any other cluster the call then raises Rejected with CLUSTER_MISMATCH. With `cluster_id`, type
-        checkers also know each event as an `AuditEvent`.
+        At a restore, the numbers jump above all earlier ones. Any cursor therefore leads to the event "Restored", or to
+        a gap that covers it. Events that you read before it may have been undone.
+
+        If you store a number to continue from, store `cluster_id()` with it, and pass both. In a restored or any other
+        cluster the call then raises Rejected with CLUSTER_MISMATCH. With `cluster_id`, type checkers also know each
+        event as an `AuditEvent`.
 
         One event named "AuditGap" stands for the events that this node lacks, for example because it caught up from a
         snapshot. It has only the keys `event`, `from`, `to` and `number`. Another node may have those events.

@@ -254,7 +254,7 @@ class StateMachine:
         self.last_wall_ms = 0  # the leader's wall clock in the last entry; 0 before the first one
         self.index = 0  # the position in the log of the last entry that was applied
         self.head = GENESIS_HEAD
-        self.event_seq = 0  # the number of audit events since bootstrap
+        self.event_seq = 0  # the number of the newest audit event
         self.jumped_ms = 0  # how far resume batches have moved cluster time in total (`_resume_clock`)
         self.sessions = Sessions()  # Ended sessions stay for a while, as tombstones.
         self.floor = 0  # the highest version of any forgotten session; every new session starts above it

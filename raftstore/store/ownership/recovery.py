@@ -7,6 +7,7 @@ neither matters:
 - Every session gets an epoch and a version above any that the previous cluster could have used.
 - No session is bound. Its client may reattach at its owner, unless readers were already shown that it has ended.
 - The table keeps its content, but gets such a version too, so a change that is based on a lost version fails.
+- Audit events continue from such a number, so a reader's cursor is behind the event `Restored`, however far it got.
 - Every node of the previous cluster is assumed to be able to act for one more lease. Until all these leases have
   expired, `join` admits no node. No session can therefore be bound, taken over or created while a previous owner may
   still be acting.
@@ -48,7 +49,6 @@ def begin_again(
     machine.params = params_of(cluster_map)
     machine.index = previous.index
     machine.head = previous.head
-    machine.event_seq = previous.event_seq
     # TTLs kept running while the cluster was down. The wall clock is trusted no further than after any other outage.
     stopped_ms = max(0, wall_ms - previous.last_wall_ms) if previous.last_wall_ms else 0
     machine.clock_ms = previous.clock_ms + min(stopped_ms, int(previous.params["clock_resume_max_ms"]))
@@ -63,6 +63,7 @@ def begin_again(
     greatest = max((as_swept(previous, record).state_version for record in previous.sessions.values()), default=0)
     number = machine.floor = max(wall_ms * 1_000, greatest, previous.floor, previous.table.version, above) + 1
     machine.table = previous.table._replace(version=number)
+    machine.event_seq = max(number, previous.event_seq)
     reattach_by_ms = machine.clock_ms + lease_ms + int(machine.params["reattach_window_ms"])
     for record in previous.sessions.values():
         new = _without_owner(as_swept(previous, record), number, None if end_sessions else reattach_by_ms)

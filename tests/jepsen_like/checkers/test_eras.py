@@ -9,7 +9,7 @@ import pytest
 
 from jepsen_like.checkers import eras
 from jepsen_like.checkers.compose import check_all
-from jepsen_like.checkers.eras import FORGOTTEN, NOT_ABOVE, NOT_SAVED, REVIVED
+from jepsen_like.checkers.eras import FORGOTTEN, NOT_ABOVE, NOT_SAVED, REVIVED, SKIPPED
 from jepsen_like.history import Event
 from tests.jepsen_like import reference
 from tests.jepsen_like.reference import TEST
@@ -45,6 +45,10 @@ def test_a_node_of_the_old_cluster_belongs_to_it_until_its_directory_is_emptied(
         assert len(eras.check(run.history, TEST, run.finals).errors) == errors
 
 
+def cursor_ahead(history: list[Event], value: dict[str, Any]) -> None:
+    value["event_seq"] = value["last_event"] + 1
+
+
 def lower_number(history: list[Event], value: Mapping[str, Any]) -> None:
     reply = [event for event in history if event["type"] == "ok" and event["f"] == "get" and event["value"]]
     reply[-1]["value"] = {**reply[-1]["value"], "epoch": 1}
@@ -71,6 +75,7 @@ def revived_session(history: list[Event], value: Mapping[str, Any]) -> None:
     ("spoil", "kind"),
     [
         (lower_number, NOT_ABOVE),
+        (cursor_ahead, SKIPPED),
         (lost_session, FORGOTTEN),
         (other_owner, FORGOTTEN),
         (old_backup, NOT_SAVED),

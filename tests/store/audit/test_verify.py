@@ -203,6 +203,17 @@ def test_gaps_that_are_not_listed_are_a_problem(tmp_path: Path, monkeypatch: pyt
     assert "too many gaps" in verify_files([path]).problems[0]
 
 
+def test_skipped_numbers_cannot_hide_events(tmp_path: Path) -> None:
+    [path] = write_trail(tmp_path, batches=3, file_bytes_max=1 << 20)
+    lines = path.read_bytes().splitlines(keepends=True)
+    last = parse_line(lines[-1]) or {}
+    lines[-2:] = [
+        gap_line(last["number"] - 1, last["number"], last["index"], bytes.fromhex(last["head"]), skipped=True)
+    ]
+    path.write_bytes(b"".join(lines))
+    assert "the chain head changes" in verify_files([path]).problems[0]
+
+
 def test_a_divergence_is_found_where_it_begins(tmp_path: Path) -> None:
     """Each trail is valid on its own, but they differ. The comparison names the first event that differs."""
     reports = [
