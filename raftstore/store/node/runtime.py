@@ -174,6 +174,7 @@ class Runtime(ServingNode):
         )
         if not self.config.is_sticky:  # A sticky node never talks to its peers, so it needs no port.
             await self.links.start()
+        self.kept_values.begin(persistence, persistence.take_last_values())
         self.is_open = True
         self.core.start()
         self._watchdog.start()
@@ -256,6 +257,7 @@ class Runtime(ServingNode):
         self.is_open = False
         self._has_ended.set()
         self._housekeeping.cancel()
+        self.kept_values.cancel()
         self._watchdog.stop()
         self.events_stream.close()
         await self.links.close()

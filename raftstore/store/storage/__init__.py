@@ -10,5 +10,5 @@ which writes on other threads. A log entry reaches the disk in this order:
 When a node starts, `wal_reading.py` decides which bytes of the log are valid. `hard_state.py` keeps the votes, and
 `snapshot.py` the snapshots. `identity.py` records which node the directory belongs to, and `marks.py` whether a
 node may start on it. `survey.py` rejects files from other releases. `values.py` has the types that all of these share,
-and `inspect.py` lets operators examine a directory.
+and `inspect.py` lets operators examine a directory. `last_values.py` keeps what a stop could not save.
 """

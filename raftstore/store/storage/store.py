@@ -5,6 +5,7 @@
     DATA/first_start     the marker of `raftstore init`, until the node belongs to a cluster (marks.py)
     DATA/replaced        a marker: a restored cluster has replaced this node's cluster (marks.py)
     DATA/copied          a marker: this directory was found to be a copy (marks.py)
+    DATA/last_values     the last values that a stop could not save, until the next start has (last_values.py)
     DATA/hard_state      term and vote (hard_state.py)
     DATA/wal/*.wal       the log (wal.py)
     DATA/snapshots/*     the newest snapshots (snapshot.py)
@@ -35,6 +36,7 @@ from contextlib import ExitStack, contextmanager
 
 from raftstore.errors import CorruptionError, DirectoryInUseError, StorageError
 from raftstore.store.storage import identity as identities
+from raftstore.store.storage import last_values
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.hard_state import HardStateFile
 from raftstore.store.storage.marks import read_start_mark, remove_start_mark, write_copy_mark, write_replaced_mark
@@ -143,6 +145,7 @@ class Store:
             if not disk.exists(needed):
                 raise corrupt(needed, 0, "this directory is missing")
         self._snapshots.tidy()
+        last_values.remove_unfinished(disk, directory)
         events = self._hard_state.open()
         return self._recover(events, identity.store_id)
 
@@ -362,6 +365,16 @@ class Store:
         """Prevent any node from starting on this directory, because it seems to be a copy. `text` says why."""
         with self._guard("recording that this directory is a copy"):
             write_copy_mark(self._disk, self.directory, text)
+
+    def keep_last_values(self, values: Sequence[last_values.KeptValue]) -> int:
+        """Store these values in place of any earlier ones, and return how many of the first ones have fitted."""
+        with self._guard("keeping the unsaved last values"):
+            return last_values.write_last_values(self._disk, self.directory, values)
+
+    def forget_last_values(self) -> None:
+        """Delete the values that `keep_last_values` has stored."""
+        with self._guard("deleting the last values of the previous stop"):
+            last_values.remove_last_values(self._disk, self.directory)
 
     def free_bytes(self) -> int:
         """Return how many bytes are free on the disk of the data directory."""

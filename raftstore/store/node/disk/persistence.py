@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from raftstore.config import ClusterConfig
-from raftstore.errors import DirectoryInUseError, StorageError, Unavailable
+from raftstore.errors import DirectoryInUseError, FormatError, StorageError, Unavailable
 from raftstore.status import Objection
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import Conversion, read_conversion
@@ -45,6 +45,7 @@ from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.inodes import FREE_INODES, INODES_MIN, INODES_RECOVERED, about_shortage
+from raftstore.store.storage.last_values import KeptValue, read_last_values
 from raftstore.store.storage.marks import check_not_copied, check_not_replaced
 from raftstore.store.storage.owned_disk import OwnedDisk, is_run_for_another
 from raftstore.store.storage.pinned_disk import PinnedDisk
@@ -75,6 +76,8 @@ EARLY_DIVISOR = 4  # An early snapshot is due after a quarter of the configured 
 EARLY_SIZE_FACTOR = 8  # It may be this many times larger than the log it covers, which bounds the extra writes.
 STOP_SIZE_FACTOR = 16  # Up to this ratio, writing a snapshot at a stop takes less time than replaying the log would.
 STOP_SNAPSHOT_MAX_S = 3.0  # how long a graceful shutdown waits for its snapshot
+KEEP_VALUES_MAX_S = 5.0  # how long it waits for the file with the last values that it could not save
+KEEP_VALUES_POLL_S = 0.02
 
 LOCK_AGAIN_S = 0.05  # how often startup retries the lock on a busy data directory, until `wait_ms` has passed
 REOPENS_MAX = 3  # how many times startup reopens a data directory that was replaced in the meantime
@@ -123,6 +126,7 @@ class Persistence:
         self._loop = asyncio.get_running_loop()
         self._store: Store | None = None
         self.conversion: Conversion | None = None  # set if `raftstore upgrade` created this data directory
+        self._last_values: list[KeptValue] = []
         self._writing_snapshot = False
         self._is_worth_waiting_for = False  # whether a graceful shutdown lets the current snapshot finish
         self._snapshot_ended = asyncio.Event()
@@ -233,9 +237,20 @@ class Persistence:
         conversion = read_conversion(self.files, self._directory)
         if conversion is not None and conversion.store_id == recovered.store_id:
             self.conversion = conversion
+        self._last_values = self._read_last_values(store)
         if isinstance(self.files, PinnedDisk):
             self.files.pin(recovered.store_id)
         return store, recovered
+
+    def _read_last_values(self, store: Store) -> list[KeptValue]:
+        """Nothing in this file was acknowledged, so the node starts without it if it must."""
+        try:
+            return read_last_values(self.files, self._directory)
+        except (StorageError, OSError) as problem:
+            log.warning("%s starts without the last values from its last stop: %s", self._node.node_id, problem)
+            if not isinstance(problem, (FormatError, OSError)):
+                store.forget_last_values()
+            return []
 
     def _restore(self, snapshot: SnapshotInfo | None) -> StateMachine:
         if snapshot is None or self._store is None:
@@ -281,6 +296,30 @@ class Persistence:
     def mark_copied(self, text: str) -> None:
         """Queue the mark of a copy, which has the same effect."""
         self._worker.submit(lambda store: store.mark_copied(text))
+
+    # --- the last values that a stop could not save (ValueFile) --------------------------------------------------
+    def take_last_values(self) -> list[KeptValue]:
+        """Return the values that `open` has found. A second call returns none."""
+        values, self._last_values = self._last_values, []
+        return values
+
+    async def keep_last_values(self, values: Sequence[KeptValue]) -> int:
+        """Return how many of the first values are durable. That is 0 if the disk fails or hangs."""
+        written: list[int] = []
+        try:
+            job = self._worker.submit(lambda store: written.append(store.keep_last_values(values)))
+        except StorageError:  # The node reports that failure itself.
+            return 0
+        with suppress(TimeoutError):
+            async with asyncio.timeout(KEEP_VALUES_MAX_S):
+                while self._worker.durable < job and self._worker.failure is None:  # noqa: ASYNC110 - once in a stop
+                    await asyncio.sleep(KEEP_VALUES_POLL_S)
+        return written[0] if self._worker.durable >= job else 0
+
+    def forget_last_values(self) -> None:
+        """Queue the deletion of the file. If that fails, the next start finds nothing in it that it could save."""
+        with suppress(StorageError):
+            self._worker.submit(Store.forget_last_values)
 
     # --- the journal's storage (LogStorage) ----------------------------------------------------------------------
     @property

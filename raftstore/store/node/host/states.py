@@ -36,6 +36,7 @@ class Event(Enum):
     SUPERSEDED = auto()  # The session has got its next handle, which inherits a veto.
     DEPARTED = auto()  # The session has ended, or was taken over.
     SAVED = auto()
+    KEPT = auto()  # The node is stopping, and has the last value on its disk.
     DROPPED = auto()  # The loss of the last value is logged.
 
 
@@ -57,7 +58,7 @@ TRANSITIONS: dict[State, dict[Event, State]] = {
     State.VETOED: _RELEASES | _WHILE_IDLE | {Event.SUPERSEDED: State.DONE},
     State.OVERDUE: _RELEASES | _WHILE_IDLE,
     State.LOST: {Event.CONFIRMED_WITH_VALUE: State.UNSAVED, Event.SUPERSEDED: State.DONE},
-    State.UNSAVED: {Event.SAVED: State.DONE, Event.DROPPED: State.DONE},
+    State.UNSAVED: {Event.SAVED: State.DONE, Event.KEPT: State.DONE, Event.DROPPED: State.DONE},
     State.DONE: {},
 }
 

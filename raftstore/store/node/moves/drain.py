@@ -130,6 +130,8 @@ class Drain(DrainBase):
         node = self._node
         if end_in_ms is not None:
             raise InvalidArgument("end_in_ms", "is for the sticky strategy only, because here the sessions move")
+        if why_not_taken(node.core) is None:
+            await node.kept_values.wait_saved()
         if self._progress is not None and self._progress["running"]:
             raise Rejected(Reason.NODE_DRAINING)
         if refusal := why_not_taken(node.core):  # Otherwise the missing majority would look like a missing target.

@@ -14,6 +14,7 @@ class Losses:
     unstarted: int = 0  # releases that have counted as done without a veto, although their callback never started
     lost: int = 0  # last values that are certainly lost
     unconfirmed: int = 0  # writes that may still commit, and callbacks without a veto that have failed
+    kept: int = 0  # last values that wait on the node's disk for its next start
     expired: int = 0  # sessions that have expired during their release
 
     def count(self, *, is_certain: bool) -> None:
@@ -31,4 +32,5 @@ class Losses:
         counts = (("lost", self.lost), ("may have lost", self.unconfirmed))
         parts = [f"{verb} {counted(count, 'last value')}" for verb, count in counts if count]
         expired = f". {counted(self.expired, 'session')} expired during on_release" if self.expired else ""
-        return expired + (f". It {' and '.join(parts)}" if parts else "")
+        kept = f". It keeps {counted(self.kept, 'last value')} on disk until its next start" if self.kept else ""
+        return expired + (f". It {' and '.join(parts)}" if parts else "") + kept

@@ -57,7 +57,7 @@ def test_a_session_is_free_only_after_a_release_its_departure_or_an_inherited_ve
 def test_each_last_value_is_saved_or_logged_once():
     for state, events in explore():
         is_owed = Event.CONFIRMED_WITH_VALUE in events and state is not State.UNSAVED
-        assert len(events & {Event.SAVED, Event.DROPPED}) == is_owed
+        assert len(events & {Event.SAVED, Event.KEPT, Event.DROPPED}) == is_owed
 
 
 def test_the_index_files_each_entry_under_its_state_and_refuses_other_events():
