@@ -39,7 +39,7 @@ ROLES: Final = (VOTER, LEARNER, WITNESS)
 # The protocol levels that this release supports. All nodes write messages and entries at the level of the cluster map.
 LEVEL_MIN: Final = 1
 LEVEL_SERVED: Final = 4  # Below it a node takes no lease, and raises the level (raftstore/store/core/levels.py).
-LEVEL_MAX: Final = 4
+LEVEL_MAX: Final = 5
 HOLD_VARIABLE: Final = "RAFTSTORE_LEVEL_MAX"  # the environment variable that keeps a node from announcing higher levels
 
 # Nodes in `cluster.conf` and in a cluster. With more, a node does not start, or the change is refused.

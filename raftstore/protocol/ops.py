@@ -2,10 +2,10 @@
 
 An operation is one request to the machine, such as "bind this session to another transport". The log stores it as
 
-    [number, seq, deadline_ms, ...fields]
+    [number, seq, deadline_ms, ...fields, ...additions]
 
 where `seq` counts the operations of one process. The machine refuses an operation that reaches the log after
-`deadline_ms`.
+`deadline_ms`. The additions are optional fields that it has gained after its release (`Operation`).
 
 Everything that handles operations uses these definitions:
 
@@ -36,6 +36,7 @@ BINDING_TEXT_CHARS_MAX: Final = 128
 SESSION_VALUE_BYTES_MAX: Final = 512  # A session's value. A longer one raises InvalidArgument.
 VALUES_LEVEL: Final = 3  # the first protocol level at which a session can carry a value
 HANDLES_LEVEL: Final = 4  # the first protocol level with the operations of `SessionHost`
+ADDITIONS_LEVEL: Final = 5  # the first protocol level at which an operation may have its additions
 # The most spent tokens that a session remembers in one life. The next is rejected with TOKENS_EXHAUSTED.
 TOKENS_MAX: Final = 128
 TOKEN_DIGEST_BYTES: Final = 8  # A collision makes a fresh token look spent, and never a spent one fresh.
@@ -356,6 +357,10 @@ class Operation:
 
     `level` is the first protocol level that has the operation. Before that, a node refuses to propose it
     (`Core.submit`). If it appears in the log anyway, every release treats it as malformed, as the older ones do.
+
+    `additions` are fields that a released operation has gained at ADDITIONS_LEVEL. They follow the others, either all
+    or none. The operation keeps its number, so the audit trail keeps its format and its names. Below that level a node
+    leaves them out (`Core.submit`), so **an operation must be safe without its additions.** Callers cannot pass them.
     """
 
     def __init__(
@@ -363,6 +368,7 @@ class Operation:
         number: int,
         name: str,
         *fields: Field,
+        additions: tuple[Field, ...] = (),
         level: int = 1,
         gives_up: bool = False,
         creates: bool = False,
@@ -379,7 +385,8 @@ class Operation:
         self.level = level
         self.name = name
         self.fields = fields
-        self.length = FIELDS_AT + len(fields)  # of the list stored in the log
+        self.length = FIELDS_AT + len(fields)  # of the list stored in the log, without the additions
+        self.additions = additions
         names = [field.name for field in fields]
         self._names = names
         self.is_of_session = "session_id" in names
@@ -411,6 +418,11 @@ class Operation:
         """Return the index of the field with this name."""
         return self._names.index(name)
 
+    def adding(self, *flags: Field) -> tuple[object, ...]:
+        """Return the operation's additions with these flags set, or () if none of them is among its additions."""
+        values = tuple([field in flags for field in self.additions])
+        return values if True in values else ()
+
     def validate(self, fields: tuple[object, ...]) -> None:
         """Raise InvalidArgument for the first invalid field. Omitted fields count as None."""
         given = len(fields)
@@ -427,6 +439,11 @@ _MAYBE_BINDING: Final = Transport("binding", optional=True)
 _TTL_MS: Final = Number("ttl_ms", 1)
 _REASON: Final = Word("reason")
 _POLICY: Final = Choice("policy", POLICIES, optional=True)
+
+# The additions
+LASTING: Final = Flag("lasting")  # The new life lasts while it has a live handle. Otherwise its TTL is a deadline.
+AS_DEADLINE: Final = Flag("as_deadline")  # The TTL is a deadline from now on, even if the session was lasting.
+IF_ABANDONED: Final = Flag("if_abandoned")  # Any node may end it, but only if its owner has long been lost.
 
 # Never reuse a number, even if its operation is gone, because that would change the meaning of existing logs. Data
 # format 1 also used 1, 30 to 33, and 40 to 43.
@@ -448,12 +465,23 @@ failover_in_bulk: Final = Operation(
 
 # Operations that callers request. `SessionOps` documents each in a method with the same name and arguments. The
 # variants of `create` have no method, because callers select them with `expected_version` and `value`.
-create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, _POLICY, creates=True, connects=True)
-revive: Final = Operation(21, "revive", *create.fields, _VERSION, revives=True)
-create_with_value: Final = Operation(
-    24, "create_with_value", *create.fields, Value(), level=VALUES_LEVEL, creates=True, connects=True
+create: Final = Operation(
+    10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, _POLICY, additions=(LASTING,), creates=True, connects=True
 )
-revive_with_value: Final = Operation(25, "revive_with_value", *revive.fields, Value(), level=VALUES_LEVEL, revives=True)
+revive: Final = Operation(21, "revive", *create.fields, _VERSION, additions=(LASTING,), revives=True)
+create_with_value: Final = Operation(
+    24,
+    "create_with_value",
+    *create.fields,
+    Value(),
+    additions=(LASTING,),
+    level=VALUES_LEVEL,
+    creates=True,
+    connects=True,
+)
+revive_with_value: Final = Operation(
+    25, "revive_with_value", *revive.fields, Value(), additions=(LASTING,), level=VALUES_LEVEL, revives=True
+)
 set_value: Final = Operation(
     26, "set_value", SESSION_ID, _VERSION, Value(optional=True), level=VALUES_LEVEL, despite_the_disk=True
 )
@@ -461,16 +489,31 @@ reattach: Final = Operation(
     11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce(), rebinds=True, despite_the_disk=True
 )
 detach: Final = Operation(12, "detach", SESSION_ID, _VERSION, _REASON, gives_up=True, despite_the_disk=True)
-renew: Final = Operation(13, "renew", SESSION_ID, _VERSION, _TTL_MS, despite_the_disk=True)
+renew: Final = Operation(13, "renew", SESSION_ID, _VERSION, _TTL_MS, additions=(AS_DEADLINE,), despite_the_disk=True)
 resume: Final = Operation(16, "resume", SESSION_ID, _VERSION, _MAYBE_BINDING, despite_the_disk=True)
 failover: Final = Operation(18, "failover", SESSION_ID, _VERSION, _MAYBE_BINDING, Flag("automatic"), takes_over=True)
 terminate: Final = Operation(
-    19, "terminate", SESSION_ID, _VERSION, _REASON, Flag("operator"), gives_up=True, despite_the_disk=True
+    19,
+    "terminate",
+    SESSION_ID,
+    _VERSION,
+    _REASON,
+    Flag("operator"),
+    additions=(IF_ABANDONED,),
+    gives_up=True,
+    despite_the_disk=True,
 )
 # `SessionHost` proposes these two. `login` is a `revive` that forgets the nonce. `reconnect` is a `reattach` that can
 # also spend a token, extend the time to live and replace the value.
 login: Final = Operation(
-    34, "login", *revive.fields, Value(optional=True), level=HANDLES_LEVEL, revives=True, connects=True
+    34,
+    "login",
+    *revive.fields,
+    Value(optional=True),
+    additions=(LASTING,),
+    level=HANDLES_LEVEL,
+    revives=True,
+    connects=True,
 )
 reconnect: Final = Operation(
     35,
@@ -479,6 +522,7 @@ reconnect: Final = Operation(
     TokenDigest(),
     Number("ttl_ms", 1, optional=True),
     Value(optional=True),
+    additions=(AS_DEADLINE,),
     level=HANDLES_LEVEL,
     connects=True,
     despite_the_disk=True,
@@ -546,7 +590,9 @@ def is_well_formed(found: object, level: int) -> bool:
     if not (1 <= seq <= SEQ_MAX and 0 <= deadline_ms <= NUMBER_MAX):
         return False
     kind = BY_NUMBER.get(number)
-    if kind is None or kind.level > level or count != kind.length:
+    if kind is None or kind.level > level:
+        return False
+    if count != kind.length and not (level >= ADDITIONS_LEVEL and _has_valid_additions(op, kind)):
         return False
     at = FIELDS_AT
     for field in kind.fields:
@@ -555,6 +601,23 @@ def is_well_formed(found: object, level: int) -> bool:
             return False
         at += 1
     return True
+
+
+def _has_valid_additions(op: list[Any], kind: Operation) -> bool:
+    at = kind.length
+    if len(op) != at + len(kind.additions):
+        return False
+    for field in kind.additions:
+        if not field.allows(op[at]):
+            return False
+        at += 1
+    return True
+
+
+def has_flag(op: list[Any], flag: Field) -> bool:
+    """Whether a well-formed operation has additions, and sets this flag among them."""
+    kind = BY_NUMBER[op[NUMBER_AT]]
+    return len(op) > kind.length and flag in kind.additions and op[kind.length + kind.additions.index(flag)] is True
 
 
 def readable_id(op: object, level: int) -> tuple[int, int]:

@@ -6,8 +6,9 @@ read.
 
 The *data format* is the version of a whole data directory. It is recorded in the file `identity` and in each snapshot.
 Data format 4 adds session values and leases that can end early to format 3. Data format 5 adds spent tokens to sessions
-and a recorded loss to nodes, and stores sessions packed, as they are in memory. Snapshots and backups are written in
-format 5, and read in all three. docs/reference/formats.md lists the other versions.
+and a recorded loss to nodes, and stores sessions packed, as they are in memory. Data format 6 adds lasting sessions.
+Snapshots and backups are read in all four. They are written in format 6 from protocol level 5 on, and in format 5
+before that, so that a rollback can read them. docs/reference/formats.md lists the other versions.
 """
 
 from __future__ import annotations
@@ -17,10 +18,16 @@ from raftstore.errors import FormatError
 DATA_FORMAT = 3
 LEVEL_3_DATA_FORMAT = 4
 LEVEL_4_DATA_FORMAT = 5
-SNAPSHOT_FORMATS = (DATA_FORMAT, LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT)
+LEVEL_5_DATA_FORMAT = 6
+SNAPSHOT_FORMATS = (DATA_FORMAT, LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT, LEVEL_5_DATA_FORMAT)
 FIRST_DATA_FORMAT = 1  # `raftstore upgrade` converts it. No release wrote format 2.
 
 UPGRADE = "stop all nodes and run `raftstore upgrade`"
+
+
+def snapshot_format_at(level: int) -> int:
+    """Return the format in which a cluster at this protocol level writes its snapshots."""
+    return LEVEL_5_DATA_FORMAT if level >= 5 else LEVEL_4_DATA_FORMAT
 
 
 def other_format(path: str, what: str, version: int, known: int) -> FormatError:

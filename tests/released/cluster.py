@@ -136,9 +136,9 @@ class Cluster(ProcessCluster):
         command = [*self.enter.get(node_id, ()), *in_directory, *command]
         self.processes[node_id] = ChildProcess(command, log=self.log_path(node_id), env=environment())
 
-    def begin(self, tree):
+    def begin(self, tree, hold=None):
         """Start all nodes of a new cluster, and wait until they are ready."""
-        self.start(tree, *self.ids)
+        self.start(tree, *self.ids, hold=hold)
         self.wait_for("/livez", *self.ids)
         if not self.is_sticky:
             answer = self.api[self.ids[0]].decided("POST", "/v1/bootstrap", {})

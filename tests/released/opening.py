@@ -1,6 +1,6 @@
 """Starts the nodes of another tree on what a release has written, and checks that nothing is missing."""
 
-from raftstore.members import ADDRESSES_LEVEL, CLIENT_ADDRESSES, LEVEL_SERVED
+from raftstore.members import ADDRESSES_LEVEL, CLIENT_ADDRESSES, LEVEL_MAX, LEVEL_SERVED
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, binding, until
 from tests.released.cluster import Cluster
@@ -43,6 +43,7 @@ def start_on_old_data(cluster, release, tree):
         cluster.run(tree, "upgrade")
     cluster.start(tree, *cluster.ids)
     cluster.wait_ready(*cluster.ids)
+    cluster.wait_level(LEVEL_MAX)
 
 
 def _check_shared_state(cluster, written, tree):
@@ -58,10 +59,10 @@ def _check_shared_state(cluster, written, tree):
 
 
 def _check_map(written, now, what):
-    """Only the raise of the level may have changed the map."""
+    """Only the rises of the level may have changed the map."""
     expected = dict(written.settings)
-    if written.level < LEVEL_SERVED:
-        expected |= {"level": LEVEL_SERVED, "version": expected["version"] + 1}
+    rises = (written.level < LEVEL_SERVED) + LEVEL_MAX - max(written.level, LEVEL_SERVED)
+    expected |= {"level": LEVEL_MAX, "version": expected["version"] + rises}
     if written.level < ADDRESSES_LEVEL:
         expected["settings"] = expected["settings"] | {CLIENT_ADDRESSES: "omit"}
     check_same(expected, now, what)

@@ -5,7 +5,7 @@
 
 import pytest
 
-from raftstore.members import CLIENT_ADDRESSES, LEVEL_SERVED
+from raftstore.members import CLIENT_ADDRESSES, LEVEL_MAX, LEVEL_SERVED
 from tests.released.api import binding, until
 from tests.released.cluster import Cluster
 from tests.released.load import Load, stop_and_check
@@ -54,10 +54,10 @@ def test_the_first_new_node_raises_the_level_under_an_old_leader(level, tree_of,
             cluster.wait_level(LEVEL_SERVED)
             for tree, node_id in ((PRESENT, "vpn-2"), (PRESENT, "vpn-1"), (last_release, "vpn-3")):
                 load.wait_served_by_all()
-                cluster.replace(tree, node_id)
+                cluster.replace(tree, node_id, hold=LEVEL_SERVED)
             load.wait_served_by_all()
 
-        assert "protocol level" not in cluster.remarks(PRESENT)
+        assert f"The protocol level cannot rise from {LEVEL_SERVED} to" in cluster.remarks(PRESENT)
         assert recorded_addresses(cluster) == (set() if level == 1 else {binding(0)["remote"]})
         stop_and_check(cluster, earlier + load.acknowledged, PRESENT)
 
@@ -105,7 +105,7 @@ def test_a_peer_without_level_4_is_refused(tree_of):
         assert "vpn-3" not in dict(load.acknowledged)
 
         restart_all(cluster, PRESENT)
-        cluster.wait_level(LEVEL_SERVED)
+        cluster.wait_level(LEVEL_MAX)
         stop_and_check(cluster, acknowledged + load.acknowledged, PRESENT)
 
 
@@ -126,7 +126,7 @@ def test_a_sticky_node_records_addresses_only_once_its_file_says_so(tree_of):
     with Cluster(founder, "--strategy", "sticky", "--nodes", 1) as cluster:
         cluster.begin(founder)
         restart_all(cluster, PRESENT)
-        assert cluster.level() == LEVEL_SERVED
+        cluster.wait_level(LEVEL_MAX)
         assert cluster.api["vpn-1"].must("GET", "/v1/map")["map"]["settings"][CLIENT_ADDRESSES] == "omit"
         assert recorded_addresses(cluster) == set()
 

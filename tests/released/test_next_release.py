@@ -19,7 +19,7 @@ NEXT_LEVEL = {
 }
 NEW_FORMAT = {
     "SNAPSHOT_FORMATS = (": f"SNAPSHOT_FORMATS = ({NEXT_FORMAT}, ",
-    "(HEADER, FORMAT_NAME, LEVEL_4_DATA_FORMAT,": f"(HEADER, FORMAT_NAME, {NEXT_FORMAT},",
+    "(HEADER, FORMAT_NAME, self.data_format,": f"(HEADER, FORMAT_NAME, {NEXT_FORMAT},",
 }
 NEW_FIELD = {
     "state_sum(self), self.origin))": 'state_sum(self), self.origin, "novelty"))',

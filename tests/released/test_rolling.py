@@ -12,6 +12,7 @@ def roll(released, tree):
     with Cluster(released) as cluster:
         cluster.begin(released)
         cluster.use_short_lease(released)
+        level = cluster.level()  # The hold keeps the way back open.
         with Load(cluster) as load:
 
             def serve_and_check():
@@ -20,7 +21,7 @@ def roll(released, tree):
 
             def replace(node_id, end, successor=tree):
                 end(node_id)
-                cluster.start(successor, node_id)
+                cluster.start(successor, node_id, hold=level)
                 cluster.wait_ready(*cluster.ids)
                 serve_and_check()
 

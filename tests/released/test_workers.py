@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from raftstore.members import LEVEL_SERVED
 from tests.released.api import until
 from tests.released.cluster import Cluster
 from tests.released.comparing import check_events, check_sessions
@@ -23,10 +24,10 @@ EXPECTED = {
 }
 
 
-def work_and_replace_node(*, worker, node, successor):
+def work_and_replace_node(*, worker, node, successor, hold=None):
     """Run the worker at the node. Then check that a node of the tree `successor` opens what they have stored."""
     with Cluster(node, "--nodes", 1) as cluster:
-        cluster.begin(node)
+        cluster.begin(node, hold=hold)
         assert worker.ask("worker_host.py", cwd=cluster.directory) == EXPECTED
         api = cluster.api[NODE]
         until(lambda: api.sessions()["bob"]["state"] == "RECOVERING", "the node has detached the last session")
@@ -42,7 +43,11 @@ def work_and_replace_node(*, worker, node, successor):
 
 
 def test_a_released_worker_works_with_a_new_node(last_release):
-    work_and_replace_node(worker=last_release, node=PRESENT, successor=last_release)
+    work_and_replace_node(worker=last_release, node=PRESENT, successor=PRESENT)
+
+
+def test_the_release_opens_what_a_held_node_has_stored_for_new_workers(last_release):
+    work_and_replace_node(worker=PRESENT, node=PRESENT, successor=last_release, hold=LEVEL_SERVED)
 
 
 def test_a_new_worker_works_with_a_released_node(last_release):

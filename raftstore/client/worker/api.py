@@ -83,7 +83,7 @@ def _with_queued_log(bridge: Bridge) -> Bridge:
 class WorkerHost(HostMethods):
     """`SessionHost` for a process alongside `raftstore run`. `socket` is that node's API socket. For example::
 
-        async with WorkerHost("run/vpn-1.sock", keep_alive=True) as host:
+        async with WorkerHost("run/vpn-1.sock") as host:
             handle = await host.login("alice", binding=binding, value=sealed_key)
 
     The other arguments, the methods and the handles are the same as for `SessionHost`. A node can have many workers,
@@ -111,7 +111,7 @@ class WorkerHost(HostMethods):
         socket: str | os.PathLike[str],
         *,
         ttl_ms: int | None = None,
-        keep_alive: bool = False,
+        keep_alive: bool | None = None,
         on_arrival: Callable[[SessionHandle], object] | None = None,
         on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
         release_veto: bool | None = None,
@@ -163,7 +163,7 @@ class BlockingWorkerHost(BlockingHostMethods):
         socket: str | os.PathLike[str],
         *,
         ttl_ms: int | None = None,
-        keep_alive: bool = False,
+        keep_alive: bool | None = None,
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
         release_veto: bool | None = None,

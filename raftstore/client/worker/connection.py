@@ -18,6 +18,7 @@ from raftstore.client.worker.application import WORKER_STUCK_MS, Application
 from raftstore.client.worker.calls import BINDS, Call, Result, WaitingCalls, too_many_waiting, waited_too_long
 from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.link import WORKER_SILENCE_MAX_S, NodeLink
+from raftstore.client.worker.unreferenced import UnreferencedHandles
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Unavailable
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
 from raftstore.store.node.host.callbacks import Options
@@ -108,7 +109,9 @@ class Connection:
 
     async def _greet(self, link: NodeLink) -> None:
         options = self._options
-        hello = {"ttl_ms": options.ttl_ms, "keep_alive": options.keep_alive, "arrivals": options.on_arrival is not None}
+        hello: Message = {"ttl_ms": options.ttl_ms, "arrivals": options.on_arrival is not None}
+        if options.keep_alive is not None:
+            hello["keep_alive"] = options.keep_alive
         answer = await link.ask({"op": "hello", **hello}) if link.is_connected else None
         if answer is not None and "error" in answer:
             raise_outcome(self._endpoint, 101, answer["error"])
@@ -116,6 +119,8 @@ class Connection:
             raise ConnectionResetError("the connection was closed")
         link.op_id = OpId(answer["node"], int(answer["incarnation"], 16), 0)
         link.ask_for_deadline()
+        if options.keep_alive is None:
+            UnreferencedHandles(link, self._held).check_soon()
 
     def _usable_link(self) -> NodeLink | None:
         return self.link if self._is_greeted and self.link is not None and self.link.is_connected else None

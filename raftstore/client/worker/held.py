@@ -85,6 +85,7 @@ class Held:
     remote: Remote
     vetoed: Held | None = None  # the previous handle whose veto an arrival inherits, while it waits
     is_confirmed: bool = False
+    is_referenced: bool = True  # until the node has been told that the program has let go of it
 
     @property
     def link(self) -> NodeLink:
@@ -135,6 +136,15 @@ class HeldHandles:
     def unreleased(self) -> int:
         """How many handles have not been released."""
         return len(self._by_number)
+
+    def keys(self) -> list[tuple[NodeLink, int]]:
+        """Return the connection and the number of each handle that has not been released."""
+        return list(self._by_number)
+
+    def served(self, link: NodeLink, number: int) -> Held | None:
+        """Return a handle if the program has it, and it has not been asked to release it."""
+        held = self._by_number.get((link, number))
+        return held if held in self._served else None
 
     def is_being_released(self, session_id: str | None) -> bool:
         """Return whether a release of this session is running or pending."""

@@ -114,6 +114,7 @@ class Request:
     """
 
     __slots__ = (
+        "additions",
         "asked_by",
         "binds",
         "deadline_ms",
@@ -140,6 +141,7 @@ class Request:
         self.op = op
         left_out = len(op.fields) - len(fields)
         self.fields = fields + (None,) * left_out if left_out else fields
+        self.additions: tuple[Any, ...] = ()  # from `Operation.adding`
         self.timeout_ms = timeout_ms  # None means `timing.op_timeout_ms` from cluster.conf.
         self.deadline_ms: int | None = None  # a cluster time after which it must not apply, regardless of the timeout
         self.session_id: str | None = fields[0] if op.is_of_session else None
@@ -188,6 +190,8 @@ class Requests:
     def make(self, op: ops.Operation, fields: tuple[Any, ...] = (), timeout_ms: Any = None) -> Request:
         """Return a request for that operation. A TTL or timeout of None selects the default.
 
+        A TTL that is passed is a deadline. A session that is created without one lasts while it has a live handle.
+
         Callers may pass anything, so the types are `Any` and the operation's definition validates them. With declared
         types, the compiled code would do its own checks, raise TypeError, and accept True as 1.
         """
@@ -198,7 +202,8 @@ class Requests:
             raise InvalidArgument("expected_version", problem)
         if self._config.is_sticky and op.changes_table:
             raise InvalidArgument("strategy", "is sticky, so each node decides alone and the nodes share no table")
-        if op.ttl_at and (fields[op.ttl_at] is not None or not op.fields[op.ttl_at].optional):
+        has_ttl = bool(op.ttl_at) and fields[op.ttl_at] is not None
+        if has_ttl or (op.ttl_at and not op.fields[op.ttl_at].optional):
             fields = self._with_ttl(fields, op.ttl_at)
         if op.target_at:
             self.check_node(fields[op.target_at])
@@ -206,6 +211,8 @@ class Requests:
         self.timeout_ms.validate(timeout_ms)
         request = Request(op, fields, timeout_ms, self.asked_by)
         request.is_upkeep = self.is_upkeep
+        if op.ttl_at:
+            request.additions = op.adding(ops.AS_DEADLINE if has_ttl else ops.LASTING)
         return request
 
     def check_node(self, node_id: object) -> None:
@@ -338,7 +345,7 @@ class Proposals:
         self.next_seq += 1
         ticket.deadline_ms = deadline_ms
         ticket.begun_ns = begun_ns
-        ticket.op = pack_op(request.op, seq, deadline_ms, request.fields, request.asked_by)
+        ticket.op = pack_op(request.op, seq, deadline_ms, request.fields + request.additions, request.asked_by)
         self._pending[seq] = ticket
         if _can_wait(ticket):
             self._unsent.append(ticket)

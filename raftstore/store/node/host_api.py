@@ -10,9 +10,11 @@ from typing import TypeVar
 from raftstore.errors import InvalidArgument
 from raftstore.store.node.blocking import BlockingNode
 from raftstore.store.node.host.callbacks import HostCallbacks, Options
+from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle, MakeHandle, SessionHandle
 from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.host.methods import BlockingHostMethods, HostMethods
+from raftstore.store.node.host.references import is_referenced_elsewhere
 from raftstore.store.node.node import Node
 from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
 from raftstore.types import Session
@@ -37,6 +39,9 @@ class _Host(HandleHolder):
 
     def make_handle(self, session: Session) -> BaseHandle:
         return self._make_handle(session, self._runtime.owned.owns, self.bindings.writes)
+
+    def is_referenced(self, entry: HandleEntry) -> bool:
+        return is_referenced_elsewhere(entry)
 
     def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         self._callbacks.announce(handle, vetoed)
@@ -76,7 +81,7 @@ class _Host(HandleHolder):
 class SessionHost(HostMethods):
     """Gives your server a handle for each client that logs in or reconnects. For example::
 
-        host = SessionHost(node, keep_alive=True)
+        host = SessionHost(node)
         async with await host.login("alice", binding=binding, value=sealed_key) as handle:
             while (packet := await receive()) and handle:
                 forward(packet)
@@ -87,9 +92,9 @@ class SessionHost(HostMethods):
 
     A node has one host, which you can create before or after starting the node.
 
-    With `keep_alive`, the host renews each session for as long as its handle is live. `on_release(handle)` is called
-    for each handle that has ended, and `on_arrival(handle)` for each session that comes here without its client. Both
-    are optional. `__init__` has the rules for all arguments, and `login` those for timeouts and errors.
+    A session lasts for as long as it has a live handle, unless you pass a `ttl_ms`. `on_release(handle)` is called for
+    each handle that has ended, and `on_arrival(handle)` for each session that comes here without its client. Both are
+    optional. `__init__` has the rules for all arguments, and `login` those for timeouts and errors.
 
     raftstore routes no messages between owners. `Session.owner` names the node, and reaching it is up to your program.
     """
@@ -99,17 +104,24 @@ class SessionHost(HostMethods):
         node: Node,
         *,
         ttl_ms: int | None = None,
-        keep_alive: bool = False,
+        keep_alive: bool | None = None,
         on_arrival: Callable[[SessionHandle], object] | None = None,
         on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
         release_veto: bool | None = None,
     ) -> None:
         """Create the host of this node.
 
-        `ttl_ms` is the time to live (TTL) of the host's sessions, and defaults to `sessions.ttl_default_ms`. With
-        `keep_alive`, the host renews the TTL for as long as a handle is live, so remember to close the handles of
-        clients that have gone silent. A renewal uses the `ttl_ms` of the call that made the handle, or else the host's,
-        and never moves the expiry earlier.
+        By default a session lasts for as long as it has a live handle, so close the handles of clients that have gone
+        silent. The host renews its time to live (TTL), which is `sessions.ttl_default_ms`. A handle that your program
+        no longer references is not renewed. It stays live until the TTL ends, and then gets its `on_release`.
+
+        A `ttl_ms` that you pass, here for all logins or to one call, is a deadline. It is stored with the session, so
+        it also holds after a reconnect at another host.
+
+        `keep_alive` overrides both rules for the handles of this host. With `True`, it renews every live handle,
+        referenced or not, and its logins start sessions without a deadline. A renewal uses the `ttl_ms` of the call
+        that made the handle, or else the host's, and never moves the expiry earlier. With `False`, it renews none, and
+        its logins start sessions with a deadline.
 
         Pass `on_arrival(handle)` if your server can initiate contact with its clients. It receives a new handle, with
         the client's last binding, for each session that is moved here, is taken over, or is still here after an outage,
@@ -161,7 +173,7 @@ class BlockingSessionHost(BlockingHostMethods):
         node: BlockingNode,
         *,
         ttl_ms: int | None = None,
-        keep_alive: bool = False,
+        keep_alive: bool | None = None,
         on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
         on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
         release_veto: bool | None = None,

@@ -96,6 +96,9 @@ class SessionRecord(NamedTuple):
     fence_until_ms: int = 0
     value: bytes | None = None  # data for its next owner. A packed record without a value ends before this field.
     tokens: bytes | None = None  # the digests of its spent tokens, concatenated. Likewise omitted when absent.
+    # True if hosts renew its TTL while it has a live handle. None, and so omitted, if the TTL is a deadline. It is an
+    # instruction to hosts only: the machine ends each session whose TTL has expired.
+    is_lasting: bool | None = None
 
 
 # A record seen as a plain tuple, for speed. Compiled code that reads a number from a SessionRecord and writes it into
@@ -109,17 +112,18 @@ NONCE_AT: Final = 13
 OWNED_SINCE_AT: Final = 16
 VALUE_AT: Final = 18
 TOKENS_AT: Final = 19
+LASTING_AT: Final = 20
 
 
 def stored_fields(record: Row, begin: int = 0) -> Row:
     """Return a record's fields from `begin` on, as they are packed.
 
-    A missing value and missing tokens take no space, so all releases pack such a record identically.
+    From the value on, the last fields take no space if they are None, so all releases pack such a record identically.
     """
-    if len(record) > TOKENS_AT and record[TOKENS_AT] is not None:
-        return record[begin:]
-    has_value = len(record) > VALUE_AT and record[VALUE_AT] is not None
-    return record[begin:TOKENS_AT] if has_value else record[begin:VALUE_AT]
+    end = len(record)
+    while end > VALUE_AT and record[end - 1] is None:
+        end -= 1
+    return record[begin:end]
 
 
 def spent_proofs(record: SessionRecord) -> int:
@@ -147,7 +151,7 @@ def attached(old: SessionRecord, owner: str, epoch: Any, owner_inc: Any, binding
         (
             old.session_id, ATTACHED, owner, epoch, old.state_version + 1, binding, row[CREATED_AT], row[EXPIRES_AT],
             None, None, None, None, owner_inc, nonce, False, old.policy, row[OWNED_SINCE_AT], 0, row[VALUE_AT],
-            row[TOKENS_AT],
+            row[TOKENS_AT], row[LASTING_AT],
         ),
     )  # fmt: skip
 
@@ -162,7 +166,7 @@ def recovering(
         (
             old.session_id, RECOVERING, owner, epoch, old.state_version + 1, old.binding, row[CREATED_AT],
             row[EXPIRES_AT], reattach_by_ms, None, None, reason, owner_inc, row[NONCE_AT], False, old.policy,
-            row[OWNED_SINCE_AT], 0, row[VALUE_AT], row[TOKENS_AT],
+            row[OWNED_SINCE_AT], 0, row[VALUE_AT], row[TOKENS_AT], row[LASTING_AT],
         ),
     )  # fmt: skip
 
@@ -203,7 +207,7 @@ def to_session(record: SessionRecord) -> Session:
     row: Row = record
     (
         session_id, state, owner, epoch, state_version, binding, created_at_ms, expires_at_ms, reattach_by_ms,
-        freeze_by_ms, target, reason, _, _, _, policy, _, _, value, _,
+        freeze_by_ms, target, reason, _, _, _, policy, _, _, value, _, _,
     ) = row  # fmt: skip
     last_binding = to_binding(binding)
     session: Session = _new(

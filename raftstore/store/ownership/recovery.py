@@ -86,6 +86,7 @@ def _without_owner(record: SessionRecord, number: int, reattach_by_ms: int | Non
         binding=None if reattach_by_ms is None else record.binding,
         value=None if reattach_by_ms is None else record.value,
         tokens=None if reattach_by_ms is None else record.tokens,
+        is_lasting=None if reattach_by_ms is None else record.is_lasting,
         reattach_by_ms=reattach_by_ms,
         freeze_by_ms=None,
         target=None,

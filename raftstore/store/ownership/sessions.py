@@ -42,7 +42,7 @@ MERGE_PER_PACKED = 4  # This many more are merged for each record packed after t
 
 # A packed session is the array of all fields but the id: header (three bytes), state (one byte), owner ...
 _FIELD_COUNT: Final = len(SessionRecord._fields)
-_NONES: Final = (None, None)  # for the value and the tokens, which a packed record may lack
+_NONES: Final = (None, None, None)  # for the fields from the value on, which a packed record may lack
 _STATE_AT: Final = 3  # after the header
 _OWNER_AT: Final = 4
 

@@ -7,8 +7,8 @@ storage layer adds its own checksums. `restore` still rejects anything that no m
 duplicate session.
 
 A slice of sessions is a list of ids and a list of packed records, which go from memory to the file and back unchanged.
-That is data format 5. In stored snapshots of formats 3 and 4 it is a list of rows. The reader checks the fields of both
-in the same way.
+That is so from data format 5 on. In stored snapshots of formats 3 and 4 it is a list of rows. The reader checks the
+fields of both in the same way.
 """
 
 from __future__ import annotations
@@ -33,11 +33,18 @@ from raftstore.protocol.ops import (
     is_id,
     is_number,
 )
-from raftstore.store.formats import LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT, SNAPSHOT_FORMATS
+from raftstore.store.formats import (
+    LEVEL_3_DATA_FORMAT,
+    LEVEL_4_DATA_FORMAT,
+    LEVEL_5_DATA_FORMAT,
+    SNAPSHOT_FORMATS,
+    snapshot_format_at,
+)
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import INCARNATION_MAX, unpack
 from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.ownership.records import (
+    LASTING_AT,
     TOKENS_AT,
     VALUE_AT,
     NodeRecord,
@@ -87,6 +94,7 @@ class FrozenState:
         self.head = machine.head
         self.event_seq = machine.event_seq
         self.cluster_map = machine.cluster_map
+        self.data_format = snapshot_format_at(machine.level)
         self.floor = machine.floor
         self.jumped_ms = machine.jumped_ms
         self.origin = machine.origin
@@ -102,7 +110,7 @@ class FrozenState:
     def chunks(self) -> Iterator[bytes]:
         """Yield the state in chunks, with the sessions in creation order. `restore` accepts these chunks."""
         pack = msgpack.Packer().pack
-        yield pack((HEADER, FORMAT_NAME, LEVEL_4_DATA_FORMAT, *_header(self)))
+        yield pack((HEADER, FORMAT_NAME, self.data_format, *_header(self)))
         sessions = self.sessions.bodies()
         while piece := dict(islice(sessions, SLICE_RECORDS)):
             yield pack((PACKED_SESSIONS, list(piece), list(piece.values())))
@@ -235,6 +243,8 @@ class _Reader:
     def _header(self, value: list[Any]) -> None:
         _, name, version, counters, head, cluster_map, nodes = value
         _check(name == FORMAT_NAME and version in SNAPSHOT_FORMATS, "format name or version")
+        if version >= LEVEL_5_DATA_FORMAT:
+            self._field_counts.add(LASTING_AT + 1)
         if version >= LEVEL_4_DATA_FORMAT:
             self._may_be_packed = True
             self._field_counts.add(TOKENS_AT + 1)
@@ -307,7 +317,7 @@ class _Reader:
             raise ValueError("the snapshot holds a session with the wrong number of fields")
         value_at = VALUE_AT - begin
         if not all(_are_valid_extras(row[value_at:]) for row in rows if len(row) > value_at):
-            raise ValueError("the snapshot holds a session whose value or tokens have the wrong type or length")
+            raise ValueError("the snapshot holds a session whose value, tokens or kind have the wrong type or length")
         return dict(zip(list(FIELD_TYPES)[begin:], zip(*rows, strict=False), strict=False))
 
     def _remembered(self, node_id: Any, items: list[Any]) -> None:
@@ -345,11 +355,17 @@ def _check_columns(columns: dict[str, Sequence[Any]]) -> None:
 
 def _are_valid_extras(extras: Sequence[Any]) -> bool:
     """Check the fields from the value on. The last field of a packed session is never None."""
-    value = extras[0]
-    if len(extras) == 1:
-        return _VALUE.allows(value)
-    tokens = extras[1]
-    if type(tokens) is not bytes or (value is not None and not _VALUE.allows(value)):
+    value, tokens, is_lasting, *_ = (*extras, None, None)
+    return (
+        extras[-1] is not None
+        and (value is None or _VALUE.allows(value))
+        and (tokens is None or _are_valid_tokens(tokens))
+        and (is_lasting is None or is_lasting is True)
+    )
+
+
+def _are_valid_tokens(tokens: object) -> bool:
+    if type(tokens) is not bytes:
         return False
     count, rest = divmod(len(tokens), TOKEN_DIGEST_BYTES)
     return 0 < count <= TOKENS_MAX and not rest

@@ -114,6 +114,17 @@ def as_swept(machine: StateMachine, record: SessionRecord) -> SessionRecord:
     return _tombstone(record, OWNER_LOST if due is None else due[1], forget_ms, 0)
 
 
+def is_abandoned(machine: StateMachine, record: SessionRecord) -> bool:
+    """Return whether a claim may end this life, because its owner has been lost for a reattach window.
+
+    Nothing else ends it, so its client can still reconnect for as long as nobody needs the id.
+    """
+    owner = machine.nodes.get(record.owner)
+    if owner is None or record.state == TERMINATED:
+        return False
+    return is_lost(owner, machine.clock_ms - int(machine.params["reattach_window_ms"])) and not is_held(machine, record)
+
+
 def is_crowded(machine: StateMachine) -> bool:
     """Return whether tombstones fill more than half of the capacity left by live sessions."""
     return len(machine.sessions) + machine.tally.ended > int(machine.params["sessions_max"])
@@ -207,6 +218,7 @@ def _tombstone(old: SessionRecord, reason: str, forget_ms: int, fence_until_ms: 
         fence_until_ms=fence_until_ms,
         value=None,
         tokens=None,
+        is_lasting=None,
     )
 
 

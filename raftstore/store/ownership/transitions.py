@@ -44,6 +44,7 @@ SESSION_TERMINATED, SESSION_EXPIRED or SESSION_EXISTS. `revive` requires the opp
     `_owner`      The owner. Another node gets OWNERSHIP_CONFLICT, and a wrong version VERSION_MISMATCH. If an older
                   process of the owner may still act for the session, the newer one gets OWNER_STILL_LIVE.
     `_operator`   As `_owner`. But if an operator asks, any node may pass the request on, and only the version counts.
+                  Any node may also end a session as abandoned. It gets OWNER_STILL_LIVE unless `is_abandoned` holds.
     `_successor`  Any node but the owner, which gets INVALID_TRANSITION. While the owner may still act, the answer is
                   OWNER_STILL_LIVE, or OWNERSHIP_CONFLICT if the version is wrong too, because then another node was
                   faster. After that, a wrong version gets VERSION_MISMATCH. If the owner has no gate, the answer is
@@ -77,7 +78,7 @@ from raftstore.store.ownership.records import (
     recovering,
     why_stale,
 )
-from raftstore.store.ownership.sweep import MOVE_REFUSED, ended_with_owner, has_stopped, terminated
+from raftstore.store.ownership.sweep import MOVE_REFUSED, ended_with_owner, has_stopped, is_abandoned, terminated
 from raftstore.store.ownership.ungated import UNGATED_LEVEL, hold_of
 from raftstore.types import POLICIES, Reason
 
@@ -125,8 +126,11 @@ def succession(owner: NodeRecord, record: SessionRecord, now_ms: int) -> Reason 
 
 
 def _operator(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
-    _, _, _, _session_id, expected_version, _reason, by_operator = op
-    if not by_operator:
+    _, _, _, _session_id, expected_version, _reason, by_operator = op[:7]
+    if ops.has_flag(op, ops.IF_ABANDONED):
+        if not is_abandoned(step.machine, record):
+            return Reason.OWNER_STILL_LIVE
+    elif not by_operator:
         return _owner(step, actor, op, record)
     # This needs no proof that the owner has stopped. A terminated session gets no new owner, so there cannot be two.
     return None if record.state_version == expected_version else Reason.VERSION_MISMATCH
@@ -189,7 +193,7 @@ def _reattach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> R
 
 def _reconnect(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
     """Bind the session as `_reattach` does. The same transition spends the proof, so it can never bind twice."""
-    _, _, _, _session_id, _version, binding, nonce, token, ttl_ms, value = op
+    _, _, _, _session_id, _version, binding, nonce, token, ttl_ms, value = op[:10]
     refusal = why_stale(record, nonce, token)
     if refusal:
         return step.refuse(op, refusal, record)
@@ -200,8 +204,14 @@ def _reconnect(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> 
         expires_at_ms=record.expires_at_ms if ttl_ms is None else step.now_ms + ttl_ms,
         value=record.value if value is None else value,
         tokens=record.tokens if token is None else (record.tokens or b"") + token,
+        is_lasting=_stays_lasting(op, record),
     )
     return step.commit(op, record, new, "Reattached", None, binding[0])
+
+
+def _stays_lasting(op: Op, record: SessionRecord) -> bool | None:
+    """Return the session's `is_lasting` after an operation that may set its TTL. A deadline never becomes lasting."""
+    return None if ops.has_flag(op, ops.AS_DEADLINE) else record.is_lasting
 
 
 def _detach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
@@ -216,10 +226,14 @@ def _renew(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Resu
 
     This leaves `owner_inc` alone. If an older process of the owner made the binding, the sweep must still detect that.
     """
-    _, _, _, _session_id, _version, ttl_ms = op
+    _, _, _, _session_id, _version, ttl_ms = op[:6]
     if ttl_ms > step.machine.params["ttl_max_ms"]:
         return step.refuse(op, Reason.LIMIT_EXCEEDED, record)
-    new = record._replace(state_version=record.state_version + 1, expires_at_ms=step.now_ms + ttl_ms)
+    new = record._replace(
+        state_version=record.state_version + 1,
+        expires_at_ms=step.now_ms + ttl_ms,
+        is_lasting=_stays_lasting(op, record),
+    )
     return step.commit(op, record, new, "Renewed", None, None)
 
 
@@ -298,8 +312,8 @@ def _failover(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> R
 
 
 def _terminate(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
-    _, _, _, _session_id, _version, reason, by_operator = op
-    detail = "OPERATOR" if by_operator else None
+    _, _, _, _session_id, _version, reason, by_operator = op[:7]
+    detail = "OPERATOR" if by_operator else "ABANDONED" if ops.has_flag(op, ops.IF_ABANDONED) else None
     # A process stops acting for a session before it proposes to end it. See `gives_up` in `raftstore/protocol/ops.py`.
     is_own = (actor.node_id, actor.incarnation) == (record.owner, record.owner_inc)
     new = terminated(step, record, reason, owner_has_stopped=is_own)
@@ -473,7 +487,7 @@ def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | Non
         SessionRecord,
         (
             sid, state, actor.node_id, epoch, version, stored, now_ms, now_ms + ttl_ms, by_ms, None, None, None,
-            actor.incarnation, nonce, False, policy, step.index, 0, value, None,
+            actor.incarnation, nonce, False, policy, step.index, 0, value, None, ops.has_flag(op, ops.LASTING) or None,
         ),
     )  # fmt: skip
     event: Kind = "SessionCreated" if old is None else "Revived"

@@ -21,11 +21,11 @@ from tests.support.virtual_cluster import BINDING
 PATIENCE_S = 30.0
 
 
-def config_in(directory: Path) -> ClusterConfig:
+def config_in(directory: Path, **tables: Any) -> ClusterConfig:
     """A cluster of one node on a free loopback port, with short election timeouts."""
     timing = {"election_timeout_min_ms": 50, "election_timeout_max_ms": 100, "heartbeat_interval_ms": 10}
     node = {"id": "vpn-1", "peer": f"127.0.0.1:{free_ports(1)[0]}", "api": f"unix:{directory}/api.sock"}
-    data = {"cluster": "one", "timing": timing, "node": [node], "storage": SMALL_STORAGE}
+    data = {"cluster": "one", "timing": timing, "node": [node], "storage": SMALL_STORAGE, **tables}
     return ClusterConfig.from_dict(data, base_dir=directory)
 
 

@@ -107,7 +107,7 @@ def test_a_record_of_an_unknown_type(data):
     ("content", "version", "words"),
     [
         (with_version(snapshot_of(3), 2, 48), 2, "format version 2.*newer release"),
-        (snapshot_of(6), 6, "data format 6.*newer release"),
+        (snapshot_of(7), 7, "data format 7.*newer release"),
         (snapshot_of(1), 1, "data format 1.*`raftstore upgrade`"),
     ],
     ids=["frame", "newer", "first"],
@@ -146,10 +146,10 @@ def test_a_hard_state_of_another_version(data, copies, version, words):
 
 def test_a_received_snapshot_of_another_version_is_not_requested_again(data):
     store, _ = open_store(DISK, str(data))
-    content = snapshot_of(6, index=9)
+    content = snapshot_of(7, index=9)
     receiver = store.begin_receiving(SnapshotInfo(9, 1, len(content), bytes(32)))
     receiver.take(0, content)
-    with pytest.raises(FormatError, match="data format 6"):
+    with pytest.raises(FormatError, match="data format 7"):
         receiver.finish()
     store.close()
 
@@ -160,11 +160,11 @@ def test_new_snapshots_replace_only_what_is_known_to_be_ours(data):
     (folder / snapshot_name(2, 1)).write_bytes(b"unreadable")
     (folder / f"{snapshot_name(2, 1)}.bad").write_bytes(b"set aside earlier")
     store, _ = open_store(DISK, str(data))
-    (folder / snapshot_name(1, 1)).write_bytes(snapshot_of(6, index=1))
+    (folder / snapshot_name(1, 1)).write_bytes(snapshot_of(7, index=1))
     kept = [Path(write_snapshot(store, index).path) for index in (5, 6)]
     store.close()
     others = {path.read_bytes() for path in folder.iterdir() if path not in kept}
-    assert others == {b"of an operator", b"unreadable", b"set aside earlier", snapshot_of(6, index=1)}
+    assert others == {b"of an operator", b"unreadable", b"set aside earlier", snapshot_of(7, index=1)}
 
 
 def test_an_unfinished_segment_that_holds_something_stays(data):

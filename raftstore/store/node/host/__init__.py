@@ -24,6 +24,7 @@
 | `write_queue.py` | Keeps a handle's writes in order, and merges the saves that wait. |
 | `undecided.py` | The writes that can still commit. **Explains why a new handle has every acknowledged value.** |
 | `ttl.py`, `session_timers.py` | Renews the TTL, and ends a worker's handle when it expires. |
+| `references.py` | Finds out whether the program still references a handle. |
 | `slots.py` | Bounds the calls that run at once. |
 | `sleepers.py` | Lets calls sleep until another attempt can succeed. |
 | `backlog.py`, `notes.py` | Bounds and slices the background work, and what the node remembers about sessions. |

@@ -13,7 +13,7 @@ from raftstore.types import Session
 TOKEN_BYTES_MAX = 1_024  # A longer token is refused. Pass its hash instead.
 ANSWER_GRACE_MS = 500  # How long a call waits beyond its timeout for the node's own, more precise answer.
 TTL_MS = ops.Number("ttl_ms", 1, optional=True)
-KEEP_ALIVE = ops.Flag("keep_alive")
+KEEP_ALIVE = ops.Flag("keep_alive", optional=True)
 RELEASE_TIMEOUT_MS = ops.Number("release_timeout_ms", 1, optional=True)
 RELEASE_VETO = ops.Flag("release_veto", optional=True)
 BINDING = ops.Transport("binding")

@@ -136,7 +136,7 @@ class Bindings:
         self.review.forget(session_id)
         if session_id not in owned:  # The watchdog's thread removed it a moment before it could find this handle.
             self._removed((session_id,), LOOP_STALLED)
-        self.keep_alive.plan(entry)
+        self.keep_alive.begin(entry)
         self._expiries.watch(session_id)
         return entry
 

@@ -45,7 +45,7 @@ class Options(NamedTuple):
     """The arguments that all hosts share."""
 
     ttl_ms: int | None = None
-    keep_alive: bool = False
+    keep_alive: bool | None = None
     on_arrival: Callable[[Any], object] | None = None
     on_release: Callable[[Any], object] | None = None
     release_veto: bool | None = None

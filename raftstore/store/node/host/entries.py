@@ -31,9 +31,12 @@ class Holder(Protocol):
 
     is_remote: bool
     requests: Requests
-    keep_alive_ms: int | None
+    ttl_ms: int
+    keep_alive: bool | None
 
     def make_handle(self, session: Session) -> BaseHandle: ...
+
+    def is_referenced(self, entry: HandleEntry) -> bool: ...
 
     def forget(self, handle: BaseHandle) -> None: ...
 
@@ -44,6 +47,11 @@ class Holder(Protocol):
     async def wait_stopped(self) -> None: ...
 
     def tick(self) -> None: ...
+
+
+def renews(keep_alive: bool | None, record: SessionRecord) -> bool:
+    """Return whether a holder with this option renews the session. Without the option, the session's kind decides."""
+    return bool(record.is_lasting) if keep_alive is None else keep_alive
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)
@@ -60,7 +68,8 @@ class HandleEntry:
     state: State = State.LIVE
     logout: Logout = Logout.NONE
     is_closing: bool = False
-    is_shortened: bool = False  # whether `Node.renew` has moved the expiry earlier, and `keep_alive` not later since
+    is_shortened: bool = False  # whether `Node.renew` has moved the expiry earlier, and no renewal later since
+    is_let_go: bool = False  # whether the renewals have stopped, because the program no longer references the handle
     queue: WriteQueue | None = None  # created by the first write
 
     call: asyncio.Task[None] | None = None  # the release, while the state is RELEASING
@@ -73,9 +82,14 @@ class HandleEntry:
     may_be_saved: bool = False  # whether a write of the last value has had an unknown outcome
 
     @property
-    def outlasts_window(self) -> bool:
-        """Whether its session gets a TTL that covers the reattach window, if it is detached now."""
-        return self.holder.keep_alive_ms is not None and not self.is_shortened
+    def keep_alive(self) -> bool | None:
+        """The `keep_alive` option that applies to it."""
+        return False if self.is_let_go else self.holder.keep_alive
+
+    @property
+    def keep_alive_for_window(self) -> bool | None:
+        """The option that decides whether its session gets a TTL that covers the reattach window."""
+        return False if self.is_shortened else self.keep_alive
 
     @property
     def is_leaving(self) -> bool:

@@ -152,8 +152,7 @@ class SessionHandle(BaseHandle):
     async def close(self) -> None:
         """End the handle when its connection is gone. The client can reconnect within `reattach_window_ms`.
 
-        With `keep_alive`, the session lasts for that whole window, unless `Node.renew` has shortened its TTL. Otherwise
-        its TTL may end it earlier.
+        The session lasts for that whole window, unless it has a deadline, or `Node.renew` has shortened its TTL.
 
         This never fails, and does nothing if the handle has already ended. If the cluster cannot record the change now,
         the node retries in the background.

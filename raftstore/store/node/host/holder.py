@@ -26,6 +26,7 @@ from raftstore.store.node.host.binders import FirstLogin, Login, NothingToTakeUp
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import refuse_inside_release
 from raftstore.store.node.host.ending import end_session
+from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.host.methods import Page
 from raftstore.store.node.host.new_login import NewLogin
@@ -55,7 +56,7 @@ class HandleHolder(ABC):
 
     is_remote = False  # whether its handles are served by another process
 
-    def __init__(self, node: Caller, bindings: Bindings, ttl_ms: int | None, keep_alive: bool) -> None:
+    def __init__(self, node: Caller, bindings: Bindings, ttl_ms: int | None, keep_alive: bool | None) -> None:
         TTL_MS.validate(ttl_ms)
         KEEP_ALIVE.validate(keep_alive)
         self.node = node
@@ -63,8 +64,9 @@ class HandleHolder(ABC):
         self._runtime = node._runtime
         self.bindings = bindings
         self._statistics = bindings.statistics
-        self._ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
-        self.keep_alive_ms = self._ttl_ms if keep_alive else None
+        self.ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
+        self.keep_alive = keep_alive
+        self._has_own_ttl = ttl_ms is not None
         self._calls = 0  # logins and reconnects in progress
         self.calls_in_line = 0  # its calls that wait for a slot
         self._listing_slots = Slots.for_listings()  # They are separate, so that a long scan delays no login.
@@ -76,6 +78,10 @@ class HandleHolder(ABC):
     @abstractmethod
     def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         """Give the program the handle of a session that has arrived. It inherits the veto of `vetoed`."""
+
+    @abstractmethod
+    def is_referenced(self, entry: HandleEntry) -> bool:
+        """Return whether the program may still reference a live handle."""
 
     def forget(self, handle: BaseHandle) -> None:  # noqa: B027 - only a worker keeps anything
         """Drop an ended handle, because the node will not ask for its release again."""
@@ -125,18 +131,25 @@ class HandleHolder(ABC):
     ) -> Any:
         """Start a new life of the session, and return its handle."""
         session_id = self._runtime.id_of_new_session(session_id, self._runtime.environment.entropy)
-        ttl_ms = self._ttl_ms if ttl_ms is None else ttl_ms
-        fields = (session_id, binding, ttl_ms, policy)
+        flags = (ops.LASTING,) if self._starts_lasting(ttl_ms) else ()
+        fields = (session_id, binding, self.ttl_ms if ttl_ms is None else ttl_ms, policy)
         if value is None:
             request = self.requests.make(ops.create, fields)
         else:
             request = self.requests.make(ops.create_with_value, (*fields, value))
+        request.additions = request.op.adding(*flags)
         BINDING.validate(binding)
         REPLACE.validate(replace)
         time = self._time(timeout_ms)
-        make_login = partial(Login if replace else FirstLogin, self, *fields, value)
+        make_login = partial(Login if replace else FirstLogin, self, *fields, value, flags)
         with self._statistics.timed("login"):
             return await self._bind(NewLogin(self, request, time, make_login, not replace), session_id, binding, time)
+
+    def _starts_lasting(self, ttl_ms: int | None) -> bool:
+        """Return whether a login with this TTL starts a life that lasts while it has a live handle."""
+        if self.keep_alive is not None:
+            return self.keep_alive
+        return ttl_ms is None and not self._has_own_ttl
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         """Return the session if it has not ended."""

@@ -99,10 +99,15 @@ class HostMethods:
         share, such as an account or a tunnel address. If you omit it, the node generates one, as the sticky strategy
         requires. `policy` is the same as for `Node.create`.
 
+        The session lasts for as long as it has a live handle. With `ttl_ms` it ends after that time instead, wherever
+        its client is by then. Only another `ttl_ms`, passed to `reconnect` or `Node.renew`, moves that deadline.
+
         With `replace=False`, the call starts a life only if the id has none. Otherwise it raises Rejected with
-        SESSION_EXISTS, and disturbs nobody. Of racing calls at most one wins. A detached session and one of a dead
-        owner count as taken. An id whose life has ended is waited for until its last owner has certainly stopped. In a
-        worker, the error's `session` has no value, so use `get` to see who has the id.
+        SESSION_EXISTS, and disturbs nobody. Of racing calls at most one wins. A detached session counts as taken.
+        So does that of a lost owner for one reattach window, after which the call ends it with OWNER_LOST, and gets the
+        id. A gateway without a gate keeps its ids until an operator orders the takeover. An id whose life has ended is
+        waited for until its last owner has certainly stopped. In a worker, the error's `session` has no value, so use
+        `get` to see who has the id.
 
         This call, `get` and `reconnect` wait out an election or a dead owner's lease for up to `timeout_ms`, which
         defaults to one lease plus twice `timing.op_timeout_ms`. A node that is cut off from the majority refuses

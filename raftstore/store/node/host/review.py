@@ -23,7 +23,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.store.core.lease import LEASE_LAPSED
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.backlog import Backlog, run_in_slices
-from raftstore.store.node.host.entries import HandleEntry, HandleIndex
+from raftstore.store.node.host.entries import HandleEntry, HandleIndex, renews
 from raftstore.store.node.host.handles import DETACHED, WORKER_LOST
 from raftstore.store.node.host.origins import Origins
 from raftstore.store.node.host.undecided import UndecidedWrites
@@ -102,7 +102,7 @@ def next_step(facts: Facts) -> Step:
 class _Note:
     """What the session itself does not show. A new binding starts with a new note."""
 
-    outlasts_window: bool = False  # whether its TTL must cover the reattach window
+    keep_alive: bool | None = False  # the option that decides whether its TTL must cover the reattach window
     grace_until_ns: int = 0
     rests_until_ns: int = 0
     rests_for_veto: bool = False  # If so, a release ends the rest early.
@@ -146,7 +146,7 @@ class Review:
 
     def note_ended(self, entry: HandleEntry) -> None:
         """Look at the session of a handle that has just ended."""
-        self._note(entry.session_id).outlasts_window = entry.outlasts_window
+        self._note(entry.session_id).keep_alive = entry.keep_alive_for_window
         self.look(entry.session_id)
 
     def look_at_all(self) -> None:
@@ -374,7 +374,7 @@ class Review:
         note, record = self._notes.get(session_id), self._runtime.machine.sessions.get(session_id)
         if note is None or record is None:
             return False
-        return note.outlasts_window and self._writes.ttl_for_window_ms(record) is not None
+        return renews(note.keep_alive, record) and self._writes.ttl_for_window_ms(record) is not None
 
     def _is_to_be_detached(self, session_id: str) -> bool:
         is_changing = self._runtime.owned.is_giving_up(session_id) or self._undecided.in_flight(session_id)

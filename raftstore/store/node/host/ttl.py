@@ -1,8 +1,12 @@
 """The timers that follow the TTL of each session with a live handle.
 
-`KeepAlive` renews the TTL when half of it remains. It goes on for a handle that has ended because its session is to
-move, since no other node can renew that session yet. A drain or a hand-over moves it right after its release. After a
-stop, other nodes take it over only when the whole stop is complete.
+`KeepAlive` renews the TTL when half of it remains. An explicit `keep_alive` says whether it does. Otherwise it renews
+the lasting sessions whose handles the program still references. Each renewal expects the version at which the session
+was found to be lasting, so none extends a deadline.
+
+The renewals go on for a handle that has ended because its session is to move, since no other node can renew that
+session yet. A drain or a hand-over moves it right after its release. After a stop, other nodes take it over only when
+the whole stop is complete.
 
 `Expiries` ends a worker's handle when its session expires, without waiting for the cluster to record that. An embedded
 handle compares the expiry with the clock at each check. A worker cannot, because it does not hear of renewals. If the
@@ -24,8 +28,9 @@ import logging
 from collections.abc import Callable
 
 from raftstore.errors import RaftstoreError, Rejected
+from raftstore.protocol.ops import ADDITIONS_LEVEL
 from raftstore.store.node.host.backlog import Backlog
-from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
+from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder, renews
 from raftstore.store.node.host.session_timers import SessionTimers
 from raftstore.store.node.host.states import State
 from raftstore.store.node.host.writes import HandleWrites
@@ -38,6 +43,15 @@ log = logging.getLogger("raftstore.node")
 
 RENEW_AGAIN_S = 0.5  # how long a host waits after a failed renewal
 
+_BELOW_LEVEL = (
+    f"%s: session %s will expire even while its client is connected, because the cluster is below protocol level "
+    f"{ADDITIONS_LEVEL}. Finish the upgrade, or pass keep_alive=True."
+)
+_LET_GO = (
+    "%s: session %s is not renewed any more, because the program no longer references its handle. Keep each handle "
+    "while you serve its client, and then close it."
+)
+
 
 class KeepAlive:
     """The renewals of one node. Only the node's event loop uses it."""
@@ -49,18 +63,24 @@ class KeepAlive:
         self._backlog = Backlog(self._renew, is_throttled=False)  # On a busy loop, throttled renewals come too late.
         self._timers = SessionTimers(runtime.clock, self._backlog.add, only_queues=True)
         self._ended_by_stop: dict[str, HandleEntry] = {}
+        self._warnings: set[str] = set()  # those that it has logged
 
-    def ttl_ms(self, holder: Holder, asked_ms: int | None = None) -> int | None:
-        """Return the TTL that the holder's renewals set, or None. `asked_ms` is that of the handle's call."""
-        if holder.keep_alive_ms is None:
-            return None
-        return min(asked_ms or holder.keep_alive_ms, int(self._runtime.machine.params["ttl_max_ms"]))
+    def ttl_ms(self, holder: Holder, asked_ms: int | None = None) -> int:
+        """Return the TTL that the holder's renewals set. `asked_ms` is that of the handle's call."""
+        return min(asked_ms or holder.ttl_ms, int(self._runtime.machine.params["ttl_max_ms"]))
 
-    def plan(self, entry: HandleEntry, pause_s: float = 0.0) -> None:
+    def begin(self, entry: HandleEntry) -> None:
+        """Schedule the first renewal for a new handle."""
+        if renews(entry.keep_alive, entry.bound):
+            self._plan(entry)
+        elif entry.keep_alive is None and self._runtime.machine.level < ADDITIONS_LEVEL:
+            self._warn_once(_BELOW_LEVEL, entry)
+
+    def _plan(self, entry: HandleEntry, pause_s: float = 0.0) -> None:
         """Schedule the next renewal of the handle's session, no sooner than after the pause."""
-        ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
-        if ttl_ms is None or (entry.state is not State.LIVE and self._leaving(entry.session_id) is not entry):
+        if entry.state is not State.LIVE and self._leaving(entry.session_id) is not entry:
             return
+        ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
         left_ms = entry.handle.session.expires_at_ms - self._runtime.core.cluster_clock.now_ms()
         delay_s = max(pause_s, (left_ms - ttl_ms / 2) / 1_000)
         self._timers.set(entry.session_id, self._runtime.clock.now_ns() + round(delay_s * 1e9))
@@ -92,19 +112,27 @@ class KeepAlive:
         entry = self._index.live.get(session_id)
         if entry is None or not entry.handle:
             entry = self._leaving(session_id)
-        if entry is None:
+        elif entry.keep_alive is None and not entry.holder.is_referenced(entry):
+            entry.is_let_go = True
+            self._warn_once(_LET_GO, entry)
+        record = self._runtime.machine.sessions.get(session_id)
+        if entry is None or record is None or not renews(entry.keep_alive, record):
             return
-        ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
-        assert ttl_ms is not None
         try:
-            await self._writes.renew(entry, ttl_ms)
+            await self._writes.renew(entry, self.ttl_ms(entry.holder, entry.ttl_ms))
         except RaftstoreError as problem:
             log.debug("session %s was not renewed: %s", session_id, problem)
             if isinstance(problem, Rejected):  # It was handed over, or has ended.
                 self._ended_by_stop.pop(session_id, None)
-            self.plan(entry, RENEW_AGAIN_S)
+            self._plan(entry, RENEW_AGAIN_S)
         else:
-            self.plan(entry)
+            self._plan(entry)
+
+    def _warn_once(self, warning: str, entry: HandleEntry) -> None:
+        """Log a warning for the first session that it applies to. The others are logged for debugging."""
+        level = logging.DEBUG if warning in self._warnings else logging.WARNING
+        log.log(level, warning, self._runtime.node_id, entry.session_id)
+        self._warnings.add(warning)
 
 
 class Expiries:

@@ -25,7 +25,7 @@ from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailab
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer, Request, Ticket
 from raftstore.store.node.host.callbacks import refuse_inside_release
-from raftstore.store.node.host.entries import HandleEntry, HandleIndex
+from raftstore.store.node.host.entries import HandleEntry, HandleIndex, renews
 from raftstore.store.node.host.handles import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle
 from raftstore.store.node.host.sleepers import Sleepers, may_recover
 from raftstore.store.node.host.states import SETTLED, Logout, State
@@ -47,7 +47,7 @@ HANDLE_SAVES_MAX = 4_096  # How many saves of one handle may be in progress. The
 WINDOW_MARGIN_MS = 10_000
 
 _VALUE = ops.Value()
-_CHANGED_BY_WRITES = ("state_version", "expires_at_ms", "value")
+_CHANGED_BY_WRITES = ("state_version", "expires_at_ms", "value", "is_lasting")
 _fields_of_binding = attrgetter(*(name for name in SessionRecord._fields if name not in _CHANGED_BY_WRITES))
 
 Find = Callable[[HandleEntry], SessionRecord | None]  # returns the session if the handle may still write to it
@@ -212,7 +212,7 @@ class HandleWrites:
             if entry.queue is not None:
                 async with entry.queue.turns.take(time):
                     pass  # The earlier saves are done. Keeping the turn would block those of `on_release`.
-            if op is ops.detach and entry.outlasts_window:
+            if op is ops.detach:
                 await self._renew_for_window(entry, time)
             await self._write(entry, op, fields, time, find)
         except BaseException:
@@ -221,7 +221,9 @@ class HandleWrites:
 
     async def _renew_for_window(self, entry: HandleEntry, time: CallTime) -> None:
         record = self._record_of(entry)
-        if record is not None and (ttl_ms := self.ttl_for_window_ms(record)) is not None:
+        if record is None or not renews(entry.keep_alive_for_window, record):
+            return
+        if (ttl_ms := self.ttl_for_window_ms(record)) is not None:
             await self._write(entry, ops.renew, (ttl_ms,), time, self._record_of)
 
     def ttl_for_window_ms(self, record: SessionRecord) -> int | None:
@@ -253,7 +255,7 @@ class HandleWrites:
 
     # --- the node's own writes -------------------------------------------------------------------------------------
     async def renew(self, entry: HandleEntry, ttl_ms: int) -> None:
-        """Renew the session's TTL, unless that would move its expiry earlier."""
+        """Renew the session's TTL, unless that would move its expiry earlier, or it has become a deadline."""
         time = self._time()
         async with _queue_of(entry).turns.take(time):
             await self._write(entry, ops.renew, (ttl_ms,), time, self._record_for_renewal)
@@ -278,6 +280,7 @@ class HandleWrites:
 
     def _own_request(self, op: ops.Operation, record: SessionRecord, *fields: Any) -> Request:
         request = self._runtime.requests.make(op, (record.session_id, record.state_version, *fields))
+        request.additions = ()  # The node's own renewal sets no deadline.
         request.is_upkeep = request.is_own_version = True
         return request
 
@@ -372,7 +375,7 @@ class HandleWrites:
                 continue
             if record is None:
                 raise self._has_ended(entry.handle)
-            if op is ops.renew and not extends(self._runtime, record, fields[0]):
+            if op is ops.renew and not (renews(entry.keep_alive, record) and extends(self._runtime, record, fields[0])):
                 entry.handle.session = to_session(record)
                 return
             try:
@@ -401,6 +404,7 @@ class HandleWrites:
                 queue.version = record.state_version
             queue.values.add(fields[0])
         request = entry.holder.requests.make(op, (record.session_id, record.state_version, *fields), time.left_ms)
+        request.additions = ()  # A handle's renewal sets no deadline.
         request.is_upkeep = op is ops.renew or (op is ops.set_value and entry.state is State.UNSAVED)
         request.is_in_release = entry.handle.reason is not None and not op.gives_up
         request.is_own_version = request.passes_stop = True

@@ -42,6 +42,7 @@ _FIELDS = {
         "hello": ("ttl_ms", "keep_alive", "arrivals"),
         "deadline": (),
         "leave": (),
+        "unreferenced": ("handle",),
         "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms", "replace"),
         "get": ("session_id", "timeout_ms"),
         "sessions": ("prefix", "after", "timeout_ms"),
@@ -82,6 +83,7 @@ class WorkerLink(Lines):
             "hello": self._hello,
             "deadline": self._deadline,
             "leave": self._leave,
+            "unreferenced": self._unreferenced,
         }
         self._calls: dict[str, Call] = {
             "login": self._login,
@@ -195,7 +197,7 @@ class WorkerLink(Lines):
         arrivals = request.get("arrivals", False)
         _ARRIVALS.validate(arrivals)
         self._worker = RemoteWorker(
-            self._node, self.send, self._pid, request.get("ttl_ms"), request.get("keep_alive", False), arrivals
+            self._node, self.send, self._pid, request.get("ttl_ms"), request.get("keep_alive"), arrivals
         )
         self.has_greeted = True
         return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}"}
@@ -210,6 +212,11 @@ class WorkerLink(Lines):
         self._worker.leave()
         unsaved = self._worker.values_in_doubt()
         return {"unsaved": unsaved} if unsaved else {}
+
+    def _unreferenced(self, request: Message) -> Message:
+        if (handle := self._worker.find(_number_of(request))) is not None:
+            handle.is_referenced = False
+        return {}
 
     def _released(self, message: Message) -> None:
         """Handle a worker's answer to a release.

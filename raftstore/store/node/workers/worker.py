@@ -47,6 +47,7 @@ class RemoteHandle(BaseHandle):
         self.worker = worker
         self.number = number
         self.is_unwanted = False  # whether it became ready only after the worker had left or disconnected
+        self.is_referenced = True  # until the worker says that its program has let go of the handle
         self.is_notified = False  # whether the worker was sent a `release` event
         self.leaves: tuple[str, ...] = ()  # which of `close` and `logout` the worker has requested
         self.is_asked = False  # whether a `release` event is unanswered
@@ -75,7 +76,7 @@ class RemoteWorker(HandleHolder):
         send: Callable[[Message], None],
         pid: int | None,
         ttl_ms: int | None,
-        keep_alive: bool,
+        keep_alive: bool | None,
         arrivals: bool,
     ) -> None:
         super().__init__(node, node._runtime.bindings, ttl_ms, keep_alive)
@@ -101,6 +102,9 @@ class RemoteWorker(HandleHolder):
     def make_handle(self, session: Session) -> RemoteHandle:
         self._last_number += 1
         return RemoteHandle(self, self._last_number, session)
+
+    def is_referenced(self, entry: HandleEntry) -> bool:
+        return cast("RemoteHandle", entry.handle).is_referenced
 
     def hand_out(self, handle: RemoteHandle) -> Message:
         """Return the fields that give the worker a new handle. Send them in this loop iteration."""

@@ -14,12 +14,15 @@ from raftstore import (
     SessionHandle,
     SessionState,
 )
+from raftstore.members import HOLD_VARIABLE
 from raftstore.store.node.host.holder import SESSION_CALLS_MAX
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.rig import SHORT_LEASE, address, both_hosts, cut_off, is_in_state, servers
 from tests.store.node.one_node import blocking_node, config_in
 
 WITH_SHORT_LEASE = {"timing": SHORT_LEASE}
+WINDOW_S = 5
+WITH_SHORT_WINDOW = WITH_SHORT_LEASE | {"sessions": {"reattach_window_ms": WINDOW_S * 1_000}}
 
 
 async def is_refused_without_effect(server):
@@ -62,10 +65,46 @@ async def test_a_detached_session_counts_as_taken():
         assert await is_refused_without_effect(second)
 
 
-async def test_the_session_of_a_dead_owner_counts_as_taken():
+async def test_the_session_of_an_owner_that_was_just_lost_counts_as_taken():
     async with servers(settings=WITH_SHORT_LEASE) as (first, second, _):
         await first.login()
         async with cut_off(first, second):
+            assert await is_refused_without_effect(second)
+
+
+@both_hosts
+async def test_one_claim_gets_an_id_whose_owner_has_been_lost_for_a_reattach_window(is_worker):
+    async with servers(settings=WITH_SHORT_WINDOW, is_worker=is_worker, reaches_clients=True) as (first, *others):
+        previous = await first.login(value=b"previous")
+        async with cut_off(first, others[0]):
+            assert await is_refused_without_effect(others[0])
+            await asyncio.sleep(WINDOW_S + 1)
+            calls = [server.login(replace=False, value=b"next") for server in others * 2]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            [winner] = [result for result in results if isinstance(result, SessionHandle)]
+            assert [result.reason for result in results if result is not winner] == [Reason.SESSION_EXISTS] * 3
+        assert await is_refused_without_effect(first)
+        assert winner and (winner.value, winner.epoch) == (b"next", previous.epoch + 1)
+        assert not previous and not any(first.arrived)
+
+
+async def test_the_client_of_a_lost_owner_can_reconnect_until_its_id_is_claimed():
+    async with servers(settings=WITH_SHORT_WINDOW) as (first, second, third):
+        await first.login(value=b"state")
+        async with cut_off(first, second):
+            await asyncio.sleep(2 * WINDOW_S)
+            assert (await second.host.get("alice")).owner == first.id
+            handle = await second.reconnect(counter=1)
+            assert await is_refused_without_effect(third)
+            assert handle and handle.value == b"state"
+
+
+async def test_below_level_5_a_lost_owner_keeps_its_ids(monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, "4")
+    async with servers(settings=WITH_SHORT_WINDOW) as (first, second, _):
+        await first.login()
+        async with cut_off(first, second):
+            await asyncio.sleep(2 * WINDOW_S)
             assert await is_refused_without_effect(second)
 
 
