@@ -25,7 +25,7 @@ from raftstore import (
     SessionHost,
 )
 
-# `keep_alive` renews a session until its handle is closed, so disconnect silent clients.
+# A session lasts until its handle is closed, so disconnect silent clients.
 IDLE_S = 300
 states: WeakKeyDictionary[SessionHandle, dict[str, int]] = WeakKeyDictionary()
 
@@ -78,7 +78,7 @@ async def serve(host: SessionHost, reader: StreamReader, writer: StreamWriter) -
 
 async def main(config_file: str, node_id: str) -> None:
     node = Node(ClusterConfig.load(config_file), node_id, api=True)
-    host = SessionHost(node, keep_alive=True, on_release=last_value, release_veto=False)
+    host = SessionHost(node, on_release=last_value, release_veto=False)
     address = node.config.node(node_id).public_address
     if address is None:
         sys.exit(f"{node_id} needs a public_address in {config_file}")

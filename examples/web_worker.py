@@ -35,7 +35,7 @@ async def app(scope: Message, receive: Receive, send: Send) -> None:
 async def lifespan(scope: Message, receive: Receive, send: Send) -> None:
     """Create the host here and not at import, because each process needs its own."""
     await receive()
-    host = scope["state"]["host"] = WorkerHost(os.environ["RAFTSTORE_SOCKET"], keep_alive=True)
+    host = scope["state"]["host"] = WorkerHost(os.environ["RAFTSTORE_SOCKET"])
     await host.start(wait_ms=None)  # The server also starts while its node is down.
     await send({"type": "lifespan.startup.complete"})
     await receive()

@@ -93,7 +93,7 @@ func Connect(path string) (*Worker, error) {
 	}
 	w := &Worker{Done: make(chan struct{}), conn: conn, handles: map[uint64]bool{}, calls: map[uint64]chan Message{}}
 	go func() { w.end(w.read(reader)) }()
-	if _, err := w.Call("hello", Fields{"keep_alive": true}); err != nil {
+	if _, err := w.Call("hello", Fields{}); err != nil {
 		conn.Close()
 		return nil, err
 	}

@@ -94,7 +94,7 @@ async def main(config_file: str, node_id: str, key_directory: str) -> None:
     seal = Seal((keys / "ticket.key").read_bytes(), "quic_echo tickets 1")
 
     node = Node(ClusterConfig.load(config_file), node_id, api=True)
-    host = SessionHost(node, keep_alive=True)
+    host = SessionHost(node)
     address = node.config.node(node_id).public_address
     if address is None:
         sys.exit(f'{node_id} needs a line such as public_address = "192.0.2.1:4500" in {config_file}')

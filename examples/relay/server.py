@@ -15,12 +15,12 @@ from examples.recipes.resume import resume_or_log_in
 from raftstore import Binding, ClusterConfig, Node, RaftstoreError, SessionHandle, SessionHost
 
 INSIDE_HOST = "127.0.0.1"
-IDLE_S = 300  # `keep_alive` renews a session until its handle is closed, so disconnect silent clients.
+IDLE_S = 300  # A session lasts until its handle is closed, so disconnect silent clients.
 
 
 class Relay:
     def __init__(self, node: Node) -> None:
-        self._host = SessionHost(node, keep_alive=True, on_release=self.hang_up, release_veto=False)
+        self._host = SessionHost(node, on_release=self.hang_up, release_veto=False)
         self._clients: dict[SessionHandle, asyncio.StreamWriter] = {}
 
     def hang_up(self, handle: SessionHandle) -> None:

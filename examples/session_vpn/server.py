@@ -110,7 +110,7 @@ class Server(asyncio.DatagramProtocol):
         arp: Arp | None = None,
         idle_s: float = IDLE_S,
     ) -> None:
-        self.host = make_host(keep_alive=True, on_arrival=self.take_up, on_release=self.drop, release_veto=False)
+        self.host = make_host(on_arrival=self.take_up, on_release=self.drop, release_veto=False)
         self.address = address
         self.tunnel_address = address
         self.tunnels: dict[str, Tunnel] = {}  # by session id
@@ -312,7 +312,7 @@ class Server(asyncio.DatagramProtocol):
         log.info("no longer serving %s: %s", handle.session_id, handle.reason)
 
     async def _close_idle_tunnels(self) -> None:
-        """`keep_alive` renews a session for as long as its handle is open, so close those of silent clients."""
+        """A session lasts for as long as its handle is open, so close those of silent clients."""
         while True:
             await asyncio.sleep(self._idle_s / 4)
             idle = [tunnel for tunnel in self.tunnels.values() if time.monotonic() - tunnel.heard_s > self._idle_s]

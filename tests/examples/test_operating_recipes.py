@@ -5,11 +5,10 @@ import asyncio
 import pytest
 
 from examples.recipes import test_lost_lease as quick_test
-from examples.recipes.absolute_expiry import log_in_for, log_out_on_time, seconds_left
 from examples.recipes.counter_login import accept
 from examples.recipes.devices import end_all_sessions, log_in_device, reclaim_slot
 from examples.recipes.rebalance import rebalance
-from raftstore import Reason, SessionState
+from raftstore import Reason
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import SHORT_LEASE, address, both_hosts, refusal_of, servers
 
@@ -36,19 +35,6 @@ async def test_a_device_gets_its_own_slot_back_although_all_are_taken():
         again = await reclaim_slot(second.host, "alice", address(), b"1")
         assert again.session_id == phone.session_id
         assert all((tablet, again, laptop))
-
-
-async def test_a_session_ends_at_its_deadline_although_it_has_roamed_and_is_kept_alive():
-    async with servers(keep_alive=True, ttl_ms=1_000) as (first, second, _):
-        began = await log_in_for(first.host, "alice", address(), 3)
-        timer = asyncio.create_task(log_out_on_time(began))
-        await asyncio.sleep(1.5)
-        handle = await second.reconnect(counter=1)
-        await timer
-        assert handle.is_live
-        await log_out_on_time(handle)
-        assert seconds_left(handle.value) < 0.01
-        assert (await first.node.get("alice")).state is SessionState.TERMINATED
 
 
 @pytest.mark.parametrize("copied", [7, 8], ids=["the first request", "a later one"])

@@ -17,9 +17,7 @@ class Worker:
     def __init__(self, socket):
         self.counts = Counter()
         self.handles = {}
-        self.host = WorkerHost(
-            socket, keep_alive=True, on_arrival=self.serve, on_release=self.release, release_veto=True
-        )
+        self.host = WorkerHost(socket, on_arrival=self.serve, on_release=self.release, release_veto=True)
 
     def serve(self, handle):
         self.handles[handle.session_id] = handle

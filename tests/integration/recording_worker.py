@@ -62,9 +62,7 @@ async def main(socket, record, resident):
     signal.signal(signal.SIGCONT, recorder.look)  # After a pause it checks before the event loop reads any event.
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    async with WorkerHost(
-        socket, keep_alive=True, on_arrival=recorder.add, on_release=recorder.forget, release_veto=True
-    ) as host:
+    async with WorkerHost(socket, on_arrival=recorder.add, on_release=recorder.forget, release_veto=True) as host:
         recorder.add(await host.login(resident, binding=BINDING, timeout_ms=30_000))
         callers = asyncio.gather(*(compete(host, recorder, stopping) for _ in range(CALLERS)))
         while not callers.done():

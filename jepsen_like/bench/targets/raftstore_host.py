@@ -27,10 +27,10 @@ def server_and_host(
 ) -> tuple[WorkerHost | LocalNode, WorkerHost | SessionHost]:
     """Return what to start and stop, and its host: a worker at `endpoint`, or else the node `node` of `config`."""
     if "endpoint" in given:
-        worker = WorkerHost(given["endpoint"], keep_alive=True, on_arrival=on_arrival)
+        worker = WorkerHost(given["endpoint"], on_arrival=on_arrival)
         return worker, worker
     node = LocalNode(ClusterConfig.load(given["config"]), given["node"], api=True)
-    return node, SessionHost(node, keep_alive=True, on_arrival=on_arrival)
+    return node, SessionHost(node, on_arrival=on_arrival)
 
 
 def fresh_counter() -> int:

@@ -45,7 +45,7 @@ class Setup:
     takes_arrivals: bool = True
     takeover: str = "manual"
     round_trip_ms: float = 0.0
-    options: Mapping[str, Any] = field(default_factory=lambda: {"keep_alive": True})
+    options: Mapping[str, Any] = field(default_factory=dict)
 
 
 class PauseSite:
