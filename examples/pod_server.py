@@ -17,7 +17,7 @@ HEALTH_PORT = 7600
 
 async def main(config_file: str, node_id: str) -> None:
     # A pod that only waits, for its name or for the other nodes, must stay up and answer its probes.
-    node = Node(ClusterConfig.load(config_file), node_id, api=True, wait_for_address=True, health_port=HEALTH_PORT)
+    node = Node(ClusterConfig.load(config_file), node_id, wait_for_address=True, health_port=HEALTH_PORT)
     host = SessionHost(node, on_release=last_value, release_veto=False)
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)

@@ -77,7 +77,7 @@ async def serve(host: SessionHost, reader: StreamReader, writer: StreamWriter) -
 
 
 async def main(config_file: str, node_id: str) -> None:
-    node = Node(ClusterConfig.load(config_file), node_id, api=True)
+    node = Node(ClusterConfig.load(config_file), node_id)
     host = SessionHost(node, on_release=last_value, release_veto=False)
     address = node.config.node(node_id).public_address
     if address is None:

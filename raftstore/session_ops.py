@@ -88,7 +88,7 @@ class SessionOps(ABC):
         binding: Binding,
         nonce: int | None = None,
         timeout_ms: int | None = None,
-        create: bool = True,
+        create: bool = False,
         expected_epoch: int | None = None,
         ttl_ms: int | None = None,
         policy: str | None = None,
@@ -97,12 +97,11 @@ class SessionOps(ABC):
         """Make this node the owner of a session whose client has arrived here, whatever state the session is in.
 
         As needed, the node rebinds the session, asks its owner to hand it over, or takes it over once the owner's lease
-        has expired. If the session does not exist or ended before the call, the node creates it. `ttl_ms`, `policy` and
-        `value` apply only in that case.
+        has expired.
 
-        For a client that may only continue an existing session, pass `create=False`. The call is then rejected with
-        SESSION_NOT_FOUND or SESSION_TERMINATED instead. A session that ends during the call always gives
-        SESSION_TERMINATED.
+        If the session does not exist or has ended, the call is rejected with SESSION_NOT_FOUND or SESSION_TERMINATED.
+        With `create`, which suits a client that has just logged in, the node creates it instead. `ttl_ms`, `policy` and
+        `value` apply only in that case. A session that ends during the call always gives SESSION_TERMINATED.
 
         With `expected_epoch` the session must have this epoch at the start of the call, or you get EPOCH_MISMATCH. Such
         a call never creates a session either.
@@ -153,12 +152,13 @@ class SessionOps(ABC):
     ) -> Session:
         """Set the session to expire `ttl_ms` milliseconds from now, regardless of how much time it had left.
 
-        The default is `sessions.ttl_default_ms` in cluster.conf.
+        Without `ttl_ms`, the session gets `sessions.ttl_default_ms` from cluster.conf, or keeps its time if it has more
+        left. No renewal gives it more than `sessions.ttl_max_ms`.
         """
         return await self._do(ops.renew, (session_id, expected_version, ttl_ms), timeout_ms)
 
     async def set_value(
-        self, session_id: str, *, expected_version: int, value: bytes | None = None, timeout_ms: int | None = None
+        self, session_id: str, *, expected_version: int, value: bytes | None, timeout_ms: int | None = None
     ) -> Session:
         """Replace the value that the session carries, or remove it with None. Only the owner may do this.
 

@@ -7,8 +7,8 @@ Each program runs in a fresh interpreter and serves a session, so imports inside
 | `import raftstore` | anything but the types and errors |
 | a worker | `Node`, the core, aiohttp |
 | a caller with `Client` | `Node`, the core |
-| an embedder | the HTTP API, gateways, WireGuard, commands |
-| a node with `api=True` | gateways, WireGuard, commands |
+| an embedder with `api=False` | the HTTP API, gateways, WireGuard, commands |
+| a node with its API | gateways, WireGuard, commands |
 | `raftstore run` as a WireGuard gateway | most other commands and procedures |
 
 The manual's rounded figures count raftstore's modules in `sys.modules`, and their lines without imports, docstrings,

@@ -93,7 +93,7 @@ async def main(config_file: str, node_id: str, key_directory: str) -> None:
     configuration.load_cert_chain(keys / "quic.crt", keys / "quic.key")
     seal = Seal((keys / "ticket.key").read_bytes(), "quic_echo tickets 1")
 
-    node = Node(ClusterConfig.load(config_file), node_id, api=True)
+    node = Node(ClusterConfig.load(config_file), node_id)
     host = SessionHost(node)
     address = node.config.node(node_id).public_address
     if address is None:

@@ -70,7 +70,7 @@ class Relay:
 
 
 async def main(config_file: str, node_id: str) -> None:
-    node = Node(ClusterConfig.load(config_file), node_id, api=True)
+    node = Node(ClusterConfig.load(config_file), node_id)
     address = node.config.node(node_id).public_address
     if address is None:
         sys.exit(f"{node_id} needs a public_address in {config_file}")

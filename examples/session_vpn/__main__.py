@@ -71,7 +71,7 @@ def node(config: Path, node_id: str, keys_file: Path, tun: str | None, inner: st
     if inner is not None and tun is None:
         raise click.UsageError("--inner needs --tun")
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
-    embedded = raftstore.Node(raftstore.ClusterConfig.load(config), node_id, api=True)
+    embedded = raftstore.Node(raftstore.ClusterConfig.load(config), node_id)
     asyncio.run(run_node(embedded, read_node_keys(keys_file), tun, inner))
 
 

@@ -190,7 +190,7 @@ async def _tick(serving: Gateway | Hook, journal: JournalWriter) -> None:
 
 async def _serve(order: Mapping[str, Any], journal: JournalWriter) -> None:
     # A hook must run on the loop of its node.
-    node = Node(ClusterConfig.load(order["config"]), order["node"], api=True, own_thread=not order["hook"])
+    node = Node(ClusterConfig.load(order["config"]), order["node"], own_thread=not order["hook"])
     try:
         serving = await _start(node, order, journal)
     except (Exception, SystemExit) as problem:

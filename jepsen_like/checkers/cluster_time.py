@@ -8,13 +8,17 @@ A session expires exactly at its TTL. After that no caller may change it, and no
 checker computes the end itself, from the `ttl_ms` that callers asked for when they created or renewed the session, and
 from the stamps of the entries that did so. For that it needs a trail without gaps. It finds such an entry by the op's
 id, or by the version in its result, because a success over HTTP has no id.
+
+A renewal without `ttl_ms` asks for the default, or for the time that its node saw left if that is longer. The node
+looked at some moment since the session's previous transition, so the checker knows only bounds for that end.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from jepsen_like.checkers.trail import are_all, is_transition, merged, op_id, op_name, trails_of
 from jepsen_like.checkers.verdict import Comparisons, Verdict
@@ -31,10 +35,22 @@ STAMP_SLACK_MS = 1_000  # a history may begin after the cluster's first entry
 RESUME_MAX_MS = 86_400_000  # the default of `clock_resume_max_ms`
 SETS_TTL = ("create", "revive", "login", "renew", "reconnect")
 KEEPS_TTL = -1  # what a `reconnect` without `ttl_ms` asks for
+EXTENDS_TTL = -2  # what a `renew` without `ttl_ms` asks for
+WITHOUT_TTL = {"reconnect": KEEPS_TTL, "renew": EXTENDS_TTL}
 ENDS_BY_TTL = "TTL_EXPIRED"
 ENDS_A_FREEZE = ("FREEZE_TIMEOUT", "RESUME_TIMEOUT")
 
 Mark = str | tuple[str | None, int]  # identifies a transition: the id of its op, or its session and version
+
+
+class End(NamedTuple):
+    """The bounds of the cluster time at which a session expires."""
+
+    earliest_ms: int
+    latest_ms: float
+
+
+UNKNOWN_END = End(0, math.inf)
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
@@ -85,31 +101,50 @@ def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], e
     """Look for sessions that changed after expiring, or ended too early. Returns how many expiry times were known."""
     if not are_all(events):
         return 0  # the missing events may include a renewal
-    asked = _asked(ops, test.get("ttl_default_ms"))
-    ends_ms: dict[str, int] = {}  # of the sessions whose end is known
+    default_ms = test.get("ttl_default_ms")
+    asked = _asked(ops, default_ms)
+    ends: dict[str, End] = {}  # of the sessions whose end is known
+    changed_ms: dict[str, int] = {}  # the time of each session's previous transition
     known = 0
     for event in filter(is_transition, events):
         session_id = event["session_id"]
         at_ms = event["at_ms"]
-        end_ms = ends_ms.get(session_id)
-        what = f"{session_id}: audit event {event['number']} ({event['event']}) at {at_ms} ms"
-        if end_ms is not None and event["op"] != "sweep":
-            errors.looked_for(WRONG_END)
-            if at_ms >= end_ms:
-                errors.add(WRONG_END, f"{what}, but its TTL expired at {end_ms} ms")
-        if end_ms is not None and event["reason"] == ENDS_BY_TTL:
-            errors.looked_for(WRONG_END)
-            if at_ms < end_ms:
-                errors.add(WRONG_END, f"{what}: it was expired, but its TTL runs until {end_ms} ms")
+        end = ends.get(session_id)
+        if end is not None:
+            _compare_with(end, event, errors)
         if event["to_state"] == "TERMINATED":
-            ends_ms.pop(session_id, None)  # The id may begin a new life.
+            ends.pop(session_id, None)  # The id may begin a new life.
         ttl_ms = asked.get(op_id(event), asked.get((session_id, event["state_version"])))
         if op_name(event) in SETS_TTL and ttl_ms != KEEPS_TTL:
-            ends_ms.pop(session_id, None)
-            if ttl_ms is not None:
-                ends_ms[session_id] = at_ms + ttl_ms
-                known += 1
+            ends.pop(session_id, None)
+            if ttl_ms == EXTENDS_TTL:
+                if default_ms is not None:
+                    since_ms = at_ms - changed_ms.get(session_id, at_ms)
+                    ends[session_id] = _extended(end or UNKNOWN_END, at_ms + default_ms, since_ms)
+            elif ttl_ms is not None:
+                ends[session_id] = End(at_ms + ttl_ms, at_ms + ttl_ms)
+            known += session_id in ends
+        changed_ms[session_id] = at_ms
     return known
+
+
+def _extended(end: End, default_end_ms: int, slack_ms: int) -> End:
+    """Return the end after a renewal without `ttl_ms`, whose node has looked up to `slack_ms` before it."""
+    return End(max(end.earliest_ms, default_end_ms), max(end.latest_ms + slack_ms, default_end_ms))
+
+
+def _compare_with(end: End, event: Event, errors: Comparisons) -> None:
+    """Check one transition of a session against the session's end."""
+    at_ms = event["at_ms"]
+    what = f"{event['session_id']}: audit event {event['number']} ({event['event']}) at {at_ms} ms"
+    if event["op"] != "sweep":
+        errors.looked_for(WRONG_END)
+        if at_ms >= end.latest_ms:
+            errors.add(WRONG_END, f"{what}, but its TTL expired at {end.latest_ms} ms")
+    if event["reason"] == ENDS_BY_TTL:
+        errors.looked_for(WRONG_END)
+        if at_ms < end.earliest_ms:
+            errors.add(WRONG_END, f"{what}: it was expired, but its TTL runs until {end.earliest_ms} ms")
 
 
 def _freezes(events: Sequence[Event], errors: Comparisons) -> None:
@@ -131,7 +166,7 @@ def _asked(ops: Sequence[Op], default_ms: int | None) -> dict[Mark, int]:
             continue
         ttl_ms = op.args.get("ttl_ms")
         if ttl_ms is None:
-            ttl_ms = KEEPS_TTL if op.f == "reconnect" else default_ms
+            ttl_ms = WITHOUT_TTL.get(op.f, default_ms)
         if ttl_ms is not None:
             found.update(dict.fromkeys(_marks(op), int(ttl_ms)))
     return found

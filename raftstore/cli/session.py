@@ -157,7 +157,7 @@ def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[
                     raise
                 except Rejected as refusal:
                     if "operator" in arguments and not target.config.is_sticky:
-                        _advise_operator(refusal, status)
+                        _advise_end(arguments["session_id"], refusal, status)
                     raise
                 return found, max(status["cluster_time_ms"], found.session.created_at_ms)
 
@@ -194,15 +194,16 @@ async def _explain_ttl(client: Client, ttl_ms: int, refusal: InvalidArgument) ->
         raise Failure(text, USAGE, body) from None
 
 
-def _advise_operator(refusal: Rejected, status: Status) -> None:
+def _advise_end(session_id: str, refusal: Rejected, status: Status) -> None:
     """If the refusal is that another node owns the session, add advice that also works when that node is dead."""
     owner = refusal.owner
     if refusal.reason is not Reason.OWNERSHIP_CONFLICT or owner is None:
         return
+    end = f"`raftstore session end {quoted(session_id)}`"
     if is_lost_to_majority(owner, [status]):
-        refusal.add_note(f"The cluster cannot reach {owner}. Add --operator to terminate the session without it")
+        refusal.add_note(f"The cluster cannot reach {owner}. Use {end}, which works without it")
     else:
-        refusal.add_note(f"Ask that node with --node {owner}, or add --operator to terminate the session without it")
+        refusal.add_note(f"Ask that node with --node {owner}, or use {end}, which works at any node")
 
 
 def _show(target: Target, found: Placed, now_ms: int, **more: object) -> None:
@@ -356,7 +357,10 @@ def detach() -> None:
 
 @_operation(_id, _version, _ttl, at_owner=True)
 def renew() -> None:
-    """Give the session a new TTL, starting now."""
+    """Give the session a new TTL, starting now.
+
+    Without --ttl, a session that has more than the default left keeps its time.
+    """
 
 
 @_operation(_id, _version, _value_option(required=True), at_owner=True)
@@ -409,7 +413,7 @@ def terminate() -> None:
     """Terminate the session. `session create ID` can revive it, given its version.
 
     This does not wait until the user is off the network. The owner may serve the session for a moment longer, or until
-    its lease expires if it is cut off. `session end` waits for that. If the owner is dead, add --operator.
+    its lease expires if it is cut off. `session end` waits for that, and also works if the owner is dead.
     """
 
 

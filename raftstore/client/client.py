@@ -144,6 +144,8 @@ class Client(SessionOps):
         if "value" in body:
             Value().validate(body["value"])
             body["value"] = b64encode(cast(bytes, body["value"])).decode()
+        elif name == "set_value" and "value" in arguments:
+            body["value"] = None  # A removal must be explicit.
         path = "/v1/sessions" if session_id is None and name == "create" else _of(session_id, f"/{name}")
         return self._placed(await self._transport.json("POST", path, body))
 

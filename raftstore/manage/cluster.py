@@ -10,7 +10,6 @@ the majority has lost gets a short grace period, and every other node gets the f
 from __future__ import annotations
 
 import asyncio
-import errno
 import functools
 import os
 import re
@@ -31,10 +30,8 @@ from raftstore.manage.errors import CHECK_DNS, RENEW, USE_OWN_RELEASE, NoNodeAns
 from raftstore.manage.missing_addresses import about_nat
 from raftstore.manage.starting import runs_as_services, service_start
 from raftstore.manage.views import (
-    EMBEDDED,
     NOT_IN_FILE,
     WAITS_LONGER,
-    NobodyAtSocket,
     TimedOut,
     TooOld,
     Unanswered,
@@ -56,7 +53,6 @@ if TYPE_CHECKING:
     from raftstore.client import Client
     from raftstore.members import ClusterMap
 
-NOBODY_LISTENS = (os.strerror(errno.ENOENT), os.strerror(errno.ECONNREFUSED))
 TIMEOUT_DEFAULT_S = 5.0
 PROBE_TIMEOUT_S = 2.0  # the default time that a node has to report its status
 STATUS_TIMEOUT_MAX_S = 30.0  # A long --timeout is meant for a slow operation, and not for a node that is down.
@@ -241,9 +237,7 @@ class Cluster:
             if isinstance(problem.__cause__ or problem.__context__, TimeoutError):
                 return TimedOut(reason + WAITS_LONGER)
             if node.api.path is not None and isinstance(problem, Unreachable):
-                may_be_embedded = self.config.wireguard is None
-                kind = NobodyAtSocket if may_be_embedded and reason in NOBODY_LISTENS else Unanswered
-                return kind(f"{reason} at the socket {node.api.path}")
+                return Unanswered(f"{reason} at the socket {node.api.path}")
             return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
         return TooOld(f"it runs a release before {OLDEST_SUPPORTED}") if _is_too_old(status) else status
 
@@ -317,8 +311,7 @@ class Cluster:
             advice = f"Start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
         if nat := about_nat(self.nodes):
             advice += f". {nat}"
-        lacks_socket = any(isinstance(unanswered, NobodyAtSocket) for unanswered in silent.values())
-        raise NoNodeAnswersError(reasons, f"{advice}. {EMBEDDED}" if lacks_socket else advice)
+        raise NoNodeAnswersError(reasons, advice)
 
     async def _ask_until_ready(self, avoid: str | None) -> dict[str, View]:
         """Return the first ready node in order of preference, with its status, or else the answers of all nodes.

@@ -229,10 +229,7 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
     if not answered and any(isinstance(view, TooOld) for view in views.values()):
         return Problem(Cause.NO_NODE_ANSWERS, f"No node of a supported release answers. {USE_OWN_RELEASE}")
     if not answered:
-        sentence = "No node answers. Start them"
-        if config is None or config.wireguard is None:
-            sentence += ". Embedded nodes answer only if they were created with api=True"
-        return Problem(Cause.NO_NODE_ANSWERS, sentence + _about_timeouts(views))
+        return Problem(Cause.NO_NODE_ANSWERS, "No node answers. Start them" + _about_timeouts(views))
     if all(status["role"] == "new" for status in answered.values()):
         sentence = (
             "The nodes belong to no cluster yet. If they had one, do not bootstrap, but mount their data volumes or "

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from raftstore.status import LeaseStatus, PeerStatus, Status
 
 NOT_IN_FILE = "cluster.conf has no [[node]] table for it"  # why a member cannot be asked
-EMBEDDED = "An embedded node answers only if it was created with api=True"
 WAITS_LONGER = " (--timeout waits longer)"  # ends the reason of a node that did not answer in time
 
 # The row states that determine the verdict.
@@ -29,15 +28,6 @@ class Unanswered(NamedTuple):
     """A human-readable explanation."""
     certificate_expired: bool = False
     """Whether the cause is that the node's certificate has expired."""
-
-
-class NobodyAtSocket(Unanswered):
-    """Nothing listens on the Unix socket of a node that may be embedded.
-
-    This is not a field of `Unanswered`, because programs unpack that.
-    """
-
-    __slots__ = ()
 
 
 class TimedOut(Unanswered):
@@ -149,7 +139,7 @@ def why_not_serving(name: str, view: View) -> str:
     if isinstance(view, Unresolved | TooOld):
         return f"{name} cannot be asked: {view.reason}"
     if isinstance(view, Unanswered):
-        return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if isinstance(view, NobodyAtSocket) else "")
+        return f"{name} does not answer: {view.reason}"
     if view["stopped"]:
         return f"{name} has stopped serving: {view['stopped']}"
     if view["not_ready"] and not (view["is_witness"] and view["quorum"]):

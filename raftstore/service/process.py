@@ -88,7 +88,7 @@ async def serve(
             if stop.is_set():
                 return None
             check_certificates(config, own)
-            node = Node(config, node_id, own_thread=False, wait_for_address=True)
+            node = Node(config, node_id, own_thread=False, api=False, wait_for_address=True)
             set_release_timeout(node, release_timeout_ms)
             try:
                 serving = await _start(node, gateway)

@@ -46,7 +46,7 @@ async def test_status_fails_until_the_copies_are_back(tmp_path, monkeypatch, cap
 
     monkeypatch.chdir(tmp_path)
     await run("init", ".", "--nodes", "1", "--timing", "distant")
-    async with LocalNode(ClusterConfig.load("cluster.conf"), "vpn-1", api=True) as node:
+    async with LocalNode(ClusterConfig.load("cluster.conf"), "vpn-1") as node:
         directory = node.config.node("vpn-1").audit_dir
         await create(node, "before")
         [path] = list_files(directory)

@@ -110,8 +110,8 @@ def test_an_embedded_node_waits_for_its_address_only_if_it_asks_to(bare_host, ma
 
     async def main() -> None:
         with pytest.raises(TransportError, match="no such address on this machine"):
-            await Node(config, "vpn-1", api=True).start(wait_ms=None)
-        patient = Node(config, "vpn-1", api=True, wait_for_address=True)
+            await Node(config, "vpn-1").start(wait_ms=None)
+        patient = Node(config, "vpn-1", wait_for_address=True)
         await patient.start(wait_ms=None)
         await patient.stop()
 

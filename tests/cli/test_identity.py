@@ -113,6 +113,6 @@ def test_a_command_loads_the_certificate_that_the_environment_names(command, tmp
 
 def test_a_node_gives_a_command_the_role_of_that_certificate(tmp_path, monkeypatch):
     config = with_alice(tmp_path, monkeypatch, ["vpn-1"], strategy="sticky")
-    with BlockingNode(config, "vpn-1", api=True):
+    with BlockingNode(config, "vpn-1"):
         assert cli("session", "list").exit_code == 0
         assert "alice has the role read" in cli("session", "create").stderr

@@ -53,8 +53,7 @@ def test_status_names_the_command_for_the_sessions_of_a_dead_node(cluster: FakeC
     assert result.exit_code == 6
     assert ["vpn-3", "-", "gone", "3", "0", "ms", "-", "-"] in [line.split() for line in result.stdout.splitlines()]
     socket = ClusterConfig.load(cluster.path).node("vpn-3").api.path
-    assert f"vpn-3 does not answer: No such file or directory at the socket {socket}. " in result.stdout
-    assert "An embedded node answers only if it was created with api=True." in result.stdout
+    assert f"vpn-3 does not answer: No such file or directory at the socket {socket}" in result.stdout
     assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions are waiting: raftstore failover --from vpn-3\n")
     rows = [row | {"sessions": 0} for row in cluster.nodes["vpn-1"].status()["nodes"]]
     cluster.nodes["vpn-1"].extra_status = {"nodes": rows}
@@ -203,7 +202,7 @@ def test_all_nodes_are_listed_when_none_responds(cluster: FakeCluster) -> None:
     result = cluster.run("session", "list")
     assert result.exit_code == 1
     assert result.stderr.startswith("raftstore: no node answers: vpn-1 (No such file or directory at the socket /")
-    assert ".sock), vpn-2 (" in result.stderr and result.stderr.endswith("created with api=True.\n")
+    assert ".sock), vpn-2 (" in result.stderr and result.stderr.endswith("--node ID`.\n")
     assert result.stderr.count("\n") == 1
 
 

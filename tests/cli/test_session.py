@@ -212,7 +212,7 @@ def test_a_gone_owner_is_named(
 def test_terminate_gives_advice_that_works_with_a_dead_owner(cluster: FakeCluster, owner: str, answers: bool) -> None:
     cluster.nodes["vpn-1"].failure = Rejected(Reason.OWNERSHIP_CONFLICT, owner=owner)
     refused = cluster.run("session", "terminate", "s", "-e", "1", "--node", "vpn-1")
-    assert (refused.exit_code, "--operator" in refused.stderr) == (4, True)
+    assert (refused.exit_code, "`raftstore session end s`" in refused.stderr) == (4, True)
     assert (f"--node {owner}" in refused.stderr) == answers
 
 

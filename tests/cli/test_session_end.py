@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -13,15 +12,7 @@ from raftstore.cli.exits import ERROR, REJECTED, USAGE
 from raftstore.cli.main import main
 from raftstore.client import Client
 from raftstore.testing.files import CONFIG_NAME
-from tests.store.node.host.rig import SHORT_LEASE, serve_api, servers, socket_of
-
-
-@asynccontextmanager
-async def servers_with_api(**options):
-    async with servers(**options) as made:
-        for server in made:
-            await serve_api(server.node)
-        yield made
+from tests.store.node.host.rig import SHORT_LEASE, servers, socket_of
 
 
 async def end(server, *arguments):
@@ -35,7 +26,7 @@ def veto(_handle):
 
 
 async def test_each_id_gets_a_row():
-    async with servers_with_api() as (first, second, third):
+    async with servers() as (first, second, third):
         handles = [await first.login("alice"), await second.login("bob/0")]
         result = await end(third, "alice", "bob/0", "carol", "alice", "--reason", "not paid")
         assert not any(handles)
@@ -46,7 +37,7 @@ async def test_each_id_gets_a_row():
 
 
 async def test_the_node_that_a_drained_one_names_is_asked():
-    async with servers_with_api() as (first, second, _):
+    async with servers() as (first, second, _):
         await second.node.drain()
         handle = await first.login()
         result = await end(second, "alice", "-o", "json")
@@ -55,7 +46,7 @@ async def test_the_node_that_a_drained_one_names_is_asked():
 
 
 async def test_the_owner_is_asked_if_the_first_node_cannot_reach_it():
-    async with servers_with_api() as (first, second, _):
+    async with servers() as (first, second, _):
         handle = await first.login()
         second.node.isolate({first.id})
         await asyncio.sleep(0.1)
@@ -67,7 +58,7 @@ async def test_a_veto_fails_only_its_own_id_and_names_the_override():
     def release(handle):
         return veto(handle) if handle.session_id == "alice" else None
 
-    async with servers_with_api(on_release=release) as (first, second, _):
+    async with servers(on_release=release) as (first, second, _):
         await first.login("alice")
         await first.login("bob")
         result = await end(second, "alice", "bob", "-o", "json")
@@ -78,14 +69,14 @@ async def test_a_veto_fails_only_its_own_id_and_names_the_override():
 
 
 async def test_an_override_at_the_owner_goes_to_another_node():
-    async with servers_with_api(settings={"timing": SHORT_LEASE}, on_release=veto) as (first, second, _):
+    async with servers(settings={"timing": SHORT_LEASE}, on_release=veto) as (first, second, _):
         await first.login()
         assert (await end(first, "alice", "--force")).exit_code == 0
         assert (await second.node.get("alice")).state is SessionState.TERMINATED
 
 
 async def test_a_wireguard_client_is_a_mistake_of_usage():
-    async with servers_with_api() as (first, second, _):
+    async with servers() as (first, second, _):
         await first.node.change_table(0, {"wireguard/alice": b"{}"})
         result = await end(second, "alice")
         assert result.exit_code == USAGE
@@ -98,7 +89,7 @@ async def test_a_wireguard_client_is_a_mistake_of_usage():
     ids=["control characters", "long"],
 )
 async def test_an_invalid_id_is_reported_as_invalid(typed, shown):
-    async with servers_with_api(size=1) as (only,):
+    async with servers(size=1) as (only,):
         handle = await only.login()
         result = await end(only, typed, "alice")
         assert (result.exit_code, handle.is_live) == (USAGE, False)
@@ -110,7 +101,7 @@ async def test_an_invalid_id_is_reported_as_invalid(typed, shown):
 
 async def test_json_has_an_invalid_id_as_it_was_typed():
     typed = "\x1b" * 100
-    async with servers_with_api(size=1) as (only,):
+    async with servers(size=1) as (only,):
         result = await end(only, typed, "alice", "-o", "json")
     problem = "must be 1 to 64 printable ASCII characters without spaces"
     invalid = {"session_id": typed, "error": {"outcome": "invalid", "field": "session_id", "problem": problem}}
@@ -119,7 +110,7 @@ async def test_json_has_an_invalid_id_as_it_was_typed():
 
 
 async def test_invalid_ids_are_counted_apart_from_sessions_that_may_be_served():
-    async with servers_with_api(on_release=veto) as (first, second, _):
+    async with servers(on_release=veto) as (first, second, _):
         await first.login()
         result = await end(second, "alice", "a b", "c d")
     assert result.exit_code == ERROR
@@ -127,7 +118,7 @@ async def test_invalid_ids_are_counted_apart_from_sessions_that_may_be_served():
 
 
 async def test_a_timeout_fails_the_command():
-    async with servers_with_api() as (first, second, _):
+    async with servers() as (first, second, _):
         handle = await first.login()
         first.node.isolate(set(first.node.config.node_ids))
         await second.node.terminate("alice", expected_version=handle.session.state_version, operator=True)
@@ -138,7 +129,7 @@ async def test_a_timeout_fails_the_command():
 
 
 async def test_the_client_has_the_results_and_errors_of_the_node():
-    async with servers_with_api(on_release=veto) as (first, second, third):
+    async with servers(on_release=veto) as (first, second, third):
         await third.node.drain()
         await first.login()
         async with Client(f"unix:{socket_of(second.node)}") as client:
@@ -153,13 +144,13 @@ async def test_the_client_has_the_results_and_errors_of_the_node():
 
 @pytest.mark.parametrize("typed", ["alice,bob", "alice/", "alice/*"])
 async def test_an_id_that_looks_like_several_gets_a_hint(typed):
-    async with servers_with_api(size=1) as (only,):
+    async with servers(size=1) as (only,):
         assert "Give each id in full" in (await end(only, typed)).stderr
         assert not (await end(only, "alice")).stderr
 
 
 async def test_a_sticky_owner_is_asked_and_named_if_it_does_not_answer():
-    async with servers_with_api(size=2, settings={"strategy": "sticky"}) as (first, second):
+    async with servers(size=2, settings={"strategy": "sticky"}) as (first, second):
         ended, stranded = await first.login(None), await first.login(None)
         assert (await end(second, ended.session_id)).exit_code == 0
         await first.node.stop()

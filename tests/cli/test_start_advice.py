@@ -1,4 +1,4 @@
-"""The advice to start a node suits the cluster: a service on its own machine, and no `api=True` for a VPN."""
+"""The advice to start a node suits the cluster: a service on its own machine."""
 
 import pytest
 
@@ -16,14 +16,6 @@ SPREAD = CONFIG.replace("127.0.0.1:740", "192.0.2.").replace('"\napi', ':7400"\n
 @pytest.fixture
 def path(tmp_path):
     return tmp_path / "cluster.conf"
-
-
-@pytest.mark.parametrize("command", ["status", "session list", "wireguard list"])
-def test_a_vpn_is_not_told_about_embedded_nodes(path, command):
-    path.write_text(CONFIG + VPN)
-    result = cli(*command.split(), "--config", str(path))
-    assert result.exit_code == 1
-    assert "no node answers" in result.output.lower() and "api=True" not in result.output
 
 
 def test_nodes_with_their_own_machines_are_started_as_services(path):

@@ -115,7 +115,7 @@ def test_a_lost_operators_directory_is_rebuilt_from_a_nodes_files(tmp_path):
     hand_out(lost)
     with contextlib.ExitStack() as stack:
         for name in names:
-            node = BlockingNode(ClusterConfig.load(tmp_path / name / "cluster.conf"), name, api=True)
+            node = BlockingNode(ClusterConfig.load(tmp_path / name / "cluster.conf"), name)
             stack.callback(node.stop)
             node.start(wait_ms=None)
         wait_until(lambda: succeeds(lost, "bootstrap"), within_s=60)

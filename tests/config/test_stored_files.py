@@ -38,7 +38,7 @@ class TestRemovedKey:
 
     def test_it_stops_no_node_or_command(self, table, key, tmp_path):
         found = write_cluster(tmp_path, loopback_nodes(["vpn-1"]), strategy="sticky", **{table: {key: 65_536}})
-        with BlockingNode(found, "vpn-1", api=True):
+        with BlockingNode(found, "vpn-1"):
             result = cli("session", "list", "--config", found.source)
         assert result.exit_code == 0, result.output
 

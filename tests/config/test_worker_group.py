@@ -61,7 +61,7 @@ async def test_workers_get_their_socket_below_a_socket_dir_that_did_not_exist(tm
     keys = {"socket_dir": str(tmp_path / "new/sockets"), "worker_group": str(os.getegid())}
     made = write_config(tmp_path / "read-only/cluster.conf", loopback_nodes(["vpn-1"]), **keys)
     async with AsyncExitStack() as stack:
-        node = Node(made, "vpn-1", insecure=True, api=True)
+        node = Node(made, "vpn-1", insecure=True)
         stack.push_async_callback(node.stop)
         await node.start(wait_ms=None)
         await node.bootstrap()
@@ -78,7 +78,7 @@ async def test_the_group_can_enter_a_socket_dir_that_the_node_creates_under_the_
     made = write_config(tmp_path / "cluster.conf", loopback_nodes(["vpn-1"]), **keys)
     async with AsyncExitStack() as stack:
         stack.callback(os.umask, os.umask(0o077))
-        node = Node(made, "vpn-1", insecure=True, api=True)
+        node = Node(made, "vpn-1", insecure=True)
         stack.push_async_callback(node.stop)
         await node.start(wait_ms=None)
         modes = [path.stat().st_mode & 0o777 for path in (sockets.parent, sockets, sockets / "run-workers")]

@@ -70,7 +70,7 @@ def test_running_nodes_are_not_disturbed(directory: Path, caplog: pytest.LogCapt
     config = cluster(directory)
 
     async def work() -> Report:
-        nodes = [Node(config, node_id, api=True) for node_id in ("vpn-1", "vpn-2")]
+        nodes = [Node(config, node_id) for node_id in ("vpn-1", "vpn-2")]
         for node in nodes:
             await node.start(wait_ms=None)
         try:
@@ -123,7 +123,7 @@ def test_the_clock_is_compared_with_that_of_other_nodes(directory: Path, monkeyp
     monkeypatch.setattr(tcp_ports, "time", SimpleNamespace(time=lambda: time.time() + offset_s))
 
     async def work() -> list[Check]:
-        node = Node(config, "vpn-2", api=True)
+        node = Node(config, "vpn-2")
         await node.start(wait_ms=None)
         try:
             port = tcp_ports.Port(other, "api", other.api.address, [(socket.AF_INET, other.api.address)], is_own=False)

@@ -92,7 +92,7 @@ def test_each_slot_has_an_address_of_its_own():
     [f"7/{SLOTS}", "7/-1", "-1/0", "07/0", "alice/0", "7", f"{POOL.num_addresses // SLOTS}/0", f"{2**32}/0"],
 )
 def test_an_id_gets_no_address_that_is_not_its_own(session_id):
-    with pytest.raises(ValueError):  # noqa: PT011 - `int` and `ipaddress` raise some of them.
+    with pytest.raises(ValueError):
         address_of(session_id)
 
 

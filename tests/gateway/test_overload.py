@@ -95,7 +95,7 @@ async def test_attach_fetches_no_session_to_a_node_that_is_low_on_space() -> Non
         session = await nodes["vpn-1"].create("alice", binding=NOWHERE)
         await fill_disk(nodes["vpn-2"])
         with pytest.raises(Unavailable, match="disk space is low"):
-            await nodes["vpn-2"].attach("alice", binding=NOWHERE, nonce=1, timeout_ms=30_000)
+            await nodes["vpn-2"].attach("alice", binding=NOWHERE, nonce=1, timeout_ms=30_000, create=True)
         assert await nodes["vpn-1"].get("alice") == session
 
 

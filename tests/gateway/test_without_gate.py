@@ -29,7 +29,7 @@ async def ungated(directory: Path) -> AsyncIterator[tuple[Vpn, Node]]:
         vpn = Vpn(next(node for node in nodes.values() if node is not leader), directory, has_gate=False)
         await vpn.hook.start()
         for name in ("alice", "bob"):
-            await vpn.node.attach(name, binding=PHONE, timeout_ms=PATIENCE_MS)
+            await vpn.node.attach(name, binding=PHONE, timeout_ms=PATIENCE_MS, create=True)
             assert not GatewayReport.read(vpn.node.table(), vpn.node.node_id).has_gate
         yield vpn, leader
         await vpn.hook.stop()
@@ -50,7 +50,7 @@ async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_pa
         await outlive_fence(other, "bob")
         alice, bob = await other.get("alice"), await other.get("bob")
         with pytest.raises(Rejected, match="does not know yet that it has released"):
-            await other.attach("bob", binding=PHONE, timeout_ms=300)
+            await other.attach("bob", binding=PHONE, timeout_ms=300, create=True)
         # The lease could expire between this check and the commit.
         with pytest.raises(Rejected, match="has no gate"):
             await other.failover("alice", expected_version=alice.state_version)
@@ -58,8 +58,8 @@ async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_pa
         await until(lambda: lost in other._runtime.core.replica.gone)
         for caller in (other, other.asked_by("radius")):
             for work in (
-                caller.attach("alice", binding=PHONE),
-                caller.attach("bob", binding=PHONE),
+                caller.attach("alice", binding=PHONE, create=True),
+                caller.attach("bob", binding=PHONE, create=True),
                 caller.failover("alice", expected_version=alice.state_version, automatic=True),
                 caller.create("bob", expected_version=bob.state_version),
                 caller.create("carol"),
@@ -72,7 +72,7 @@ async def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_pa
         await order_failover(other, lost)
         assert (await other.get("alice")).owner != lost
         for name in ("bob", "carol"):
-            assert (await other.attach(name, binding=PHONE)).owner == other.node_id
+            assert (await other.attach(name, binding=PHONE, create=True)).owner == other.node_id
 
 
 async def test_no_message_suggests_the_order_without_saying_that_the_vpn_must_stop_first(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ async def test_an_ended_session_restarts_elsewhere_once_its_live_gateway_has_rel
     async with ungated(tmp_path) as (vpn, other):
         with vpn.when("release-waits"):
             await end(other, "alice")
-            arrival = asyncio.create_task(other.attach("alice", binding=PHONE, timeout_ms=PATIENCE_MS))
+            arrival = asyncio.create_task(other.attach("alice", binding=PHONE, timeout_ms=PATIENCE_MS, create=True))
             await outlive_fence(other, "alice")
         assert (await arrival).owner == other.node_id
         assert "release alice" in vpn.calls() and vpn.node.owns("bob")
@@ -119,10 +119,10 @@ async def test_no_client_is_admitted_before_the_others_know_that_there_is_no_gat
         await other.migrate("alice", expected_version=1, to="vpn-1")
         await until(lambda: vpn.node.owns("alice"))
         with pytest.raises(Rejected, match="do not know yet that vpn-1 has no gate"):
-            await vpn.node.attach("bob", binding=PHONE, timeout_ms=500)
+            await vpn.node.attach("bob", binding=PHONE, timeout_ms=500, create=True)
         assert vpn.calls("begin") == ["reset"]
         may_report.set()
-        await vpn.node.attach("bob", binding=PHONE, timeout_ms=PATIENCE_MS)
+        await vpn.node.attach("bob", binding=PHONE, timeout_ms=PATIENCE_MS, create=True)
         await until(lambda: "acquire alice" in vpn.calls())
         await vpn.hook.stop()
 
@@ -140,6 +140,6 @@ async def test_callers_cannot_write_under_the_names_of_gateways_but_can_delete_a
         with pytest.raises(InvalidArgument, match="reserved for gateways"):
             await node.change_table(0, {GATEWAYS + "dns": b"10.0.0.53"})
         await write_reserved(node, "dns", b"10.0.0.53")
-        await node.attach("alice", binding=PHONE)
+        await node.attach("alice", binding=PHONE, create=True)
         await node.change_table(1, {GATEWAYS + "dns": None})
         assert not node.table().entries

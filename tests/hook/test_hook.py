@@ -90,7 +90,7 @@ async def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
         assert (last.status()["fitness"], last.status()["trouble"]) == ("healthy", None)
         session = await last.get("alice")
         assert (session.owner, session.state) == (last.node_id, SessionState.RECOVERING)
-        await last.attach("alice", binding=PHONE)
+        await last.attach("alice", binding=PHONE, create=True)
         await until(lambda: not last.status()["clients"])
 
 
@@ -141,10 +141,10 @@ async def test_the_gate_closes_while_a_lost_session_is_not_released(tmp_path: Pa
 
 async def test_a_release_after_a_partition_gets_the_binding_that_was_served_here(tmp_path: Path) -> None:
     async with gateways(tmp_path) as (first, second, _):
-        await first.node.attach("alice", binding=PHONE._replace(transport_id="earlier"))
-        served = await first.node.attach("alice", binding=PHONE)
+        await first.node.attach("alice", binding=PHONE._replace(transport_id="earlier"), create=True)
+        served = await first.node.attach("alice", binding=PHONE, create=True)
         first.node.isolate({"vpn-2", "vpn-3"})
-        await until(lambda: second.node.attach("alice", binding=LAPTOP), forgiven=(RaftstoreError,))
+        await until(lambda: second.node.attach("alice", binding=LAPTOP, create=True), forgiven=(RaftstoreError,))
         first.node.isolate(set())
         assert await until(lambda: first.inputs("release")) == [served.as_dict()]
         await until(lambda: not first.hook._clients.bound)
@@ -152,7 +152,7 @@ async def test_a_release_after_a_partition_gets_the_binding_that_was_served_here
 
 async def test_a_release_at_a_gateway_that_never_served_the_session_gets_no_binding(tmp_path: Path) -> None:
     async with gateways(tmp_path) as (first, second, _):
-        served = (await first.node.attach("alice", binding=PHONE)).as_dict()
+        served = (await first.node.attach("alice", binding=PHONE, create=True)).as_dict()
         await end(second.node, "alice")
         assert second.inputs("release") == [served | {"binding": None, "last_binding": None}]
         assert await until(lambda: first.inputs("release")) == [served]
@@ -214,7 +214,7 @@ async def test_a_node_whose_reset_fails_votes_behind_a_closed_gate_until_it_succ
             await nodes["vpn-3"].stop()
             await until(lambda: not vpn.node.lease_until_ns and vpn.calls("begin").count("reset") > 1)
             await until(
-                lambda: nodes["vpn-2"].attach("alice", binding=PHONE), forgiven=(RaftstoreError,)
+                lambda: nodes["vpn-2"].attach("alice", binding=PHONE, create=True), forgiven=(RaftstoreError,)
             )  # needs both votes
             assert "reset` failed" in vpn.hook.why_not_serving() and vpn.wall.deadline_ns == 0
         await until(lambda: now() < vpn.wall.deadline_ns and vpn.node.status()["ready"])
@@ -292,8 +292,8 @@ async def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(forg
         if forgotten == "node":
             await remove_member(other, lost.node_id)
         with pytest.raises(Rejected, match="because it has no gate") as refusal:
-            await other.attach("alice", binding=PHONE, timeout_ms=5_000)
+            await other.attach("alice", binding=PHONE, timeout_ms=5_000, create=True)
         assert (refusal.value.reason, refusal.value.owner) == (Reason.OWNERSHIP_CONFLICT, lost.node_id)
         assert f"`raftstore failover --from {lost.node_id}`" in refusal.value.detail
         await other.failover_all(lost.node_id)
-        assert (await other.attach("alice", binding=PHONE, nonce=1)).owner == other.node_id
+        assert (await other.attach("alice", binding=PHONE, nonce=1, create=True)).owner == other.node_id

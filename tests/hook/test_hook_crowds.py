@@ -129,7 +129,7 @@ async def test_a_short_outage_disconnects_only_the_clients_that_others_have_take
         taken, ended, *names = await first.connect(50)
         await lose_lease(vpns, first)
         await end(second.node, ended)
-        await second.node.attach(taken, binding=PHONE, timeout_ms=30_000)
+        await second.node.attach(taken, binding=PHONE, timeout_ms=30_000, create=True)
         first.holds_releases = True
         cut_off(vpns)
         await until(lambda: all(map(first.node.owns, names)) and len(first.may_end) == 2)
@@ -204,7 +204,7 @@ async def test_a_stop_without_a_gate_needs_no_release_for_each_client() -> None:
 async def test_a_session_that_is_bound_shortly_before_it_expires_is_renewed() -> None:
     async with gateways(1, sessions={"ttl_default_ms": 3_600_000}) as (vpn,):
         await vpn.node.create("alice", ttl_ms=20_000)
-        bound = await vpn.node.attach("alice", binding=PHONE)
+        bound = await vpn.node.attach("alice", binding=PHONE, create=True)
         await until(lambda: vpn.node.explain("alice")["session"]["expires_at_ms"] > bound.expires_at_ms)
         assert (await vpn.node.get("alice")).state is SessionState.ATTACHED
 

@@ -59,7 +59,7 @@ async def test_a_client_stays_through_an_outage_only_if_its_session_has_the_same
         node = vpn.node
         former = await node.create("alice", binding=PHONE)
         await end(node, "alice")
-        present = await node.attach("alice", binding=PHONE)
+        present = await node.attach("alice", binding=PHONE, create=True)
         node._call(lambda runtime: runtime.owned.fence())
         post_loss(node, (present if is_same_epoch else former).epoch, LEASE_LAPSED)
         assert await follows_a_renewal(vpn, lease) is is_same_epoch

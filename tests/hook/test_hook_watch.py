@@ -30,7 +30,7 @@ async def vpn(tmp_path):
 
 async def log_in(vpn):
     vpn.lists("login 1 alice")
-    await vpn.node.attach("alice", binding=PHONE)
+    await vpn.node.attach("alice", binding=PHONE, create=True)
     vpn.lists("up 1 alice")
 
 
@@ -77,7 +77,7 @@ async def test_a_client_that_gets_its_session_just_before_its_release_stays(vpn)
     async with vpn.hook._sessions.lock("bob"):
         vpn.lists("up 1 alice", "up 2 bob")
         await more_lists(vpn)
-        await vpn.node.attach("bob", binding=LAPTOP)
+        await vpn.node.attach("bob", binding=LAPTOP, create=True)
     await more_lists(vpn)
     assert not vpn.inputs("release") and not warnings(vpn)
 
@@ -111,7 +111,7 @@ async def test_a_session_that_is_bound_again_while_its_detach_waits_stays(vpn, m
 
     async def log_in_first(difference, survey):
         vpn.lists("up 2 alice")
-        await vpn.node.attach("alice", binding=LAPTOP)
+        await vpn.node.attach("alice", binding=LAPTOP, create=True)
         await correct(difference, survey)
 
     monkeypatch.setattr(vpn.hook._watch, "_correct", log_in_first)
@@ -174,7 +174,7 @@ async def test_a_login_that_attaches_during_the_detach_keeps_its_session(vpn):
     vpn.lists()
     await until(lambda: detaches)
     vpn.lists("login 2 alice")
-    login = asyncio.create_task(vpn.node.attach("alice", binding=LAPTOP, timeout_ms=30_000))
+    login = asyncio.create_task(vpn.node.attach("alice", binding=LAPTOP, timeout_ms=30_000, create=True))
     await more_lists(vpn, 2)
     vpn.node._call(lambda _: submit(detaches[0]))
     assert (await login).binding == LAPTOP
@@ -185,7 +185,7 @@ async def test_a_login_that_attaches_during_the_detach_keeps_its_session(vpn):
 async def test_a_session_that_only_looks_absent_is_released_before_it_moves(tmp_path):
     async with gateways(tmp_path, script=LISTING_SCRIPT) as vpns:
         first, second, _ = await absent_at_first(vpns)
-        await second.node.attach("alice", binding=LAPTOP, nonce=1, timeout_ms=30_000)
+        await second.node.attach("alice", binding=LAPTOP, nonce=1, timeout_ms=30_000, create=True)
         assert first.inputs("release")[0]["binding"]["transport_id"] == PHONE.transport_id
 
 
@@ -200,7 +200,7 @@ async def test_the_gate_waits_for_the_release_of_a_lost_session_that_only_looks_
             else:
                 version = (await second.node.get("alice")).state_version
                 await second.node.terminate("alice", expected_version=version, operator=True)
-            await second.node.attach("alice", binding=LAPTOP, timeout_ms=30_000)
+            await second.node.attach("alice", binding=LAPTOP, timeout_ms=30_000, create=True)
             second.lists("up 2 alice")
             first.node.isolate(set())
             await until(lambda: first.calls("begin").count("release alice") >= 2)
@@ -222,12 +222,12 @@ async def test_an_absent_client_that_cannot_be_released_closes_no_gate(tmp_path,
 
 
 async def test_a_client_that_returns_gets_no_release_after_its_attach(vpn):
-    await vpn.node.attach("bob", binding=LAPTOP)
+    await vpn.node.attach("bob", binding=LAPTOP, create=True)
     with vpn.when("release-waits"):
         vpn.lists()
         (first,) = await until(lambda: [call for call in vpn.calls("begin") if call.startswith("release")])
         logins = {
-            name: asyncio.create_task(vpn.node.attach(name, binding=PHONE, timeout_ms=30_000))
+            name: asyncio.create_task(vpn.node.attach(name, binding=PHONE, timeout_ms=30_000, create=True))
             for name in ("alice", "bob")
         }
         vpn.lists("up 1 alice", "up 2 bob")
@@ -248,7 +248,7 @@ async def test_one_departed_client_that_cannot_be_released_holds_up_no_other(vpn
 
     monkeypatch.setattr(vpn.hook, "_release", fail_for_alice)
     with vpn.when("list-fails"):
-        await vpn.node.attach("bob", binding=LAPTOP)
+        await vpn.node.attach("bob", binding=LAPTOP, create=True)
         vpn.lists()
     await until(lambda: "release bob" in vpn.calls(), within_s=20)
 
@@ -266,7 +266,7 @@ async def test_a_crowd_that_has_left_is_released_a_few_at_a_time(vpn, monkeypatc
 
     monkeypatch.setattr(vpn.hook, "_release", count_and_release)
     for name in names:
-        await vpn.node.attach(name, binding=LAPTOP)
+        await vpn.node.attach(name, binding=LAPTOP, create=True)
     await until(lambda: {f"release {name}" for name in names} <= set(vpn.calls()), within_s=20)
     assert len(waiting) == len(names) and max(waiting) <= 2 and vpn.node.owns("alice")
 

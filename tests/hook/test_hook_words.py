@@ -23,9 +23,9 @@ FULL_DISK = r"""#!/bin/sh
 async def test_only_a_hook_that_declares_it_hears_of_a_failed_attach(tmp_path, is_declared):
     script = SCRIPT + "# raftstore-hook-words: refuse\n" * is_declared
     async with gateways(tmp_path, 1, script=script) as (vpn,):
-        await vpn.node.attach("alice", binding=PHONE, nonce=2)
+        await vpn.node.attach("alice", binding=PHONE, nonce=2, create=True)
         with pytest.raises(Rejected):
-            await vpn.node.attach("alice", binding=LAPTOP, nonce=1)
+            await vpn.node.attach("alice", binding=LAPTOP, nonce=1, create=True)
         await until(lambda: vpn.inputs("refuse") or not is_declared)
         await end(vpn.node, "alice")
         assert vpn.inputs("refuse") == [{"session_id": "alice", "binding": LAPTOP._asdict()}] * is_declared
@@ -41,7 +41,7 @@ async def test_the_status_shows_why_a_check_has_failed(tmp_path, monkeypatch):
 
 async def test_a_release_needs_no_temporary_directory(tmp_path, monkeypatch):
     async with gateways(tmp_path, 1) as (vpn,):
-        await vpn.node.attach("alice", binding=PHONE)
+        await vpn.node.attach("alice", binding=PHONE, create=True)
         with monkeypatch.context() as patch:
             patch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
             await end(vpn.node, "alice")
@@ -51,7 +51,7 @@ async def test_a_release_needs_no_temporary_directory(tmp_path, monkeypatch):
 @pytest.mark.parametrize("trouble", ["nothing", "reset-fails", "reset-waits"])
 async def test_an_orderly_stop_resets_through_the_open_gate_and_always_closes_it(tmp_path, trouble):
     async with gateways(tmp_path, 1) as (vpn,):
-        await vpn.node.attach("alice", binding=PHONE)
+        await vpn.node.attach("alice", binding=PHONE, create=True)
         await until(lambda: now() < vpn.wall.deadline_ns)
         call, was_open = vpn.hook._program.call, []
 

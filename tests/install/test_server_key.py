@@ -44,7 +44,7 @@ async def test_a_stale_key_in_a_new_bundle_is_refused(desk, host):
             await client.change_table((await client.read_table()).version, {CLIENTS + "alice": entry.pack()})
 
     config = ClusterConfig.load(desk.path)
-    nodes = [Node(config, node_id, api=True) for node_id in config.node_ids]
+    nodes = [Node(config, node_id) for node_id in config.node_ids]
     try:
         for node in nodes:
             await node.start(wait_ms=None)

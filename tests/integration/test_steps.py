@@ -27,7 +27,7 @@ async def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
     async def typed(command):
         return await asyncio.to_thread(cli, *command.split(), "--config", str(file))
 
-    nodes = [Node(config, node_id, api=True) for node_id in config.node_ids]
+    nodes = [Node(config, node_id) for node_id in config.node_ids]
     first, second, third = nodes
     try:
         await asyncio.gather(*(node.start() for node in nodes))

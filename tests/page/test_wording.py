@@ -64,7 +64,7 @@ def test_the_page_of_a_silent_vpn_names_no_option_or_argument(vpn, serve, monkey
     vpn.stop()
     state = ask(serve(), "state")
     assert state["advice"].startswith("No node answers") and ("check the network" in state["advice"]) == bool(slow)
-    assert "api=True" not in json.dumps(state) and "--timeout" not in json.dumps(state)
+    assert "--timeout" not in json.dumps(state)
 
 
 def test_an_age_keeps_counting_without_a_new_list(vpn, serve, page):

@@ -50,7 +50,7 @@ class OperatedCluster:
         return ClusterConfig.load(self.root / node_id / "cluster.conf")
 
     async def start(self, node_id):
-        self.nodes[node_id] = Node(self.config_of(node_id), node_id, api=True, environment=Environment(keep_entries=1))
+        self.nodes[node_id] = Node(self.config_of(node_id), node_id, environment=Environment(keep_entries=1))
         await self.nodes[node_id].start(wait_ms=None)
 
     async def stop(self, *node_ids):

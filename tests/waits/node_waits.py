@@ -240,7 +240,9 @@ async def calls_that_need_one_silent_node(tmp_path, monkeypatch):
         leader, owner, _ = leader_first(nodes)
         await owner.create("alice", binding=BINDING)
         with silent(owner):
-            await fails(leader.attach("alice", binding=BINDING, timeout_ms=500), (OutcomeUnknown, Rejected))
+            await fails(
+                leader.attach("alice", binding=BINDING, timeout_ms=500, create=True), (OutcomeUnknown, Rejected)
+            )
             await fails(leader.transfer_leadership(owner.node_id), Unavailable)
             assert not leader.owns("alice")
 

@@ -29,7 +29,7 @@ def server_and_host(
     if "endpoint" in given:
         worker = WorkerHost(given["endpoint"], on_arrival=on_arrival)
         return worker, worker
-    node = LocalNode(ClusterConfig.load(given["config"]), given["node"], api=True)
+    node = LocalNode(ClusterConfig.load(given["config"]), given["node"])
     return node, SessionHost(node, on_arrival=on_arrival)
 
 

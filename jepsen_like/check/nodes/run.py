@@ -28,7 +28,7 @@ RETURNS_MAX = (
     5  # how often one wait of `check --reattach` sends a client back whose session was unbound without a cause
 )
 WHAT_A_NODE_MUST_DO = (
-    "The command must run the node {node} of {config} with `Node(..., api=True)`, and wait for the check's bootstrap. "
+    "The command must run the node {node} of {config} with its API, and wait for the check's bootstrap. "
     "A script must start the node with `exec`, because the check identifies a node's links by its process."
 )
 

@@ -46,7 +46,7 @@ async def wrong_sticky_node(stage: Stage, take: Take) -> None:
 
         await is_redirected("get", wrong.get(about))
         await is_redirected("reattach", wrong.reattach(about, expected_version=version, binding=stage.new_binding()))
-        await is_redirected("attach", wrong.attach(about, binding=stage.new_binding()))
+        await is_redirected("attach", wrong.attach(about, binding=stage.new_binding(), create=True))
         await is_refused("failover at s2", wrong.failover(about, expected_version=version))
         await is_refused("create at s2", wrong.create(about))
         await is_refused("migrate to s2", right.migrate(about, expected_version=version, to="s2"))

@@ -79,7 +79,13 @@ class Clone:
         self._loop.thread_now = lambda: disk.cursor
         environment = self._environment(Random(rng.getrandbits(64)))
         self._node = Node(
-            original.config, self.node_id, insecure=True, own_thread=False, clock=self._clock, environment=environment
+            original.config,
+            self.node_id,
+            insecure=True,
+            own_thread=False,
+            api=False,
+            clock=self._clock,
+            environment=environment,
         )
 
     def _environment(self, rng: Random) -> Environment:

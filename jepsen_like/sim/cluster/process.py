@@ -233,6 +233,7 @@ class Process:
             self.node_id,
             insecure=True,
             own_thread=False,
+            api=False,
             clock=machine.clock,
             environment=self._environment(),
         )

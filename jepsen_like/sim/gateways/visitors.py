@@ -100,7 +100,8 @@ class Visitors(SimLoad):
         call = self._attaches.begin(process.node_id, name)
         binding, nonce = Binding(call.name, "udp", "198.51.100.7:1194"), rng.choice((None, self.world.scheduler.now))
         try:
-            await process.node.asked_by(call.name).attach(name, binding=binding, nonce=nonce, timeout_ms=timeout_ms)
+            node = process.node.asked_by(call.name)
+            await node.attach(name, binding=binding, nonce=nonce, create=True, timeout_ms=timeout_ms)
         except OutcomeUnknown:
             raise
         except RaftstoreError as refusal:

@@ -8,7 +8,7 @@ from jepsen_like.sim.patching import Defect, attribute, edit, replaced, several
 from raftstore.errors import Rejected
 from raftstore.protocol import ops
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
-from raftstore.store.node.host import binders
+from raftstore.store.node.host import arguments, binders
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconnect
 from raftstore.store.node.host.bindings import Bindings
@@ -17,6 +17,7 @@ from raftstore.store.node.host.entries import HandleIndex
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.holder import HandleHolder
 from raftstore.store.node.host.new_login import NewLogin
+from raftstore.store.node.host.patient_call import PatientCall
 from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.host.writes import HandleWrites
@@ -173,6 +174,16 @@ HOST_MUTANTS: dict[str, Defect] = {
         "A reconnect with `if_unchanged` binds the session although its value has changed.",
         "handle_values",
         attribute(Reconnect, "_check", _any_value),
+    ),
+    "value-written-blindly": Defect(
+        "A reconnect writes its value over one that its caller has not read.",
+        "handle_values",
+        edit(arguments.checked_session, " or new_value is not None", ""),
+    ),
+    "veto-called-a-conflict": Defect(
+        "A veto gives OWNERSHIP_CONFLICT at other nodes, which sends the client to the node that refuses it.",
+        "races",
+        edit(PatientCall._ask_owner, "self._fetch.was_vetoed", "False"),
     ),
     "login-begins-two-lives": Defect(
         "A login mistakes the session that it has just created for a previous life, and replaces it.",

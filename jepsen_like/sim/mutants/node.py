@@ -15,6 +15,7 @@ from raftstore.store.node import runtime
 from raftstore.store.node.disk.persistence import DiskWatch, Persistence
 from raftstore.store.node.environment import Watchdog
 from raftstore.store.node.moves.attach import Attachment
+from raftstore.store.node.node import Node
 from raftstore.store.node.runtime import Runtime
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.comeback import Comeback
@@ -339,6 +340,11 @@ NODE_MUTANTS: dict[str, Defect] = {
         "A forked child still owns sessions.",
         "fork",
         attribute(Runtime, "forget_after_fork", lambda _: lambda self: None),
+    ),
+    "renewal-shortens": Defect(
+        "A renewal without a TTL cuts a longer one down to the default.",
+        "cluster_time",
+        edit(Node._renew_without_shortening, "max(default_ms, left_ms)", "default_ms"),
     ),
     "former-lease-forgotten": Defect(
         "A new process does not wait for the lease of the previous one.",

@@ -12,6 +12,6 @@
 
 The routes and their handlers are in `sessions.py`, `nodes.py`, `cluster.py`, `audit_stream.py` and `audit_files.py`.
 
-`Node(api=True)` imports the server and passes itself to it, so the modules here import `Node` only for type
+`Node` imports the server and passes itself to it, so the modules here import `Node` only for type
 annotations.
 """

@@ -191,6 +191,8 @@ def read_object(data: object, fields: Arguments, place: str = "") -> dict[str, o
     for name, field in fields.items():
         if name in data and (data[name] is not None or not field.nullable):
             values[name] = field.kind.read(name, data[name])
+        elif name in data and field.required:
+            values[name] = None
         elif field.required:
             raise InvalidArgument(place + name, "is missing")
         elif field.default is not None:

@@ -95,11 +95,13 @@ _MEANINGS = {
     "operator": "Whether to end the session even if another node owns it. Requires the role `operator`.",
     "timeout_ms": "The cluster rejects the operation after this long. Defaults to `timing.op_timeout_ms`.",
 }
+_OWN_DEFAULTS = {"create": True}  # A connect script calls `attach` for each login.
 _EXAMPLES = {
     "expected_version": 1,
     "binding": {part: argument.example for part, argument in _BINDING_PARTS.items()},
     "ttl_ms": 3_600_000,
     "to": "vpn-2",
+    "value": "c3RhdGU=",
 }
 
 
@@ -112,13 +114,13 @@ def _body_of(op: ops.Operation) -> Arguments:
     arguments = {}
     fields = ops.revive_with_value.fields if op is ops.create else op.fields  # `create` covers all its forms
     for field in (*fields[1:], ops.Number("timeout_ms", 1, TIMEOUT_MS_MAX)):
-        default = parameters[field.name].default
+        default = _OWN_DEFAULTS.get(field.name, parameters[field.name].default)
         is_required = default is Parameter.empty
         arguments[field.name] = Argument(
             _KINDS.get(field.name) or checked(field),
             _MEANINGS.get(field.name, ""),
             required=is_required,
-            nullable=default is None,
+            nullable=default is None or (is_required and field.optional),
             default=None if is_required else default,
             example=_EXAMPLES.get(field.name),
         )

@@ -90,7 +90,7 @@ class BlockingNode:
         node_id: str,
         *,
         insecure: bool = False,
-        api: bool = False,
+        api: bool = True,
         wait_for_address: bool = False,
         health_port: int = 0,
         hide_loop: bool = True,

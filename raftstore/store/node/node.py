@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 from uvloop import new_event_loop
 
 from raftstore.config import ClusterConfig
-from raftstore.errors import InvalidArgument, Rejected, Unavailable
+from raftstore.errors import InvalidArgument, Rejected, TransportError, Unavailable
 from raftstore.members import ClusterMap, plain_settings
 from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
 from raftstore.protocol import ops
@@ -103,8 +103,8 @@ class Node(Caller):
 
     With `own_thread=False`, the node runs on the loop that starts it. Use this only if nothing else runs on that loop.
 
-    With `api`, the node serves the HTTP API configured in `cluster.conf`, which `raftstore status` and the other
-    commands need.
+    The node serves the HTTP API that `cluster.conf` names. With `api=False` it does not, so no command or worker can
+    reach it.
 
     With `wait_for_address`, the node starts even if its machine does not have the node's address yet, for example after
     a power failure. It logs this, and starts listening as soon as the address appears.
@@ -123,7 +123,7 @@ class Node(Caller):
         *,
         insecure: bool = False,
         own_thread: bool = True,
-        api: bool = False,
+        api: bool = True,
         wait_for_address: bool = False,
         health_port: int = 0,
         clock: Clock | None = None,
@@ -238,7 +238,11 @@ class Node(Caller):
     async def _serve_api(self, server_class: type[AdminServer]) -> None:
         self._server = server_class(self, wait_for_address=self._wait_for_address)
         self._runtime.stop_api = self._server.stop
-        await self._server.start()
+        try:
+            await self._server.start()
+        except TransportError as problem:
+            problem.add_note(f"Change `api` of {self.node_id} in cluster.conf, or pass api=False to do without it")
+            raise
 
     def _note_group_problem(self, problem: str | None) -> None:
         """Record for the status why the API cannot admit `worker_group`, or None if it can."""
@@ -328,6 +332,8 @@ class Node(Caller):
         if op is ops.migrate:  # It takes several operations.
             session_id, version, to = fields[:3]
             return self._migrate(runtime, session_id, version, to, timeout_ms)
+        if op is ops.renew and fields[op.ttl_at] is None:
+            return self._renew_without_shortening(runtime, request)
         if op is ops.attach:
             session_id, binding, nonce, *options = request.fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
@@ -355,6 +361,23 @@ class Node(Caller):
         """Do the same for the HTTP API, whose caller names a life without sending its whole `Session`."""
         bindings = self._runtime.bindings
         return await end_session(self, bindings, session_id, created_at_ms, reason, timeout_ms, force=force)
+
+    async def _renew_without_shortening(self, runtime: Runtime, request: Request) -> Session:
+        """Propose a renewal by the default TTL, or by the time that the session has left if that is longer.
+
+        The version ties the renewal to the expiry that was read, and it is applied no earlier than the replica's clock.
+        """
+        session_id, version, default_ms = request.fields
+        machine = runtime.machine
+        record = machine.sessions.get(session_id)
+        if record is None or record.state_version < version:  # The caller may have seen another replica.
+            machine = (await self._ready_to_read("linearizable", request.timeout_ms)).machine
+            record = machine.sessions.get(session_id)
+        if record is not None:
+            left_ms = min(record.expires_at_ms - machine.clock_ms, machine.params["ttl_max_ms"])
+            request.fields = (session_id, version, max(default_ms, left_ms))
+        renewed: Session = await self._propose(runtime, request)
+        return renewed
 
     async def _migrate(
         self, runtime: Runtime, session_id: str, version: int, to: str, timeout_ms: int | None
@@ -800,8 +823,7 @@ class Node(Caller):
 def _import_server() -> type[AdminServer]:
     """Import the HTTP API. That can take seconds, so it must happen before the watchdog starts.
 
-    This is the only import from a higher layer. It is deferred because the API imports `Node`, and few programs need
-    it.
+    This is the only import from a higher layer. It is deferred because the API imports `Node`.
     """
     from raftstore.store.admin.server import AdminServer
 

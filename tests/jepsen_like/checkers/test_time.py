@@ -67,6 +67,24 @@ def test_a_renewal_moves_the_expiry() -> None:
     assert len(judge(CREATED, renewed, late, history=created + asked("renew", 2, 2_000))) == 1
 
 
+@pytest.mark.parametrize(
+    ("later", "errors"),
+    [
+        (event(20_999, "Expired", "sweep", 9, reason="TTL_EXPIRED"), 1),
+        (event(21_000, "Expired", "sweep", 9, reason="TTL_EXPIRED"), 0),
+        (event(22_999, "Detached", "detach", 3), 0),
+        (event(23_000, "Detached", "detach", 3), 1),
+    ],
+)
+def test_a_renewal_without_a_ttl_keeps_a_longer_one(later, errors) -> None:
+    """Its node may have seen the session at any moment of the two seconds before."""
+    history = asked("create", 1, 20_000) + asked("renew", 2, None)
+    assert (
+        len(judge(CREATED, event(3_000, "Renewed", "renew", 2), later, history=history, max_clock_drift_ppm=None))
+        == errors
+    )
+
+
 def test_a_success_without_an_op_id_is_found_by_its_version() -> None:
     """That is all that a caller learns over HTTP."""
     invoke, answer = asked("create", 1, 4_000)

@@ -78,7 +78,7 @@ class Cluster:
         ca = Issued.read(directory / "ca.pem", directory / "ca.key")
         issue_client(ca, config.cluster, "fuzzer", OPERATOR).write(directory / "fuzzer.pem", directory / "fuzzer.key")
         self._disk = DiskThatFails()
-        self.node = LocalNode(config, "vpn-1", environment=Environment(disk=lambda: self._disk))
+        self.node = LocalNode(config, "vpn-1", api=False, environment=Environment(disk=lambda: self._disk))
         self.other = LocalNode(config, "vpn-2")
         self.gone = LocalNode(config, "vpn-3")
         self._ids = (f"s/{number}+=" for number in itertools.count())

@@ -218,7 +218,7 @@ def statuses_at(api, node, socket, requests):
 
 
 def test_the_responses_before_the_bootstrap_and_the_audit_stream_are_described(api, tmp_path):
-    node = Node(config_in(tmp_path), "vpn-1", insecure=True, api=True)
+    node = Node(config_in(tmp_path), "vpn-1", insecure=True)
     before = [("GET", "/v1/map"), ("GET", "/v1/status"), ("GET", "/readyz"), ("GET", "/settledz")]
     before += [("POST", "/v1/sessions")]
     after = [("POST", "/v1/bootstrap"), ("GET", "/v1/audit")]
@@ -226,7 +226,7 @@ def test_the_responses_before_the_bootstrap_and_the_audit_stream_are_described(a
 
 
 def test_the_responses_of_a_sticky_node_are_described(api, tmp_path):
-    node = LocalNode(replace(config_in(tmp_path), strategy="sticky"), "vpn-1", insecure=True, api=True)
+    node = LocalNode(replace(config_in(tmp_path), strategy="sticky"), "vpn-1", insecure=True)
     requests = [("POST", "/v1/sessions"), ("POST", "/v1/node/drain"), ("GET", "/v1/status"), ("GET", "/v1/audit")]
     assert statuses_at(api, node, tmp_path / "api.sock", requests) == [200] * 4
 

@@ -14,7 +14,6 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.local import LocalNode, blocking_local_cluster
 from raftstore.routing import Placement, mint
-from raftstore.store.admin.server import AdminServer
 from raftstore.testing.files import free_ports
 from raftstore.types import OpId, Reason, Session
 from tests.support.effort import SMALL_STORAGE
@@ -151,7 +150,6 @@ async def test_a_session_is_created_anywhere_and_says_where_it_belongs(tmp_path:
         clients = []
         for node in nodes:
             api = config.node(node.node_id).api
-            await running.enter_async_context(AdminServer(node))
             clients.append(await running.enter_async_context(Client(f"unix:{api.path}")))
         # The session does not exist yet.
         assert [await client.preferred_owner(name) for client in clients] == ["vpn-2"] * 3

@@ -6,6 +6,7 @@ import grp
 import json
 import os
 import pwd
+import shutil
 import socket
 import stat
 import sys
@@ -14,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import Binding, InvalidArgument, Unavailable, WorkerHost, local_cluster
+from raftstore import Binding, InvalidArgument, Unavailable, WorkerHost
 from raftstore.client import Client, Forbidden
+from raftstore.local import LocalNode
 from raftstore.store.admin import callers, openapi, server, workers
-from raftstore.store.admin.server import AdminServer
-from raftstore.testing.files import free_ports
+from raftstore.testing.files import free_ports, node_tables, temporary_directory, write_cluster
 from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli
 
@@ -36,15 +37,18 @@ async def running(*, others=(), is_tcp=False, prepare=lambda directory: None, **
     """Yield vpn-1, with its API. `prepare` gets its directory before the API starts."""
     table = {"api": f"tcp:127.0.0.1:{free_ports(1)[0]}"} if is_tcp else {}
     timing = {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 5_000}
-    async with local_cluster(
-        {"vpn-1": table} | {name: {} for name in others}, **{"timing": timing} | settings
-    ) as nodes:
-        node = nodes["vpn-1"]
-        node.config.base_dir.chmod(0o755)
-        prepare(node.config.base_dir)
-        for each in nodes.values():
-            await each._bridge.run(each._serve_api(AdminServer))
-        yield node
+    directory = temporary_directory()
+    async with AsyncExitStack() as stops:
+        stops.callback(shutil.rmtree, directory)
+        tables = node_tables({"vpn-1": table} | {name: {} for name in others})
+        config = write_cluster(directory, tables, **{"timing": timing} | settings)
+        directory.chmod(0o755)
+        prepare(directory)
+        nodes = [LocalNode(config, node_id) for node_id in config.node_ids]
+        for node in nodes:
+            stops.push_async_callback(node.stop)
+        await asyncio.gather(*(node.start() for node in nodes))
+        yield nodes[0]
 
 
 def path_in(node, directory):

@@ -17,7 +17,6 @@ from typing import Any
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
-from raftstore.store.admin.server import AdminServer
 from raftstore.store.node import node as node_module
 from raftstore.store.node.blocking import BlockingNode
 from raftstore.types import Binding
@@ -69,8 +68,6 @@ def main() -> None:
     embedder.call("start", wait_ms=None)
     embedder.call("bootstrap")
     embedder.call("wait_ready", PATIENCE_S * 1_000)
-    if kind == "Node":
-        embedder.loop.run_until_complete(AdminServer(embedder.node).start())
     session = embedder.call("create", "s", binding=BINDING)
     results, report = os.pipe()
     warnings.simplefilter("ignore", DeprecationWarning)  # Newer Pythons warn if a process with threads forks.

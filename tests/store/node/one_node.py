@@ -29,11 +29,11 @@ def config_in(directory: Path, **tables: Any) -> ClusterConfig:
     return ClusterConfig.from_dict(data, base_dir=directory)
 
 
-def blocking_node(config: ClusterConfig, *, api: bool = False) -> BlockingNode:
+def blocking_node(config: ClusterConfig) -> BlockingNode:
     """Return the node vpn-1 for a threaded program. Like a `LocalNode`, it bootstraps its cluster on start."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(blocking, "Node", LocalNode)
-        return BlockingNode(config, "vpn-1", insecure=True, api=api)
+        return BlockingNode(config, "vpn-1", insecure=True)
 
 
 async def cancelled_create(node: Node) -> None:

@@ -29,22 +29,22 @@ async def test_at_its_owner_a_client_is_bound_again() -> None:
     """The first call creates the session. A repeated one changes nothing. An ended session is revived."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
-        first = await node.attach("s", binding=HOME)
+        first = await node.attach("s", binding=HOME, create=True)
         assert (first.state_version, first.binding) == (1, HOME) and node.owns("s", first.epoch)
-        assert await node.attach("s", binding=HOME) == first
-        moved = await node.attach("s", binding=AWAY, nonce=7)
+        assert await node.attach("s", binding=HOME, create=True) == first
+        moved = await node.attach("s", binding=AWAY, nonce=7, create=True)
         assert (moved.state_version, moved.binding) == (2, AWAY)
         with pytest.raises(Rejected) as refused:
-            await node.attach("s", binding=HOME, nonce=7)
+            await node.attach("s", binding=HOME, nonce=7, create=True)
         assert refused.value.reason is Reason.REPLAY_DETECTED
         ended = await node.terminate("s", expected_version=2)
         with pytest.raises(Rejected):
-            await node.attach("s", binding=HOME, nonce=7)
+            await node.attach("s", binding=HOME, nonce=7, create=True)
         assert await node.get("s") == ended
-        again = await node.attach("s", binding=HOME, nonce=8)
+        again = await node.attach("s", binding=HOME, nonce=8, create=True)
         assert again.state_version > ended.state_version and node.owns("s", again.epoch)
         await node.detach("s", expected_version=again.state_version)
-        assert (await node.attach("s", binding=HOME)).state is SessionState.ATTACHED
+        assert (await node.attach("s", binding=HOME, create=True)).state is SessionState.ATTACHED
 
 
 @pytest.mark.parametrize("nonce", [None, 1])
@@ -55,14 +55,14 @@ async def test_a_live_owner_releases_the_session_and_hands_it_over(
     """Its program has released the session before the other node may act."""
     monkeypatch.setattr(core, "STAYS_MS", 0)
     async with local_cluster(3) as nodes:
-        first = await nodes["vpn-1"].attach("s", binding=HOME)
+        first = await nodes["vpn-1"].attach("s", binding=HOME, create=True)
         heard: list[Any] = []
 
         async def release(session: Session) -> None:
             heard.append((session, (await nodes["vpn-2"].get("s")).owner, nodes["vpn-2"].owns("s")))
 
         nodes["vpn-1"].on_release(release)
-        session = await nodes["vpn-2"].attach("s", binding=AWAY, nonce=nonce, timeout_ms=PATIENCE_MS)
+        session = await nodes["vpn-2"].attach("s", binding=AWAY, nonce=nonce, timeout_ms=PATIENCE_MS, create=True)
         assert heard == [(first, "vpn-1", False)]
         assert (session.owner, session.epoch, session.binding) == ("vpn-2", 2, AWAY)
         assert nodes["vpn-2"].owns("s", 2) and not nodes["vpn-1"].owns("s")
@@ -77,11 +77,11 @@ async def test_a_program_without_on_release_is_notified_that_its_session_is_take
         heard: list[tuple[str, int, str]] = []
         owner = nodes["vpn-1"]
         owner.on_fenced(lambda *news: heard.append(news))
-        await owner.attach("s", binding=HOME)
-        await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
+        await owner.attach("s", binding=HOME, create=True)
+        await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS, create=True)
         assert heard == [("s", 1, "MIGRATION")]
         for session_id, caller in (("t", owner), ("u", owner.asked_by("alice"))):
-            session = await owner.attach(session_id, binding=HOME)
+            session = await owner.attach(session_id, binding=HOME, create=True)
             with pytest.raises(Rejected):
                 await owner.asked_by("alice").detach(session_id, expected_version=99)
             assert owner.owns(session_id)  # A refused request has no effect.
@@ -91,14 +91,14 @@ async def test_a_program_without_on_release_is_notified_that_its_session_is_take
 
 async def refusal(node: Node, **arguments: Any) -> Rejected:
     with pytest.raises(Rejected) as refused:
-        await node.attach("s", binding=AWAY, **arguments)
+        await node.attach("s", binding=AWAY, **{"create": True} | arguments)
     return refused.value
 
 
 async def test_obstacles_to_a_move_are_found_before_the_release() -> None:
     """The session is not interrupted at its owner. The refusal names the owner, and when to retry."""
     async with local_cluster(3) as nodes:
-        session = await nodes["vpn-1"].attach("s", binding=HOME, nonce=5)
+        session = await nodes["vpn-1"].attach("s", binding=HOME, nonce=5, create=True)
         heard: list[Session] = []
         nodes["vpn-1"].on_release(heard.append)
         recent = await refusal(nodes["vpn-2"])
@@ -117,7 +117,7 @@ async def test_a_removed_node_gets_no_session_although_its_lease_has_not_expired
     async with local_cluster(3, timing={"lease_ttl_ms": 20_000}) as nodes:
         owner = next(node for node in nodes.values() if node.status()["role"] == "leader")
         removed = next(node_id for node_id in nodes if node_id != owner.node_id)
-        await owner.attach("s", binding=HOME)
+        await owner.attach("s", binding=HOME, create=True)
         await owner.change_map(owner.cluster_map().without_member(removed))
         answer = await owner._bridge.run(hand_over(owner._runtime, removed, HandOverRequest("s", 5)))
         assert answer.reason == Reason.NODE_NOT_LIVE and owner.owns("s")
@@ -126,7 +126,7 @@ async def test_a_removed_node_gets_no_session_although_its_lease_has_not_expired
 async def test_a_session_that_is_not_released_stays_with_its_owner() -> None:
     """The caller gets the reason."""
     async with local_cluster(3) as nodes:
-        await nodes["vpn-1"].attach("s", binding=HOME)
+        await nodes["vpn-1"].attach("s", binding=HOME, create=True)
 
         def fail(session: Session) -> None:
             raise OSError("the device is busy")
@@ -143,7 +143,7 @@ async def test_a_client_that_comes_back_during_its_release_does_not_spoil_the_mo
     """Its VPN has dropped it, so it connects again. A new binding would invalidate the version that the move names."""
     async with local_cluster(3) as nodes:
         owner = nodes["vpn-1"]
-        session = await owner.attach("s", binding=HOME)
+        session = await owner.attach("s", binding=HOME, create=True)
         is_releasing = asyncio.Event()
 
         async def come_back() -> Rejected:
@@ -180,7 +180,7 @@ async def test_a_call_keeps_waiting_for_its_turn_if_a_timer_fires_early(monkeypa
 
         async with take("s"):
             monkeypatch.setattr(turns, "take", take_with_a_fast_timer)
-            call = asyncio.create_task(node.attach("s", binding=HOME, timeout_ms=2_000))
+            call = asyncio.create_task(node.attach("s", binding=HOME, timeout_ms=2_000, create=True))
             await until(lambda: len(waits) > 1 or call.done())
         assert (await call).binding == HOME
 
@@ -188,7 +188,7 @@ async def test_a_call_keeps_waiting_for_its_turn_if_a_timer_fires_early(monkeypa
 async def test_a_lost_owner_keeps_the_session_until_its_lease_has_ended() -> None:
     """A caller with a short timeout learns how long that takes. One with a longer timeout gets the session."""
     async with local_cluster(3) as nodes:
-        await nodes["vpn-1"].attach("s", binding=HOME)
+        await nodes["vpn-1"].attach("s", binding=HOME, create=True)
         nodes["vpn-1"].isolate({"vpn-2", "vpn-3"})
         for node_id in ("vpn-2", "vpn-3"):
             nodes[node_id].isolate({"vpn-1"})
@@ -196,7 +196,7 @@ async def test_a_lost_owner_keeps_the_session_until_its_lease_has_ended() -> Non
         refused = await refusal(nodes["vpn-2"], timeout_ms=100)
         assert (refused.reason, refused.owner) == (Reason.OWNER_STILL_LIVE, "vpn-1")
         assert refused.retry_after_ms is not None and refused.retry_after_ms > 0
-        session = await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
+        session = await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS, create=True)
         assert session.owner == "vpn-2" and nodes["vpn-2"].owns("s") and not nodes["vpn-1"].owns("s")
 
 
@@ -215,7 +215,7 @@ async def test_a_call_that_fails_halfway_does_not_claim_that_nothing_happened(
 
         monkeypatch.setattr(node, "create", create_and_stop)
         with pytest.raises(OutcomeUnknown) as unknown:
-            await node.attach("s", binding=HOME, nonce=1)
+            await node.attach("s", binding=HOME, nonce=1, create=True)
         assert (unknown.value.session_id, unknown.value.reason) == ("s", Reason.NODE_STOPPING)
         assert node.outcome(unknown.value.op_id) is None
         assert (await node.get("s", consistency="local")).state is SessionState.RECOVERING
@@ -227,7 +227,9 @@ async def test_a_client_that_reaches_two_nodes_ends_up_at_one(monkeypatch: pytes
     monkeypatch.setattr(core, "STAYS_MS", 0)
     async with local_cluster(3) as nodes:
         for turn in range(5):
-            calls = (nodes[node_id].attach("s", binding=HOME, nonce=turn + 1) for node_id in ("vpn-1", "vpn-2"))
+            calls = (
+                nodes[node_id].attach("s", binding=HOME, nonce=turn + 1, create=True) for node_id in ("vpn-1", "vpn-2")
+            )
             results = await asyncio.gather(*calls, return_exceptions=True)
             assert any(isinstance(result, Session) for result in results)
             assert [nodes[node_id].owns("s") for node_id in ("vpn-1", "vpn-2")].count(True) == 1
@@ -254,11 +256,11 @@ async def refusals_in_trail(node: Node) -> list[dict[str, Any]]:
 async def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused() -> None:
     async with local_cluster(3) as nodes:
         owner, other, _ = nodes.values()
-        before = await owner.attach("s", binding=HOME)
+        before = await owner.attach("s", binding=HOME, create=True)
         may_release = asyncio.Event()
         owner.on_release(lambda session: may_release.wait())
         with pytest.raises(Rejected):
-            await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
+            await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500, create=True)
         assert owner._runtime._handing_over
         may_release.set()
         await until(lambda: not owner._runtime._handing_over)
@@ -272,7 +274,7 @@ async def test_a_move_that_stops_after_the_freeze_is_not_a_refusal(
     """The owner does not learn what became of the transfer, or the cluster refuses it."""
     async with local_cluster(3) as nodes:
         owner, other, _ = nodes.values()
-        await owner.attach("s", binding=HOME)
+        await owner.attach("s", binding=HOME, create=True)
         execute = owner._runtime.execute
 
         async def without_transfer(request: Any, **options: Any) -> Any:
@@ -283,7 +285,7 @@ async def test_a_move_that_stops_after_the_freeze_is_not_a_refusal(
         monkeypatch.setattr(owner._runtime.pairs, "execute", lambda freeze, transfer: execute(freeze))
         monkeypatch.setattr(owner._runtime, "execute", without_transfer)
         with pytest.raises(OutcomeUnknown):
-            await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
+            await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500, create=True)
         assert (await other.get("s")).state is not SessionState.ATTACHED
 
 
@@ -292,10 +294,10 @@ async def test_no_error_counts_as_a_refusal_after_the_session_has_arrived(monkey
         raise Rejected(Reason.REQUEST_EXPIRED)
 
     async with local_cluster(3) as nodes:
-        await nodes["vpn-1"].attach("s", binding=HOME)
+        await nodes["vpn-1"].attach("s", binding=HOME, create=True)
         monkeypatch.setattr(nodes["vpn-2"], "resume", expire)
         with pytest.raises(OutcomeUnknown) as unknown:
-            await nodes["vpn-2"].attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS)
+            await nodes["vpn-2"].attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS, create=True)
         assert unknown.value.reason is Reason.REQUEST_EXPIRED
 
 
@@ -319,10 +321,12 @@ async def test_a_move_leaves_no_refusal_although_the_node_resumes_sessions_itsel
             for node in nodes:
                 program = partial(lambda node, session: tasks.create_task(resume(node, session)), node)
                 node.on_assigned(Resumer(node) if resumer == "run" else program)
-        await nodes[0].attach("s", binding=HOME, nonce=1, timeout_ms=PATIENCE_MS)
+        await nodes[0].attach("s", binding=HOME, nonce=1, timeout_ms=PATIENCE_MS, create=True)
         before = await refusals_in_trail(nodes[0])
         for turn in range(1, 7):
-            session = await nodes[turn % 3].attach("s", binding=AWAY, nonce=turn + 1, timeout_ms=PATIENCE_MS)
+            session = await nodes[turn % 3].attach(
+                "s", binding=AWAY, nonce=turn + 1, timeout_ms=PATIENCE_MS, create=True
+            )
             assert session.binding == AWAY
         # A gateway may record the client's address just as the next move starts.
         ours = [event for event in await refusals_in_trail(nodes[0]) if event["op"] == "resume"]
@@ -332,7 +336,7 @@ async def test_a_move_leaves_no_refusal_although_the_node_resumes_sessions_itsel
 async def test_waiting_for_the_lease_of_the_last_owner_leaves_no_refusal() -> None:
     """An operator has ended the session, so it may be revived only when the lease held at that time has expired."""
     async with local_cluster(3, timing={"lease_ttl_ms": 1_200}) as nodes:
-        await nodes["vpn-1"].attach("s", binding=HOME)
+        await nodes["vpn-1"].attach("s", binding=HOME, create=True)
         await nodes["vpn-2"].terminate("s", expected_version=1, operator=True)
-        await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
+        await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS, create=True)
         assert await refusals_in_trail(nodes["vpn-2"]) == []

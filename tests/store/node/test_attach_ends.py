@@ -39,17 +39,17 @@ async def test_a_new_session_gets_the_ttl_and_the_policy_of_the_call():
     """An existing session keeps its own. A counter may start at 0."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
-        first = await node.attach("s", binding=HOME, nonce=0, ttl_ms=60_000, policy="terminate")
+        first = await node.attach("s", binding=HOME, nonce=0, ttl_ms=60_000, policy="terminate", create=True)
         assert (first.expires_at_ms - first.created_at_ms, first.policy) == (60_000, "terminate")
         assert first.binding == HOME and node.owns("s")
-        assert (await refusal(node.attach("s", binding=AWAY, nonce=0))).reason is Reason.REPLAY_DETECTED
-        moved = await node.attach("s", binding=AWAY, nonce=1, ttl_ms=5_000, policy="deny")
+        assert (await refusal(node.attach("s", binding=AWAY, nonce=0, create=True))).reason is Reason.REPLAY_DETECTED
+        moved = await node.attach("s", binding=AWAY, nonce=1, ttl_ms=5_000, policy="deny", create=True)
         assert (moved.expires_at_ms, moved.policy) == (first.expires_at_ms, "terminate")
         await node.terminate("s", expected_version=moved.state_version)
-        again = await node.attach("s", binding=HOME, nonce=2, ttl_ms=70_000)
+        again = await node.attach("s", binding=HOME, nonce=2, ttl_ms=70_000, create=True)
         assert (again.expires_at_ms - again.created_at_ms, again.policy) == (70_000, "deny")
         with pytest.raises(InvalidArgument, match="ttl_ms"):
-            await node.attach("t", binding=HOME, ttl_ms=10**12)
+            await node.attach("t", binding=HOME, ttl_ms=10**12, create=True)
 
 
 async def test_the_epoch_is_compared_when_the_call_starts():
@@ -96,7 +96,7 @@ async def test_a_call_that_is_faster_than_the_sweep_does_not_save_a_session_whos
         await gone.create("s", binding=HOME, policy="terminate")
         await gone.stop()
         await until(lambda: other._runtime.takeovers.is_gone(gone.node_id))
-        refused = await refusal(other.attach("s", binding=AWAY, timeout_ms=500))
+        refused = await refusal(other.attach("s", binding=AWAY, timeout_ms=500, create=True))
         assert refused.reason is Reason.SESSION_EXPIRED
         now = await other.get("s")
         assert (now.reason, now.owner) == ("OWNER_LOST", gone.node_id)
@@ -110,7 +110,7 @@ async def test_a_session_that_ends_while_the_call_waits_for_its_turn_is_refused(
         turns = node._runtime.turns
         first = await node.create("s", binding=HOME)
         async with turns.take("s"):
-            call = asyncio.create_task(node.attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS))
+            call = asyncio.create_task(node.attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS, create=True))
             await until(lambda: turns.is_overtaken("s", 0))
             await until(lambda: node.status()["cluster_time_ms"] > first.created_at_ms + 1)
             last = await node.terminate("s", expected_version=1)
@@ -132,7 +132,7 @@ async def test_a_session_that_ends_halfway_is_refused_too(monkeypatch):
             return await resume(session_id, expected_version=expected_version, **more)
 
         monkeypatch.setattr(second, "resume", end_first)
-        refused = await refusal(second.attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS))
+        refused = await refusal(second.attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS, create=True))
         assert (refused.reason, refused.session.state) == (Reason.SESSION_TERMINATED, SessionState.TERMINATED)
 
 
@@ -141,5 +141,5 @@ async def test_an_ended_sticky_session_is_reported_as_ended():
         node = nodes["vpn-1"]
         session = await node.create(binding=HOME)
         await node.terminate(session.session_id, expected_version=1)
-        refused = await refusal(node.attach(session.session_id, binding=HOME, nonce=1))
+        refused = await refusal(node.attach(session.session_id, binding=HOME, nonce=1, create=True))
         assert refused.reason is Reason.SESSION_TERMINATED

@@ -23,7 +23,7 @@ def address(number):
 
 
 def attach(node, session_id, nonce):
-    return node.attach(session_id, binding=address(nonce), nonce=nonce, timeout_ms=PATIENCE_MS)
+    return node.attach(session_id, binding=address(nonce), nonce=nonce, timeout_ms=PATIENCE_MS, create=True)
 
 
 def begin_together(nodes, monkeypatch):
@@ -148,7 +148,7 @@ async def test_a_call_that_cannot_outwait_its_request_is_refused_if_that_becomes
         owner, other, _ = nodes.values()
         await owner.create("s", binding=address(1))
         owner._runtime.core.exchange.on_hand_over = lambda *request: None
-        call = asyncio.create_task(other.attach("s", binding=address(7), nonce=7, timeout_ms=1_000))
+        call = asyncio.create_task(other.attach("s", binding=address(7), nonce=7, timeout_ms=1_000, create=True))
         await until(is_waiting.is_set)
         if is_overtaken:
             await attach(owner, "s", 8)

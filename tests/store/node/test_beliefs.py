@@ -57,7 +57,7 @@ class Program:
         """Request one operation. A program without `on_release` stops serving on its own when it gives up a session."""
         try:
             if name == "attach":
-                self.note(await self.node.attach(session_id, binding=BINDING, timeout_ms=1_500))
+                self.note(await self.node.attach(session_id, binding=BINDING, timeout_ms=1_500, create=True))
                 return
             version = (await self.node.get(session_id, consistency="local")).state_version
             target = {"to": to} if name == "migrate" else {}
@@ -102,7 +102,7 @@ async def test_a_program_is_notified_of_a_session_that_its_cancelled_call_has_gi
     async with local_cluster(1) as nodes:
         (node,) = nodes.values()
         node.on_fenced(lambda *news: notifications.append(news))
-        session = await node.attach("a", binding=BINDING)
+        session = await node.attach("a", binding=BINDING, create=True)
         is_cancelled = threading.Event()
         node._bridge.inbox.post(is_cancelled.wait)  # The node's thread gets no CPU until then.
         call = asyncio.ensure_future(getattr(node, name)("a", expected_version=session.state_version))

@@ -149,7 +149,7 @@ async def test_without_a_listening_program_the_operator_is_warned():
         assert verdict(views()).condition is Condition.DEGRADED and not node.owns("s")
         assert not any("bound to it" in remark for remark in remarks(views()))  # The verdict has already reported it.
         assert "has to attach again" in node.explain("s")["unserved"]
-        await node.attach("s", binding=HOME)
+        await node.attach("s", binding=HOME, create=True)
         await until(lambda: verdict(views()).condition is Condition.OK)
 
 

@@ -46,7 +46,7 @@ def client_in(directory):
 
 
 def node_in(directory):
-    return LocalNode(config_in(directory), "vpn-1", insecure=True, api=True)
+    return LocalNode(config_in(directory), "vpn-1", insecure=True)
 
 
 async def test_a_cursor_of_this_cluster_may_be_ahead(tmp_path, door):
@@ -77,7 +77,7 @@ async def test_what_cannot_be_a_cluster_id_is_invalid(tmp_path, door):
 
 async def test_a_node_without_a_cluster_opens_no_checked_stream(tmp_path, door):
     """Otherwise it could join another cluster while the reader waits."""
-    node = Node(config_in(tmp_path), "vpn-1", insecure=True, api=True)
+    node = Node(config_in(tmp_path), "vpn-1", insecure=True)
     await node.start(wait_ms=None)
     try:
         async with client_in(tmp_path) as client:

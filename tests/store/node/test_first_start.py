@@ -146,7 +146,7 @@ def test_a_backup_is_restored_next_to_the_markers(tmp_path):
     """The bootstrap node has its marker and an empty log, but must still join the restored node."""
 
     async def save(config):
-        async with Node(config, "vpn-1", api=True) as node:
+        async with Node(config, "vpn-1") as node:
             await node.create("alice")
             return await asyncio.to_thread(cli, "snapshot", "save", str(tmp_path / "saved"), "-c", config.source)
 

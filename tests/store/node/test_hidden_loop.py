@@ -62,7 +62,7 @@ def guarded_by_django(_handle: object) -> bytes:
 def make_host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MakeHost]:
     config = config_in(tmp_path)
     with ExitStack() as stops:
-        node = stops.enter_context(blocking_node(config, api=True))
+        node = stops.enter_context(blocking_node(config))
 
         def make(**options: Any) -> BlockingSessionHost | BlockingWorkerHost:
             options.setdefault("release_veto", True)

@@ -27,7 +27,7 @@ import asyncio, atexit, threading, time, raftstore
 
 def new_nodes(kind):
     config = raftstore.ClusterConfig.load("cluster.conf")
-    return [getattr(raftstore, kind)(config, node_id, api=True) for node_id in config.node_ids]
+    return [getattr(raftstore, kind)(config, node_id) for node_id in config.node_ids]
 
 def start_blocking():
     nodes = new_nodes("BlockingNode")
@@ -191,9 +191,9 @@ class CountingDisk(OsDisk):
         return super().lock(path)
 
 
-def successor_of(node: LocalNode, *, api: bool = False) -> tuple[LocalNode, CountingDisk]:
+def successor_of(node: LocalNode) -> tuple[LocalNode, CountingDisk]:
     disk = CountingDisk()
-    return LocalNode(node.config, "vpn-1", insecure=True, api=api, environment=Environment(disk=lambda: disk)), disk
+    return LocalNode(node.config, "vpn-1", insecure=True, environment=Environment(disk=lambda: disk)), disk
 
 
 async def test_a_start_waits_for_the_directory_of_its_predecessor(
@@ -201,8 +201,8 @@ async def test_a_start_waits_for_the_directory_of_its_predecessor(
 ) -> None:
     """A server that reloads its worker starts the new one first. The API's address is freed before the directory."""
     stop_api = AdminServer.stop
-    old = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True)
-    new, disk = successor_of(old, api=True)
+    old = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
+    new, disk = successor_of(old)
 
     async def stop_api_slowly(server: AdminServer) -> None:
         attempts = disk.attempts
@@ -258,6 +258,6 @@ async def test_the_whole_start_has_one_budget(tmp_path: Path, monkeypatch: pytes
 async def test_a_stopped_node_leaves_no_thread(tmp_path: Path) -> None:
     """A program may start and stop many nodes."""
     before = set(threading.enumerate())
-    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True):
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True):
         pass
     await until(lambda: set(threading.enumerate()) <= before)

@@ -16,7 +16,7 @@ async def test_every_step_names_the_requester() -> None:
             await first.create("s", binding=BINDING)
             await first.asked_by("alice").migrate("s", expected_version=1, to="vpn-2")
             await second.resume("s", expected_version=3, binding=BINDING)
-            await first.attach("s", binding=BINDING, nonce=1)
+            await first.attach("s", binding=BINDING, nonce=1, create=True)
             await first.asked_by("bob").change_table(0, {"key": b"value"})
             assert (await first.asked_by("carol").drain())["moved"] == 1
             with pytest.raises(InvalidArgument, match="asked_by"):

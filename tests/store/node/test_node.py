@@ -113,7 +113,7 @@ async def test_a_caller_that_attaches_again_after_a_cancelled_call_learns_that_t
         ticket = Ticket(runtime.requests.make(ops.create, ("s", BINDING, None, None)))
         runtime.submit(ticket)
         await until(lambda: ticket.answer is not None)
-        assert (await node.attach("s", binding=BINDING)).state_version == 1
+        assert (await node.attach("s", binding=BINDING, create=True)).state_version == 1
         runtime.caller_left(ticket)
         assert not node.owns("s")
         await until(lambda: notifications == [("s", 1, "LATE_COMMIT")])
@@ -372,7 +372,7 @@ async def test_operators_can_change_only_the_level_in_the_map_of_a_sticky_node(t
 def test_an_embedded_node_serves_the_api_of_cluster_conf(tmp_path: Path) -> None:
     """So the command line can monitor and control it. The API runs on the node's loop, and stops with the node."""
     config = config_in(tmp_path)
-    with blocking_node(config, api=True) as node:
+    with blocking_node(config) as node:
         session = node.create("s", binding=BINDING)
 
         async def ask() -> tuple[Session, dict[str, Any]]:

@@ -19,7 +19,7 @@ IDS = sorted(["!", "!!", "a+b", "boa~~", LONGEST, "bob", "bob!", "bob/", "bob/0"
 @pytest.mark.parametrize("door", ["node", "client"])
 async def test_the_pages_have_exactly_the_ids_with_the_prefix(tmp_path, door):
     async with (
-        LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True) as node,
+        LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node,
         Client(f"unix:{tmp_path}/api.sock") as client,
     ):
         asked = node if door == "node" else client

@@ -53,7 +53,7 @@ async def first_moment_at(node):
         while not node.owns("alice"):
             nonce += 1
             try:
-                await node.attach("alice", binding=THERE, nonce=nonce)
+                await node.attach("alice", binding=THERE, nonce=nonce, create=True)
             except RaftstoreError:
                 await asyncio.sleep(POLL_S)
     return SystemClock.now_ns()
@@ -73,7 +73,7 @@ async def promised_until_ns(node, for_ms=PROMISE_MAX_MS):
 async def test_no_other_node_acts_while_a_promise_runs(leave):
     async with local_cluster(3) as nodes:
         owner, other = nodes["vpn-1"], nodes["vpn-2"]
-        session = await owner.attach("alice", binding=HERE)
+        session = await owner.attach("alice", binding=HERE, create=True)
         until_ns = await promised_until_ns(owner)
         await promised_until_ns(owner, for_ms=1)  # A shorter promise does not replace the longer one.
         await leave(owner, other, session)
@@ -83,7 +83,7 @@ async def test_no_other_node_acts_while_a_promise_runs(leave):
 async def test_a_program_that_keeps_asking_cannot_keep_the_session():
     async with local_cluster(3) as nodes:
         owner, other = nodes["vpn-1"], nodes["vpn-2"]
-        session = await owner.attach("alice", binding=HERE)
+        session = await owner.attach("alice", binding=HERE, create=True)
         until_ns = await promised_until_ns(owner)
         moving = asyncio.ensure_future(migrate(owner, other, session))
         while not moving.done():
@@ -99,7 +99,7 @@ async def test_a_promise_that_comes_between_the_check_and_the_proposal_is_kept(m
     """A program without `on_release` proposes directly, after a check from its own thread."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
-        session = await node.attach("alice", binding=HERE)
+        session = await node.attach("alice", binding=HERE, create=True)
         runtime = node._runtime
         monkeypatch.setitem(runtime.promises._until_ns, "alice", SystemClock.now_ns() + int(PATIENCE_S * 1e9))
         request = runtime.requests.make(ops.terminate, ("alice", session.state_version, "LOGOUT", False))
@@ -113,7 +113,7 @@ async def test_a_promise_that_comes_between_the_check_and_the_proposal_is_kept(m
 async def test_nothing_is_promised_beyond_what_the_node_has():
     async with local_cluster(1, timing={"lease_ttl_ms": 3_000, "max_clock_drift_ppm": 50_000}) as nodes:
         node = nodes["vpn-1"]
-        epoch = (await node.attach("alice", binding=HERE)).epoch
+        epoch = (await node.attach("alice", binding=HERE, create=True)).epoch
         assert await node.promise("bob") == {"owns": False, "epoch": None, "valid_ms": 0}
         assert await node.promise("alice", epoch + 1) == {"owns": False, "epoch": epoch, "valid_ms": 0}
         assert await node.promise("alice", epoch, for_ms=0) == {"owns": True, "epoch": epoch, "valid_ms": 0}
@@ -130,7 +130,7 @@ async def test_nothing_is_promised_beyond_what_the_node_has():
 async def test_the_last_promises_of_a_node_that_is_cut_off_end_with_its_lease():
     async with local_cluster(3) as nodes:
         owner = nodes["vpn-1"]
-        await owner.attach("alice", binding=HERE)
+        await owner.attach("alice", binding=HERE, create=True)
         owner.isolate(["vpn-2", "vpn-3"])
         taken = asyncio.ensure_future(first_moment_at(nodes["vpn-2"]))
         until_ns = 0
@@ -148,7 +148,7 @@ async def test_an_old_version_is_refused_as_such_while_a_promise_runs(leave, mon
     """A caller that got "try again" would retry for as long as a program keeps asking."""
     async with local_cluster(3) as nodes:
         owner, other = nodes["vpn-1"], nodes["vpn-2"]
-        old = await owner.attach("alice", binding=HERE)
+        old = await owner.attach("alice", binding=HERE, create=True)
         await owner.renew("alice", expected_version=old.state_version)
         with monkeypatch.context() as patch, pytest.raises(RaftstoreError) as refusal:
             patch.setitem(owner._runtime.promises._until_ns, "alice", SystemClock.now_ns() + int(PATIENCE_S * 1e9))

@@ -223,7 +223,10 @@ async def test_a_write_inside_on_release_does_not_pin_the_session(name):
 
         node.on_release(release)
         await node.create("s", binding=BINDING)
-        calls = GIVING_UP | {"attach": lambda _: other.attach("s", binding=BINDING, nonce=1), "stop": Node.stop}
+        calls = GIVING_UP | {
+            "attach": lambda _: other.attach("s", binding=BINDING, nonce=1, create=True),
+            "stop": Node.stop,
+        }
         await calls[name](node)
         session = await until(lambda: other.get("s"), forgiven=(Unavailable,))
         assert len(released) == 1 and not node.owns("s")

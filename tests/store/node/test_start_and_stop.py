@@ -303,7 +303,7 @@ def test_the_api_is_imported_before_the_node_runs(tmp_path: Path) -> None:
     program = (
         "import pathlib, sys, raftstore, raftstore.local as local\n"
         "config = local.write_cluster(pathlib.Path.cwd(), local.loopback_nodes(['vpn-1']))\n"
-        "print('aiohttp' in sys.modules, raftstore.Node(config, 'vpn-1', api=True) and 'aiohttp' in sys.modules)"
+        "print('aiohttp' in sys.modules, raftstore.Node(config, 'vpn-1') and 'aiohttp' in sys.modules)"
     )
     assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True) == "False True\n"
 

@@ -47,7 +47,7 @@ async def test_the_answers_of_a_shared_cluster_have_the_declared_keys_and_types(
     config = three_nodes(tmp_path)
 
     async def main():
-        nodes = [LocalNode(config, node.id, insecure=True, api=True) for node in config.nodes]
+        nodes = [LocalNode(config, node.id, insecure=True) for node in config.nodes]
         try:
             await asyncio.gather(*(node.start() for node in nodes))
             await nodes[0].create("s", binding=Binding("t", "udp", "192.0.2.1:1"))

@@ -19,7 +19,7 @@ async def test_its_client_attaches_at_a_third_node(nonce):
         await first.drain()
         target = (await first.get("s")).owner
         third = next(node for node in others if node.node_id != target)
-        await third.attach("s", binding=BINDING, nonce=nonce, timeout_ms=20_000)
+        await third.attach("s", binding=BINDING, nonce=nonce, timeout_ms=20_000, create=True)
         assert third.owns("s")
 
 
@@ -36,5 +36,5 @@ async def test_a_program_with_on_assigned_resumes_it_itself():
         await nodes["vpn-1"].create("s", binding=BINDING)
         moved = await nodes["vpn-1"].migrate("s", expected_version=1, to="vpn-2")
         with pytest.raises(Rejected):
-            await nodes["vpn-3"].attach("s", binding=BINDING, nonce=1, timeout_ms=500)
+            await nodes["vpn-3"].attach("s", binding=BINDING, nonce=1, timeout_ms=500, create=True)
         assert moved.state is SessionState.FROZEN and await nodes["vpn-2"].get("s") == moved

@@ -27,7 +27,7 @@ async def test_a_value_follows_its_session_to_the_end(caplog):
         named = []
         third.on_assigned(named.append)
         assert (await first.create("s", binding=HOME, value=KEY)).value == KEY
-        moved = await second.attach("s", binding=AWAY, nonce=1, value=b"unused", timeout_ms=PATIENCE_MS)
+        moved = await second.attach("s", binding=AWAY, nonce=1, value=b"unused", timeout_ms=PATIENCE_MS, create=True)
         assert moved.value == KEY
         with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
             await first.set_value("s", expected_version=moved.state_version, value=NEXT_KEY)
@@ -53,11 +53,11 @@ async def test_a_value_follows_its_session_to_the_end(caplog):
 async def test_a_revived_session_has_only_the_value_of_that_call():
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
-        session = await node.attach("s", binding=HOME, value=KEY)
+        session = await node.attach("s", binding=HOME, value=KEY, create=True)
         assert session.value == KEY
         for value in (None, bytes(512), b""):
             await node.terminate("s", expected_version=session.state_version)
-            session = await node.attach("s", binding=HOME, value=value)
+            session = await node.attach("s", binding=HOME, value=value, create=True)
             assert session.value == value
         assert (await node.set_value("s", expected_version=session.state_version, value=None)).value is None
         assert (await node.create(value=KEY)).value == KEY
@@ -81,7 +81,7 @@ async def test_a_refusal_says_where_clients_reach_the_owner(strategy):
     async with local_cluster(tables, strategy=strategy) as nodes:
         a, b, _ = nodes.values()
         name = (await a.create(binding=HOME)).session_id
-        for call in (b.attach(name, binding=AWAY), b.renew(name, expected_version=1)):
+        for call in (b.attach(name, binding=AWAY, create=True), b.renew(name, expected_version=1)):
             with pytest.raises(Rejected) as refused:
                 await call
             assert refused.value.reason is Reason.OWNERSHIP_CONFLICT

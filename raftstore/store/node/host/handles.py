@@ -28,7 +28,7 @@ DETACHED = "DETACHED"  # the end reason when the program closed the handle
 LOGOUT = "LOGOUT"  # the end reason when the program logged it out, whether or not that succeeded
 WORKER_LOST = "WORKER_LOST"  # the end reason when the worker disconnected, died or missed its deadline
 
-AFTER_CLOSE = "; a closed handle cannot log out, so log out instead of closing, or end the session with Node.terminate"
+AFTER_CLOSE = "; a closed handle cannot log out, so log out instead of closing, or call the host's `end`"
 
 Run = Callable[[Coroutine[object, None, None]], None]  # runs a coroutine, and blocks until it finishes
 Owns = Callable[[str, int], bool]  # whether this process may act now for a session under an epoch
@@ -162,7 +162,7 @@ class SessionHandle(BaseHandle):
     async def logout(self, *, timeout_ms: int | None = None) -> None:
         """End the session, so that its client must log in again. Raises Rejected if the handle has already ended.
 
-        That includes a handle that you have closed. `Node.terminate` ends its session.
+        That includes a handle that you have closed. The host's `end` ends its session.
 
         The handle has ended afterwards, even if the call fails. The client can then still reconnect, so call this
         again: it retries the logout, unless the session has been bound or moved since, the node has restarted, or a

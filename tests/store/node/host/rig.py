@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 import pytest
 
 from raftstore import Binding, Rejected, SessionHost, WorkerHost, local_cluster
-from raftstore.store.admin.server import AdminServer
 from raftstore.testing.waiting import until
 
 PATIENCE_MS = 30_000
@@ -21,10 +20,6 @@ _ports = itertools.count(1_000)
 
 def socket_of(node):
     return str(node.config.node(node.node_id).api.path)
-
-
-async def serve_api(node):
-    await node._bridge.run(node._serve_api(AdminServer))
 
 
 def address():
@@ -66,8 +61,6 @@ async def servers(size=3, *, settings=None, is_worker=False, **options):
     async with local_cluster(size, **{"timing": CALM} | (settings or {})) as nodes, AsyncExitStack() as workers:
         for node in nodes.values():
             await node.read_table()  # Now each node knows that the others have joined.
-            if is_worker:
-                await serve_api(node)
         made = [Server(node, is_worker=is_worker, **options) for node in nodes.values()]
         for server in made if is_worker else ():
             await workers.enter_async_context(server.host)

@@ -56,7 +56,7 @@ def test_blocking_hosts_refuse_it_too(tmp_path, is_worker, name):
                 call(host, handle)
             refusals.append(refusal.value.reason)
 
-    with blocking_node(config_in(tmp_path), api=is_worker) as node:
+    with blocking_node(config_in(tmp_path)) as node:
         if is_worker:
             running = BlockingWorkerHost(tmp_path / "api.sock", on_release=on_release, release_veto=True)
         else:

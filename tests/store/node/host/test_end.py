@@ -416,7 +416,7 @@ async def test_calls_beyond_the_limit_are_refused_at_once():
 
 @pytest.mark.parametrize("is_worker", [False, True], ids=["embedded", "worker"])
 def test_the_blocking_hosts_end_sessions(tmp_path, is_worker):
-    with blocking_node(config_in(tmp_path), api=True) as node:
+    with blocking_node(config_in(tmp_path)) as node:
         socket = str(node.config.node(node.node_id).api.path)
         host = BlockingWorkerHost(socket) if is_worker else BlockingSessionHost(node)
         if is_worker:

@@ -7,7 +7,7 @@ import pytest
 from raftstore import Reason, Unavailable
 from raftstore.client import Client
 from raftstore.store.node.workers import link
-from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, both_hosts, serve_api, servers, socket_of
+from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, both_hosts, servers, socket_of
 
 
 @pytest.fixture(params=["embedded", "worker", "node", "client"])
@@ -17,7 +17,6 @@ async def cluster(request):
     async with servers(is_worker=is_worker) as (first, second, third), AsyncExitStack() as stack:
         caller = third.node if request.param == "node" else third.host
         if request.param == "client":
-            await serve_api(third.node)
             caller = await stack.enter_async_context(Client(f"unix:{socket_of(third.node)}"))
         yield first, second, lambda session: caller.end(session, timeout_ms=PATIENCE_MS)
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftstore import Node
 from raftstore.local import loopback_nodes, write_cluster
-from tests.store.node.host.rig import PATIENCE_MS, both_hosts, serve_api
+from tests.store.node.host.rig import PATIENCE_MS, both_hosts
 
 pytestmark = pytest.mark.real_clock
 
@@ -51,16 +51,17 @@ def outcome_of(tmp_path, is_worker):
         return done.stdout.splitlines()
 
     async def outcome_of(program, status=0):
-        node = Node(config, "vpn-1", api=False)
+        node = Node(config, "vpn-1")
         await node.start(wait_ms=None)
         try:
             await node.bootstrap()
             await node.wait_ready(PATIENCE_MS)
-            await (serve_api(node) if is_worker else node.stop())
+            if not is_worker:
+                await node.stop()
             lines = await run_program(program, status)
         finally:
             await node.stop()
-        async with Node(config, "vpn-1", api=False) as node:
+        async with Node(config, "vpn-1") as node:
             return lines, (await node.get("alice")).value
 
     return outcome_of

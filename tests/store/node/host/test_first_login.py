@@ -130,7 +130,7 @@ async def test_an_id_is_free_once_its_session_has_expired():
 
 @pytest.mark.parametrize("is_worker", [False, True], ids=["embedded", "worker"])
 def test_blocking_hosts_have_the_option_too(tmp_path, is_worker):
-    with blocking_node(config_in(tmp_path), api=is_worker) as node:
+    with blocking_node(config_in(tmp_path)) as node:
         host = BlockingWorkerHost(tmp_path / "api.sock") if is_worker else BlockingSessionHost(node)
         try:
             handle = host.login("alice", binding=address(), replace=False)

@@ -23,7 +23,7 @@ from raftstore import (
     local_cluster,
 )
 from raftstore.testing.waiting import until
-from tests.store.node.host.rig import address, serve_api, socket_of
+from tests.store.node.host.rig import address, socket_of
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -167,7 +167,6 @@ class Site:
         on_release = self.program.on_release_blocking if "Blocking" in case.host else self.program.on_release
         options = {"on_release": on_release, "release_veto": "no veto" not in case.callback, "keep_alive": True}
         if "Worker" in case.host:
-            await serve_api(self.node)
             self.host = (BlockingWorkerHost if "Blocking" in case.host else WorkerHost)(socket_of(self.node), **options)
             await self.call(self.host.start)
             stack.push_async_callback(self.call, self.host.stop)

@@ -20,7 +20,7 @@ from raftstore import (
     blocking_local_cluster,
 )
 from raftstore.testing.waiting import wait_until
-from tests.store.node.host.rig import CALM, PATIENCE_MS, address, both_hosts, serve_api, socket_of
+from tests.store.node.host.rig import CALM, PATIENCE_MS, address, both_hosts, socket_of
 
 CLIENTS = 100
 RELEASE_S = 0.1  # Together they take longer than any fixed limit of a stop.
@@ -46,7 +46,6 @@ class Site:
         self.other = BlockingSessionHost(self.other_node)
         options = {"release_veto": True} | options
         if is_worker:
-            self.node._run(serve_api(self.node._node))
             self.host = stack.enter_context(
                 BlockingWorkerHost(socket_of(self.node), on_release=self._on_release, **options)
             )

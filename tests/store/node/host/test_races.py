@@ -172,7 +172,7 @@ async def test_only_a_reconnect_says_which_spent_proofs_it_saw():
         await first.reconnect(counter=ops.NUMBER_MAX)
         await second.reconnect(token=b"second")
         await first.node.create("bob", binding=address())
-        await second.node.attach("bob", binding=address(), nonce=1, timeout_ms=PATIENCE_MS)
+        await second.node.attach("bob", binding=address(), nonce=1, timeout_ms=PATIENCE_MS, create=True)
         assert seen == [None, 0, 1, ops.NUMBER_MAX, ops.NUMBER_MAX + 1, None]
 
 
@@ -301,7 +301,7 @@ async def test_a_loser_whose_request_is_in_doubt_does_not_follow_a_later_call_at
         loser = asyncio.create_task(server.reconnect(token=b"loser"))
         await until(lambda: len(waiting_after_read.readers) == 2)
         await winner.reconnect(token=b"winner")
-        later = await server.node.attach("alice", binding=address(), nonce=1, timeout_ms=PATIENCE_MS)
+        later = await server.node.attach("alice", binding=address(), nonce=1, timeout_ms=PATIENCE_MS, create=True)
         waiting_after_read.nodes = frozenset()
         with pytest.raises(OutcomeUnknown, match="OWNERSHIP_CONFLICT"):
             await loser

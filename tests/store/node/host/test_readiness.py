@@ -29,7 +29,7 @@ async def test_a_host_is_ready_only_while_its_node_runs(tmp_path):
 async def test_a_worker_is_ready_only_between_its_first_deadline_and_its_stop(tmp_path):
     host = WorkerHost(tmp_path / "api.sock")
     assert not host.is_ready
-    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True), host:
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True), host:
         assert host.is_ready
         await host.stop()
         assert not host.is_ready

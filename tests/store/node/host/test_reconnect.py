@@ -23,7 +23,7 @@ async def test_a_reconnect_at_the_same_node_ends_the_previous_handle(is_worker):
         assert new and not old and new.epoch == old.epoch
         assert await old.wait_ended() == "REPLACED"
         if not is_worker:  # A node refuses this for a worker's session.
-            await server.node.attach("alice", binding=address())
+            await server.node.attach("alice", binding=address(), create=True)
             assert not new and new.reason == "REPLACED"
 
 

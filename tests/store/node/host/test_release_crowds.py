@@ -12,7 +12,7 @@ from raftstore import BlockingSessionHost, BlockingWorkerHost, blocking_local_cl
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.store.node.serving.release_times import LEAD_MIN, LEAD_QUICK, ReleaseTimes
 from raftstore.testing.waiting import until, wait_until
-from tests.store.node.host.rig import CALM, address, both_hosts, serve_api, servers, socket_of
+from tests.store.node.host.rig import CALM, address, both_hosts, servers, socket_of
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -113,7 +113,6 @@ def test_a_blocking_callback_may_wait_for_a_thread_that_polls(is_worker, work_s)
     with blocking_local_cluster(1, timing=CALM) as nodes, ExitStack() as stack:
         (node,) = nodes.values()
         if is_worker:
-            node._run(serve_api(node._node))
             host = stack.enter_context(BlockingWorkerHost(socket_of(node), on_release=on_release, release_veto=True))
         else:
             host = BlockingSessionHost(node, on_release=on_release, release_veto=True)

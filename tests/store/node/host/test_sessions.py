@@ -134,7 +134,7 @@ async def test_a_listed_session_keeps_its_extras_in_a_copy():
 @both_hosts
 def test_the_blocking_hosts_return_a_plain_iterator(tmp_path, is_worker, monkeypatch):
     monkeypatch.setattr(holder, "PAGE_SESSIONS_MAX", 2)
-    with blocking_node(config_in(tmp_path), api=True) as node, ExitStack() as stack:
+    with blocking_node(config_in(tmp_path)) as node, ExitStack() as stack:
         host = stack.enter_context(BlockingWorkerHost(socket_of(node))) if is_worker else BlockingSessionHost(node)
         handles = [host.login(name, binding=address()) for name in ("a/0", "a/1", "a/2", "b/0")]
         assert [host.end(session) for session in host.sessions(prefix="a/")] == [True] * 3

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 @contextmanager
 def blocking_host(folder, is_worker, on_release):
-    with blocking_node(config_in(folder), api=is_worker) as node, ExitStack() as stack:
+    with blocking_node(config_in(folder)) as node, ExitStack() as stack:
         if is_worker:
             yield (
                 node,

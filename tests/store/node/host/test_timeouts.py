@@ -90,7 +90,7 @@ async def test_a_logout_waits_for_on_release_beyond_its_timeout(is_worker):
 @pytest.mark.parametrize("kind", ["node", "host", "worker", "async worker"])
 def test_a_call_after_a_fork_in_c_names_the_parent(tmp_path, kind):
     """Such a fork skips Python's hooks, as uWSGI does."""
-    with blocking_node(config_in(tmp_path), api=True) as node:
+    with blocking_node(config_in(tmp_path)) as node:
         if kind == "async worker":
             loop = asyncio.new_event_loop()
             host = WorkerHost(tmp_path / "api.sock")

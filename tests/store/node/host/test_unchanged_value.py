@@ -1,4 +1,4 @@
-"""A reconnect with `value` or `if_unchanged` binds only while the session has the value that its caller has verified."""
+"""A reconnect with `value` or `if_unchanged` binds only while the session has the value that its caller has read."""
 
 import asyncio
 

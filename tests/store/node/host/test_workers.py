@@ -28,7 +28,6 @@ from tests.store.node.host.rig import (
     Server,
     address,
     is_in_state,
-    serve_api,
     servers,
     socket_of,
 )
@@ -127,7 +126,7 @@ async def test_no_other_caller_binds_a_session_that_a_worker_serves():
                 await call("alice", binding=address())
             assert refusal.value.reason is Reason.NOT_RELEASED and handle
         await handle.close()
-        await server.node.attach("alice", binding=address())
+        await server.node.attach("alice", binding=address(), create=True)
 
 
 async def test_calls_beyond_the_bound_are_refused_and_the_deadline_is_not(monkeypatch):
@@ -168,7 +167,7 @@ async def test_a_worker_connects_again_after_its_node_has_restarted(tmp_path):
     for _ in range(2):
         with pytest.raises(Unavailable):
             await host.get("alice")
-        async with LocalNode(config, "vpn-1", insecure=True, api=True):
+        async with LocalNode(config, "vpn-1", insecure=True):
             await host.start()
             handle = await host.login("alice", binding=address(), timeout_ms=PATIENCE_MS)
         assert not handle
@@ -178,7 +177,7 @@ async def test_a_worker_connects_again_after_its_node_has_restarted(tmp_path):
 @pytest.mark.real_clock
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_threads_get_the_same_handles_and_a_forked_child_gets_none(tmp_path):
-    with blocking_node(config_in(tmp_path), api=True):
+    with blocking_node(config_in(tmp_path)):
 
         def on_release(handle):
             handle.save(b"saved")
@@ -203,7 +202,6 @@ async def test_a_node_that_serves_its_sessions_itself_refuses_workers(other):
     async with servers(1) as (server,):
         if other == "gateway":
             server.node._runtime.server.kind = "gateway"
-        await serve_api(server.node)
         with pytest.raises(InvalidArgument, match=other):
             async with WorkerHost(socket_of(server.node)):
                 pass
