@@ -45,8 +45,8 @@ class CallTime:
 
     @property
     def left_ms(self) -> int:
-        """The remaining time, and at least 1, because it is used as a timeout."""
-        return max(1, (self._until_ns - self._clock.now_ns()) // _NS_PER_MS)
+        """The remaining time as a timeout for a step: at least 1, and rounded up, so that it does not end early."""
+        return max(1, -((self._clock.now_ns() - self._until_ns) // _NS_PER_MS))
 
     @property
     def is_over(self) -> bool:
