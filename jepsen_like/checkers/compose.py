@@ -31,6 +31,7 @@ from jepsen_like.checkers import (
     host_rules,
     leaders,
     linearizable,
+    listings,
     lost_owners,
     quorumless,
     races,
@@ -65,6 +66,7 @@ CHECKERS: dict[str, Checker] = {
     handle_values.NAME: handle_values.check,
     handle_writes.NAME: handle_writes.check,
     ends.NAME: ends.check,
+    listings.NAME: listings.check,
 }
 ONE_BY_ONE = (linearizable.NAME, versions.NAME, leaders.NAME, shared_table.NAME)
 WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME, failovers.NAME)  # These check only the last cluster of a run.

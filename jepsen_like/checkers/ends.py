@@ -11,7 +11,8 @@ Besides the events that `handles.py` and `host_rules.py` explain, the simulator 
 
     host_call     a `call` of end, and whether it has `force`. It `ends_with` a reason that no other call has. Its first
                   `read` has found this version, or 0 without a record, and whether the session `was_living`.
-                  `asked` has the owner and the deadline of each of its requests for a hand-over.
+                  `asked` has the owner and the deadline of each of its requests for a hand-over. A call that got a
+                  `Session` has `verified`, as a reconnect does. That life then counts as the one that it found.
     end_returned  the call that `ends_with` this reason returns `had_session`. All servers have just polled their
                   handles.
 
@@ -85,7 +86,7 @@ def _result(story: SessionHistory, call: Event, returned: Event) -> Iterator[Fin
     end = next((one for one in own if one["value"]["to_state"] == "TERMINATED"), None)
     yield GOES_ON, LOOKED
     yield WRONG_RESULT, LOOKED
-    if end is None and (own or call["value"]["was_living"]):
+    if end is None and (own or story.was_living(call)):
         yield GOES_ON, f"{_words(call)} returned, but the life that began at version {found} had not ended"
     elif had_session and (end is None or end["index"] < call["index"]):
         yield WRONG_RESULT, f"{_words(call)} returned True, although the id had no life"

@@ -2,6 +2,7 @@
 
 Each round picks a session, often one whose owner is down, and may first move, save or end it. Then servers and
 operators call `end` at random nodes, while the client may roam or log in again. Other rounds begin around an expiry.
+Servers list the sessions meanwhile, as they do before a ban. `checkers/listings.py` judges that.
 """
 
 from __future__ import annotations
@@ -15,13 +16,15 @@ from jepsen_like.sim.hosts.value_traffic import Begin
 from jepsen_like.sim.machine.virtual_time import MS
 
 END = "end"  # by a server
+END_OF_A_LIFE = "end of a life"  # by a server, which passes a session that it has read earlier
 OPERATORS_END = "operator's end"
 FORCED_END = "forced end"
+LISTING = "listing"
 
 ROUND_MEAN_MS = 700  # between two rounds
 PRELUDES = (None, None, None, "migrate", "logout", "terminate", "terminate", "close", "save", "roam")
 AFTER_MS = (0, 3, 10, 30, 200)  # from the prelude to the calls
-WAYS = (END, END, END, OPERATORS_END, FORCED_END)
+WAYS = (END, END, END_OF_A_LIFE, OPERATORS_END, FORCED_END)
 CALLS = (1, 1, 1, 2, 3)
 APART_MS = (0, 0, 0, 3, 30)  # the further delay of each call
 RIVALS = ("roam", "reconnect", "login", "login", "save")  # what the client does meanwhile
@@ -57,6 +60,7 @@ class EndTraffic:
         if prelude := self._rng.choice(PRELUDES):
             self._begin(prelude, slot, self._rng)
         self._end(slot, self._rng.choice(AFTER_MS))
+        self._later(self._rng.choice(RIVALS_AFTER_MS), LISTING, slot)
         self._later(RETURNS_AFTER_MS, "reconnect", slot)
         self.start()
 

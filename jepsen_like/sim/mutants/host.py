@@ -21,6 +21,7 @@ from raftstore.store.node.host.patient_call import PatientCall
 from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.host.writes import HandleWrites
+from raftstore.store.node.intake import listing
 from raftstore.store.node.intake.races import Races
 from raftstore.store.node.moves import hand_over
 from raftstore.store.node.serving.releases import Releases
@@ -298,6 +299,26 @@ END_MUTANTS: dict[str, Defect] = {
         "`end` terminates the session's current life instead of the one that it found.",
         "ends",
         attribute(End, "_of_found_life", lambda _: lambda self, record: record),
+    ),
+    "end-ignores-the-named-life": Defect(
+        "`end` terminates the session's current life although it got the `Session` of an earlier one.",
+        "ends",
+        edit(End._first_read, " and self._created_at_ms is None", ""),
+    ),
+    "listing-is-local": Defect(
+        "A host lists its node's replica, however stale that is.",
+        "listings",
+        edit(HandleHolder._list_page, '"linearizable"', '"local"'),
+    ),
+    "listing-shows-the-ended": Defect(
+        "A host lists sessions that have ended.",
+        "listings",
+        edit(listing._if_living, "standing(machine, record, now_ms)", "False"),
+    ),
+    "listing-calls-owners-lost": Defect(
+        "A listing calls an owner lost two seconds before its lease expires.",
+        "listings",
+        edit(listing._if_living, "record.owner), now_ms", "record.owner), now_ms + 2_000"),
     ),
     "end-skips-the-release": Defect(
         "`end` terminates a session at its owner without waiting for `on_release`.",

@@ -1,0 +1,94 @@
+"""Did each listing of a host show the sessions as they were, at some time during the call?
+
+The check fails in these cases:
+
+- It shows a session as it was before a change that had been committed when the call began.
+- It shows a session that has ended.
+- It lacks a session whose handle was live throughout the call, or says that its owner is lost.
+
+Besides the events that `handles.py` and `host_rules.py` explain, the simulator records this one:
+
+    host_listed   a listing of the ids with this `prefix` has ended without an error. It began before the event with the
+                  index `began`. `sessions` has the `state`, the `state_version` and `is_owner_lost` of each one.
+                  All servers have just polled their handles.
+
+Each exemption quotes the manual.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from jepsen_like.checkers.handles import Handle
+from jepsen_like.checkers.host_rules import SessionHistory, stories_by_session
+from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
+from jepsen_like.history import Event, Finals
+
+NAME = "listings"
+STALE = "a listing showed a session as it was before the call"
+ENDED = "a listing showed a session that had ended"
+MISSING = "a listing lacked a session that was being served"
+NOT_LOST = "a listing called the owner of a live handle lost"
+
+
+def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
+    """Check all recorded listings. "not checked" if there are none."""
+    errors = Comparisons(STALE, ENDED, MISSING, NOT_LOST)
+    listings = [event for event in history if event["f"] == "host_listed"]
+    faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
+    for (cluster, key), story in stories_by_session(history).items() if listings else ():
+        for listing in listings:
+            is_asked = cluster == listing["value"]["cluster"] and key.startswith(listing["value"]["prefix"])
+            if is_asked and not _has_rotted(listing, key, faults):
+                errors.extend(_findings(listing, key, story))
+    return errors.verdict(NAME, {"listings": len(listings)}, not_checked="no listing was recorded")
+
+
+def _findings(listing: Event, key: str, story: SessionHistory) -> Iterator[Finding]:
+    words = f"the listing at {listing['node']} (event {listing['index']})"
+    shown = listing["value"]["sessions"].get(key)
+    if shown is not None:
+        before = (one for one in story.transitions if one["index"] < listing["value"]["began"])
+        version = max((one["value"]["state_version"] for one in before), default=0)
+        yield STALE, LOOKED
+        yield ENDED, LOOKED
+        if shown["state_version"] < version:
+            yield STALE, f"{words} showed {key} at version {shown['state_version']}, although it had reached {version}"
+        if shown["state"] == "TERMINATED":
+            yield ENDED, f"{words} showed {key}, which had ended"
+    for handle in story.handles:
+        if _was_live_throughout(handle, listing) and not _has_ended(story, handle, listing):
+            yield MISSING, LOOKED
+            yield NOT_LOST, LOOKED
+            if shown is None:
+                yield MISSING, f"{words} lacked {key}, although {handle} was live"
+            elif shown["is_owner_lost"]:
+                yield NOT_LOST, f"{words} called the owner of {key} lost, although {handle} was live"
+
+
+def _was_live_throughout(handle: Handle, listing: Event) -> bool:
+    is_live_at_the_end = handle.turned_false is None or handle.turned_false["index"] > listing["index"]
+    return handle.was_live and handle.opened["index"] < listing["value"]["began"] and is_live_at_the_end
+
+
+def _has_ended(story: SessionHistory, handle: Handle, listing: Event) -> bool:
+    """Whether the handle's life was terminated before the listing ended. Its owner may not know that yet.
+
+    Allowed by docs/reference/hosts.md, "Ending a session at any node": "`terminate` does not wait for that."
+    """
+    return any(
+        one["value"]["to_state"] == "TERMINATED"
+        and one["index"] < listing["index"]
+        and story.life_at(one["value"]["state_version"]) == story.life_of(handle)
+        for one in story.transitions
+    )
+
+
+def _has_rotted(listing: Event, key: str, faults: Sequence[Event]) -> bool:
+    """Whether the node's copy of the session has been corrupted.
+
+    Allowed by docs/reference/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects it."
+    """
+    rots = (fault for fault in faults if fault["value"].get("kind") == "rot" and fault["index"] < listing["index"])
+    return any(rot["value"]["detail"] == f"{key} at {listing['node']}" for rot in rots)
