@@ -32,6 +32,7 @@ from raftstore.version import __version__
 
 __all__ = [
     "Binding",
+    "BlockingHost",
     "BlockingNode",
     "BlockingSessionHandle",
     "BlockingSessionHost",
@@ -43,6 +44,7 @@ __all__ = [
     "DirectoryInUseError",
     "FormatError",
     "Gateway",
+    "Host",
     "InvalidArgument",
     "ListedSession",
     "Node",
@@ -83,16 +85,19 @@ if TYPE_CHECKING:
     from raftstore.sealing import Seal, SealError
     from raftstore.store.node.blocking import BlockingNode
     from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
+    from raftstore.store.node.host.methods import BlockingHost, Host
     from raftstore.store.node.host_api import BlockingSessionHost, SessionHost
     from raftstore.store.node.node import Node
 else:
     _MODULE_OF = {
+        "BlockingHost": "raftstore.store.node.host.methods",
         "BlockingNode": "raftstore.store.node.blocking",
         "BlockingSessionHandle": "raftstore.store.node.host.handles",
         "BlockingSessionHost": "raftstore.store.node.host_api",
         "BlockingWorkerHost": "raftstore.client.worker.api",
         "ClusterConfig": "raftstore.config",
         "Gateway": "raftstore.gateway",
+        "Host": "raftstore.store.node.host.methods",
         "Node": "raftstore.store.node.node",
         "Seal": "raftstore.sealing",
         "SealError": "raftstore.sealing",

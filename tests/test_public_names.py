@@ -17,7 +17,7 @@ PUBLIC_NAMES = {
         "Seal", "SealError", "Session", "SessionState", "StorageError", "Table", "TransportError", "Unavailable",
         "__version__", "blocking_local_cluster", "calm_collector", "local_cluster",
         "BlockingSessionHandle", "BlockingSessionHost", "SessionHandle", "SessionHost",
-        "BlockingWorkerHost", "WorkerHost", "DirectoryInUseError", "ListedSession",
+        "BlockingWorkerHost", "WorkerHost", "DirectoryInUseError", "ListedSession", "Host", "BlockingHost",
     },
     "raftstore.client": {
         "CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable",

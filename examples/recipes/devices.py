@@ -1,9 +1,8 @@
 """Each user has a fixed set of session ids, one for each device."""
 
 import asyncio
-from contextlib import suppress
 
-from raftstore import Binding, Node, Reason, Rejected, Session, SessionHandle, SessionHost
+from raftstore import Binding, Host, Node, Reason, Rejected, Session, SessionHandle
 
 DEVICES_MAX = 3
 
@@ -13,7 +12,7 @@ def ids_of(user: str) -> list[str]:
 
 
 async def log_in_device(
-    host: SessionHost,
+    host: Host,
     user: str,
     binding: Binding,
     value: bytes = b"",
@@ -27,7 +26,7 @@ async def log_in_device(
 
 
 async def reclaim_slot(
-    host: SessionHost,
+    host: Host,
     user: str,
     binding: Binding,
     device_id: bytes,
@@ -48,7 +47,7 @@ async def reclaim_slot(
     return None
 
 
-async def end_all_sessions(host: SessionHost | Node, user: str) -> None:
+async def end_all_sessions(host: Host | Node, user: str) -> None:
     """Disable the account first, or the user can log in again.
 
     If this raises, call it again.
@@ -58,7 +57,7 @@ async def end_all_sessions(host: SessionHost | Node, user: str) -> None:
 
 
 async def _claim(
-    host: SessionHost,
+    host: Host,
     session_id: str,
     binding: Binding,
     value: bytes,
@@ -71,16 +70,16 @@ async def _claim(
     return None
 
 
-async def _sessions_of(host: SessionHost, user: str, device_id: bytes) -> list[Session]:
-    sessions = []
-    for session_id in ids_of(user):
-        with suppress(Rejected):  # The slot is free.
-            sessions.append(await host.get(session_id))
-    return [session for session in sessions if session.value == device_id]
+async def _sessions_of(host: Host, user: str, device_id: bytes) -> list[Session]:
+    return [
+        session
+        async for session in host.sessions(prefix=f"{user}/")
+        if session.session_id in ids_of(user) and session.value == device_id
+    ]
 
 
 async def _end_sessions(
-    host: SessionHost,
+    host: Host,
     user: str,
     device_id: bytes,
     but: str | None = None,
@@ -88,6 +87,7 @@ async def _end_sessions(
     ended = []
     for session in await _sessions_of(host, user, device_id):
         if session.session_id != but:
-            await host.end(session.session_id, reason="NEW_LOGIN")
+            # Pass the session, because another device may have its id by now.
+            await host.end(session, reason="NEW_LOGIN")
             ended.append(session.session_id)
     return ended

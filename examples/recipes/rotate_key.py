@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 
 from raftstore import (
+    Host,
     Node,
     OutcomeUnknown,
     Rejected,
@@ -17,7 +18,6 @@ from raftstore import (
 from raftstore.client import Client
 
 PURPOSE = "my vpn 1"
-PAGE_SIZE = 1_000
 LEFT_FOR_NEXT_PASS = (Rejected, Unavailable, OutcomeUnknown)
 
 
@@ -48,6 +48,7 @@ async def reseal_live(
 
 
 async def reseal_detached(
+    host: Host,
     node: Node | Client,
     node_id: str,
     seal: Seal,
@@ -57,7 +58,7 @@ async def reseal_detached(
 
     The version protects any newer value.
     """
-    async for session in _with_old_key(node, new_key):
+    async for session in _with_old_key(host, new_key):
         if session.owner == node_id and session.state is SessionState.RECOVERING:
             state = seal.open(session.value, session.session_id)
             value = seal.seal(state, session.session_id)
@@ -69,25 +70,16 @@ async def reseal_detached(
                 )
 
 
-async def still_need_old_key(node: Node | Client, new_key: bytes) -> list[str]:
-    """Reseal on all nodes until this is empty. Then you can drop the old key.
-
-    Do not ask with the `read` role. It sees no values, so it would always get an
-    empty list.
-    """
-    return [session.session_id async for session in _with_old_key(node, new_key)]
+async def still_need_old_key(host: Host, new_key: bytes) -> list[str]:
+    """Reseal on all nodes until this is empty. Then you can drop the old key."""
+    return [session.session_id async for session in _with_old_key(host, new_key)]
 
 
-async def _with_old_key(node: Node | Client, new_key: bytes) -> AsyncIterator[Session]:
+async def _with_old_key(host: Host, new_key: bytes) -> AsyncIterator[Session]:
     only_new = Seal(new_key, PURPOSE)
-    # After this linearizable read, the node's replica lacks no earlier change.
-    await node.read_table()
-    after = None
-    while page := await node.list_sessions(limit=PAGE_SIZE, after=after):
-        for session in page:
-            try:
-                if session.value is not None:
-                    only_new.open(session.value, session.session_id)
-            except SealError:
-                yield session
-        after = page[-1].session_id
+    async for session in host.sessions():
+        try:
+            if session.value is not None:
+                only_new.open(session.value, session.session_id)
+        except SealError:
+            yield session

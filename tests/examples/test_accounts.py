@@ -80,6 +80,21 @@ async def test_a_device_does_not_evict_one_that_has_just_got_its_former_slot():
         assert phone.is_live and laptops[0].is_live
 
 
+async def test_a_device_does_not_evict_one_that_got_its_slot_after_the_listing():
+    async with servers() as (first, second, _):
+        phone = await reclaim_slot(first.host, "alice", address(), b"phone")
+        laptops = []
+
+        async def end_late(session, **options):
+            await phone.logout()
+            laptops.append(await reclaim_slot(first.host, "alice", address(), b"laptop"))
+            return await second.host.end(session, **options)
+
+        slow = Mock(wraps=second.host, end=end_late)
+        assert await reclaim_slot(slow, "alice", address(), b"phone")
+        assert laptops[0].session_id == phone.session_id and laptops[0].is_live
+
+
 def test_each_slot_has_an_address_of_its_own():
     ids = [session_id for account in range(100) for session_id in ids_of(str(account))]
     addresses = [address_of(session_id) for session_id in ids]

@@ -51,7 +51,7 @@ async def test_rebalancing_brings_each_session_to_its_preferred_node():
     async with servers(reaches_clients=True) as made:
         first = made[0]
         handles = await asyncio.gather(*(first.login(f"client-{number}") for number in range(150)))
-        await rebalance(first.node, pause_s=0.001)
+        await rebalance(first.node, first.host, pause_s=0.001)
         await until(lambda: sum(map(bool, [*handles, *made[1].arrived, *made[2].arrived])) == 150)
         for server, live in ((first, handles), (made[1], made[1].arrived), (made[2], made[2].arrived)):
             assert {first.node.preferred_owner(handle.session_id) for handle in live if handle} == {server.id}

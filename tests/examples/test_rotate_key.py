@@ -9,6 +9,7 @@ import pytest
 from examples.recipes import rotate_key
 from raftstore import Seal
 from raftstore.client import Client
+from raftstore.store.node.host import holder
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import PATIENCE_MS, address, both_hosts, servers, socket_of
 
@@ -42,7 +43,7 @@ class Program:
 
     async def reseal(self):
         await rotate_key.reseal_live(filter(None, self.states), self.seal, self.states.get)
-        await rotate_key.reseal_detached(self.api, self.server.id, self.seal, NEW_KEY)
+        await rotate_key.reseal_detached(self.server.host, self.api, self.server.id, self.seal, NEW_KEY)
 
 
 class Load:
@@ -79,7 +80,7 @@ async def deploy(load, seal):
 @pytest.mark.slow
 @both_hosts
 async def test_a_rotation_under_load_logs_nobody_out(is_worker, monkeypatch):
-    monkeypatch.setattr(rotate_key, "PAGE_SIZE", 4)
+    monkeypatch.setattr(holder, "PAGE_SESSIONS_MAX", 4)
     async with servers(is_worker=is_worker) as all_three, AsyncExitStack() as stack:
         programs = []
         for server in all_three:
@@ -95,14 +96,14 @@ async def test_a_rotation_under_load_logs_nobody_out(is_worker, monkeypatch):
 
         async def is_resealed():
             await asyncio.gather(*(program.reseal() for program in programs))
-            return not await rotate_key.still_need_old_key(programs[0].api, NEW_KEY)
+            return not await rotate_key.still_need_old_key(programs[0].server.host, NEW_KEY)
 
         async with asyncio.TaskGroup() as clients:
             for name in load.rounds:
                 clients.create_task(load.client(name))
             await deploy(load, rotate_key.first_deployment(OLD_KEY, NEW_KEY))
             await deploy(load, rotate_key.second_deployment(OLD_KEY, NEW_KEY))
-            assert await rotate_key.still_need_old_key(programs[0].api, NEW_KEY) == quiet
+            assert await rotate_key.still_need_old_key(programs[0].server.host, NEW_KEY) == quiet
             await until(is_resealed)
             await deploy(load, Seal(NEW_KEY, rotate_key.PURPOSE))
             load.is_over = True

@@ -1,4 +1,4 @@
-"""A new node ends the sessions of a released one, and the reverse."""
+"""A new node ends the sessions of a released one, and the reverse. A released node refuses what it cannot do."""
 
 import asyncio
 import itertools
@@ -45,3 +45,19 @@ def test_each_node_ends_the_sessions_of_the_other(last_release):
         sockets = [f"{cluster.directory}/run/{node_id}.sock" for node_id in ("vpn-1", "vpn-2")]
         for owner_socket, caller_socket in itertools.permutations(sockets):
             asyncio.run(end_at_the_other_node(owner_socket, caller_socket))
+
+
+async def ask_for_too_much(socket):
+    async with WorkerHost(socket) as host, Client(f"unix:{socket}") as client:
+        handle = await host.login("alice", binding=WIFI)
+        for call in (anext(host.sessions()), host.end(handle.session), client.end(handle.session)):
+            with pytest.raises(Unavailable, match="too old"):
+                await call
+        assert handle.is_live
+        assert await client.list_sessions() == await client.list_sessions(consistency="local") == [handle.session]
+
+
+def test_a_released_node_is_called_too_old_for_new_calls(last_release):
+    with Cluster(last_release) as cluster:
+        cluster.begin(last_release)
+        asyncio.run(ask_for_too_much(f"{cluster.directory}/run/vpn-1.sock"))

@@ -16,7 +16,7 @@ from raftstore.client.worker.worker import WorkerClient, on_this_loop
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.store.node.host.callbacks import Options
 from raftstore.store.node.host.handles import BlockingSessionHandle, MakeHandle, SessionHandle
-from raftstore.store.node.host.methods import BlockingHostMethods, HostMethods
+from raftstore.store.node.host.methods import BlockingHost, Host
 from raftstore.store.node.intake.bridge import Bridge
 from raftstore.store.node.serving.callback_threads import CallbackThreads
 from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
@@ -80,7 +80,7 @@ def _with_queued_log(bridge: Bridge) -> Bridge:
     return bridge
 
 
-class WorkerHost(HostMethods):
+class WorkerHost(Host):
     """`SessionHost` for a process alongside `raftstore run`. `socket` is that node's API socket. For example::
 
         async with WorkerHost("run/vpn-1.sock") as host:
@@ -150,7 +150,7 @@ class WorkerHost(HostMethods):
         await self._worker.stop(release_timeout_ms)
 
 
-class BlockingWorkerHost(BlockingHostMethods):
+class BlockingWorkerHost(BlockingHost):
     """`WorkerHost` for threaded programs. Any thread may call it, and each call blocks until it is done.
 
     It renews its deadline on a dedicated thread, so neither a busy program nor a blocked callback ends its handles.

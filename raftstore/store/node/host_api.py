@@ -13,7 +13,7 @@ from raftstore.store.node.host.callbacks import HostCallbacks, Options
 from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle, MakeHandle, SessionHandle
 from raftstore.store.node.host.holder import HandleHolder
-from raftstore.store.node.host.methods import BlockingHostMethods, HostMethods
+from raftstore.store.node.host.methods import BlockingHost, Host
 from raftstore.store.node.host.references import is_referenced_elsewhere
 from raftstore.store.node.node import Node
 from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
@@ -78,7 +78,7 @@ class _Host(HandleHolder):
             self._runtime.post(partial(self.bindings.writes.drop, entry))
 
 
-class SessionHost(HostMethods):
+class SessionHost(Host):
     """Gives your server a handle for each client that logs in or reconnects. For example::
 
         host = SessionHost(node)
@@ -161,7 +161,7 @@ class SessionHost(HostMethods):
         self._host = _Host(node, SessionHandle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))
 
 
-class BlockingSessionHost(BlockingHostMethods):
+class BlockingSessionHost(BlockingHost):
     """A `SessionHost` for a `BlockingNode`. You can call it from any thread, and each call blocks until it is done.
 
     Plain callbacks see no running event loop, so they can use Django or `asyncio.run`. `hide_loop` overrides the node's

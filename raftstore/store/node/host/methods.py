@@ -62,8 +62,8 @@ class Calls(Protocol):
         """End that life, or else the current one, and return whether it was still going on."""
 
 
-class HostMethods:
-    """The methods of `SessionHost` and `WorkerHost`."""
+class Host:
+    """A `SessionHost` or a `WorkerHost`. Use it to annotate code that works with either."""
 
     _host: Calls
 
@@ -252,8 +252,8 @@ class HostMethods:
         return await self._host.end(*life_of(session_id), reason, timeout_ms)
 
 
-class BlockingHostMethods(ABC):
-    """The methods of `BlockingSessionHost` and `BlockingWorkerHost`."""
+class BlockingHost(ABC):
+    """A `BlockingSessionHost` or a `BlockingWorkerHost`. Use it to annotate code that works with either."""
 
     _host: Calls
 
