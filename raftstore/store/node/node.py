@@ -435,6 +435,9 @@ class Node(Caller):
         Use this for a data path in another process, which cannot call `owns` before each packet. That process must
         count `valid_ms` from before it sent its request. The node waits for that time to pass before it moves or ends
         the session, and before it leaves the cluster. `for_ms` is the longest guarantee that you want.
+
+        A handle of this node's host or workers waits for that time too. A session that has a handle gets no promise:
+        `owns` is then False, unless `for_ms` is 0.
         """
         ops.SESSION_ID.validate(session_id)
         PROMISED_FOR.validate(for_ms)

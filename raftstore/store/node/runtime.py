@@ -79,6 +79,8 @@ class Runtime(ServingNode):
         self._level_hold = read_hold(os.environ)
         self.bindings = Bindings(self)
         self.server.handles = HandleServer(self.bindings)
+        self.promises.has_handle = self.bindings.index.live.__contains__
+        self.promises.is_unreleased = self.bindings.unreleased.must_release
         self.takeovers = Takeovers(self)
         self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
         self.releases.check_still_wanted = self.drain.check_still_wanted

@@ -99,7 +99,8 @@ class NewLogin:
                     return None
                 raise
             is_current = runtime.machine.sessions.get(session_id) == bound and not runtime.core.is_stopping
-            if is_current and runtime.owned.owns(session_id, bound.epoch):
+            is_free = is_current and not runtime.promises.is_running(session_id)
+            if is_free and runtime.owned.owns(session_id, bound.epoch):
                 return bindings.open(bound, self._holder, self._request.field("ttl_ms"))
             slot.give_back()
             return await self._make_login().wait_for_handle(bound, self._time.left_ms)

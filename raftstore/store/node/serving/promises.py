@@ -14,15 +14,22 @@ waiting.
   that has not waited. `Releases.give_up_at_once` skips every session with an unexpired promise.
 - This process may leave, which ends its lease immediately. Before that it empties the list, and waits for all promises.
 
-Promises are made and checked on the node's event loop, so none can be made between a check and the proposal. The caller
-counts from before it sent its request, and gets a duration that is reduced by the maximum clock drift. Neither a
-delayed response nor a slow clock can therefore let it act for longer than this node waits.
+**Why no handle of this node is live meanwhile.** A handle under the same epoch would be a second server for the
+session, and the promised program could not tell. So a handle is opened only when the session's promises have expired,
+and the session gets no promise from the moment that a call waits for this until the handle is released. A previous
+process's promises end with its lease, which every binding by this process waits for.
+
+Promises are made and checked on the node's event loop, so none can be made between a check and the proposal or the
+handle. The caller counts from before it sent its request, and gets a duration that is reduced by the maximum clock
+drift. Neither a delayed response nor a slow clock can therefore let it act for longer than this node waits.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from raftstore.protocol import ops
 from raftstore.status import Ownership
@@ -46,12 +53,21 @@ class Promises:
         # Ordered oldest first. An entry is removed at the latest when a promise is made more than PROMISE_MAX_MS after
         # it.
         self._until_ns: OrderedDict[str, int] = OrderedDict()
+        self._withheld: set[str] = set()  # the sessions that are about to get a handle
+        self.has_handle: Callable[[str], bool] = lambda session_id: False
+        self.is_unreleased: Callable[[str], bool] = lambda session_id: False  # whether a handle may still pass traffic
 
     async def make(self, session_id: str, epoch: int | None, for_ms: int) -> Ownership:
-        """Promise the session for at most `for_ms`, if this node owns it, and under this epoch if one is given."""
+        """Promise the session for at most `for_ms`, if this node owns it, and under this epoch if one is given.
+
+        A caller that wants to serve a handle's session is told that it has lost it. A monitor asks for no time.
+        """
         owned_epoch = self._node.owned.epoch(session_id) if self._node.is_open else None
         owns = owned_epoch is not None and epoch in (None, owned_epoch)
-        return {"owns": owns, "epoch": owned_epoch, "valid_ms": self._keep_ms(session_id, for_ms) if owns else 0}
+        if for_ms and (session_id in self._withheld or self.has_handle(session_id)):
+            owns = False
+        is_promised = owns and not self.is_unreleased(session_id)
+        return {"owns": owns, "epoch": owned_epoch, "valid_ms": self._keep_ms(session_id, for_ms) if is_promised else 0}
 
     def _keep_ms(self, session_id: str, for_ms: int) -> int:
         """Record a promise, and return how long a caller may rely on it."""
@@ -77,6 +93,19 @@ class Promises:
     def is_running(self, session_id: str) -> bool:
         """Return whether a promise for this session has not expired yet."""
         return session_id in self._until_ns and self._node.clock.now_ns() < self._until_ns[session_id]
+
+    @contextmanager
+    def withheld(self, session_id: str) -> Iterator[None]:
+        """Make no promise for the session during the block, which opens its handle. The caller has its turn."""
+        self._withheld.add(session_id)
+        try:
+            yield
+        finally:
+            self._withheld.discard(session_id)
+
+    async def outlast(self, session_id: str, until_ns: int) -> None:
+        """Return when the promises for a withheld session have expired, or at `until_ns` if that is sooner."""
+        await self._sleep_until(min(self._until_ns.get(session_id, 0), until_ns))
 
     async def wait_for(self, request: Request) -> None:
         """Return when the operation breaks no promise. Its session must be off the list."""
