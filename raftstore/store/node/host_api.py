@@ -150,7 +150,7 @@ class SessionHost(Host):
         - The session's life, owner, binding or value changes first, for example by a takeover after a lost lease.
         - A worker misses its deadline, and the session gets its next handle before that worker has answered.
         - The cluster cannot save it before the session arrives again on the same node.
-        - The node stops without a majority, as when you stop the whole cluster.
+        - The node has failed, or it stops without a majority and cannot keep the value on its disk.
 
         Both callbacks can be plain functions or `async def`. They run on the event loop that started the node, so a
         plain function must return quickly. With a `BlockingNode` they run on a dedicated thread, and may block.

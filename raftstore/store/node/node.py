@@ -205,8 +205,8 @@ class Node(Caller):
         `release_timeout_ms`, by default 25 s, which does not include the drain. If they take longer, or a callback
         hangs, the node logs how many it has skipped, and other nodes must wait for its lease to expire.
 
-        A last value waits out an election, but is lost without a majority. The summary in the log counts the values
-        that are lost, and those that may be. See "Rules of hosts" in the manual.
+        A last value waits out an election, and without a majority it waits on disk for the node's next start. The
+        summary in the log counts those values, and any that are or may be lost. See "Rules of hosts" in the manual.
         """
         runtime = self._runtime
         runtime.set_release_timeout(release_timeout_ms)

@@ -5,7 +5,8 @@ session up voluntarily, and before the session gets another handle here. A progr
 while it is still tearing down the previous one. A failed callback is called again on the next such occasion.
 
 A last value is saved as soon as the node can: by the call that waits for the release, or else in the background. It is
-dropped, and that is logged, if the session's life, owner, binding or value changes first.
+dropped, and that is logged, if the session's life, owner, binding or value changes first. One that is still unsaved at
+the end of the node's stop goes to the disk (../serving/kept_values.py).
 
 A worker is notified of the end immediately, and runs its callback itself, so here its handles only wait for the
 confirmation. states.py has the transitions.
@@ -224,6 +225,7 @@ class Unreleased:
         self._unsaved.cancel()
         if self._review is not None:
             self._review.cancel()
+        await self._keep_unsaved()
         cause = f"{self._runtime.node_id} is stopping and the cluster has not confirmed the write"
         levels = chain(repeat(logging.WARNING, LOSSES_NAMED_MAX), repeat(logging.DEBUG))
         async for entry in in_slices(list(self._entries.values())):
@@ -235,6 +237,19 @@ class Unreleased:
             elif entry.state in UNCONFIRMED:
                 self.skipped.add(entry.session_id)
         return has_ended
+
+    async def _keep_unsaved(self) -> None:
+        """Leave the unsaved values to the node's next process, as far as the disk takes them."""
+        unsaved = [
+            (entry, value)
+            async for entry in in_slices(list(self._entries.values()))
+            if entry.state is State.UNSAVED and (value := self._writes.value_to_keep(entry))
+        ]
+        count = await self._runtime.kept_values.keep([value for _, value in unsaved])
+        async for entry, _ in in_slices(unsaved[:count]):
+            if entry.state is State.UNSAVED:
+                self._runtime.dispatcher.losses.kept += 1
+                self._advance(entry, Event.KEPT)
 
     # --- requesting a release --------------------------------------------------------------------------------------
     async def release(self, session_id: str, left_ms: int = 0, *, is_patient: bool = False) -> None:

@@ -39,6 +39,7 @@ from raftstore.store.node.serving.releases import MOVED
 from raftstore.store.node.serving.serving_node import ServingNode
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import RECOVERING, lease_length_ms
+from raftstore.store.storage.last_values import KeptValue, digest_of
 from raftstore.types import Reason
 
 HANDLE_SAVES_MAX = 4_096  # How many saves of one handle may be in progress. The next one is refused with OVERLOADED.
@@ -265,6 +266,16 @@ class HandleWrites:
         time = self._time(timeout_ms)
         async with _queue_of(entry).turns.take(time):
             await self._write(entry, ops.set_value, (entry.last_value,), time, self._record_for_last_value)
+
+    def value_to_keep(self, entry: HandleEntry) -> KeptValue | None:
+        """Return the handle's last value as the node's next process needs it, or None if it can no longer be saved."""
+        record = self._record_for_last_value(entry)
+        if record is None or entry.last_value is None:
+            return None
+        replaces = tuple(sorted({digest_of(value) for value in (entry.value_at_end, *_queue_of(entry).values)}))
+        return KeptValue(
+            record.session_id, record.created_at_ms, record.epoch, record.owner_inc, replaces, entry.last_value
+        )
 
     async def outlast_window(self, session_id: str) -> None:
         """Renew a session without a handle if its TTL would cut short the reattach window that is about to begin."""

@@ -4,4 +4,5 @@
 release a session before the node gives it up, and `comeback.py` returns sessions to it after a gap in the lease.
 `last_releases.py` releases them all for a stop. `dispatch.py` calls the callbacks, and `pacing.py` keeps them from
 piling up. `pairs.py` lets two steps of a move share a commit.
+`kept_values.py` carries the last values that a stop could not save over to the next start.
 """

@@ -172,7 +172,8 @@ async def test_an_unusable_last_value_is_logged_and_does_not_pin_the_session(is_
 
 
 @both_hosts
-async def test_a_node_that_stops_without_a_majority_reports_the_lost_last_value(is_worker, caplog):
+async def test_a_stop_reports_a_last_value_that_it_can_neither_save_nor_keep(is_worker, caplog, monkeypatch):
+    monkeypatch.setattr("raftstore.store.storage.last_values.KEPT_BYTES_MAX", 0)
     async with servers(on_release=lambda handle: b"quota used", is_worker=is_worker) as (first, second, leader):
         await first.login()
         first.node.isolate({second.id, leader.id})

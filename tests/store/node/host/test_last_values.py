@@ -217,10 +217,10 @@ def runtime_of(node):
 
 
 def reported(caplog):
-    """Return how many releases and last values the summaries give as skipped, lost or unconfirmed."""
+    """Return how many releases and last values the summaries give as skipped, lost, unconfirmed or kept."""
     lines = [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
     summaries = [line for line in lines if re.search("(is stopping, and|has moved) ", line)]
-    return sum(int(count) for line in summaries for count in re.findall(r"(?:skipped|lost) (\d+)", line))
+    return sum(int(count) for line in summaries for count in re.findall(r"(?:skipped|lost|keeps) (\d+)", line))
 
 
 def forgiven_by_worker(case, caplog):

@@ -1,7 +1,6 @@
 """A stop saves last values through an election, and its summary counts those that it could not save."""
 
 import asyncio
-import logging
 
 import pytest
 
@@ -38,21 +37,7 @@ async def test_a_stop_waits_out_an_election(is_worker):
 
 
 @both_hosts
-async def test_the_summary_counts_the_values_that_are_lost_without_a_majority(is_worker, caplog):
-    caplog.set_level(logging.INFO, "raftstore.node")
-    async with servers(on_release=lambda handle: b"last", is_worker=is_worker) as (stopping, *others):
-        for name in NAMES:
-            await stopping.login(name)
-        stopping.node.isolate({other.id for other in others})
-        await until(lambda: not stopping.node._runtime.core.raft.sees_majority())
-        await stopping.node.stop()
-    [summary] = (one for one in caplog.records if one.getMessage().startswith(f"{stopping.id} is stopping, and"))
-    assert summary.levelno == logging.WARNING and "lost 10 last values" in summary.getMessage()
-
-
-@both_hosts
 async def test_a_cluster_whose_handles_are_closed_first_stops_without_a_loss(is_worker, caplog):
-    """The manual advises that."""
     async with servers(on_release=lambda handle: b"last", is_worker=is_worker) as everyone:
         handles = [await server.login(server.id, value=b"first") for server in everyone]
         await asyncio.gather(*(handle.close() for handle in handles))
