@@ -13,7 +13,8 @@ Against **the last release,** they also check:
 - **Rolling upgrade.** Nodes and WireGuard gateways are replaced one by one under load, and the nodes are rolled back.
   Nothing is lost.
 - **Callers.** The released command line and `Client` get from new nodes what they get from old ones.
-- **Workers.** The released `WorkerHost` works with a new node, and the reverse.
+- **Workers.** The released `WorkerHost` works with a new node, and the reverse. Clients that roam between workers of
+  both releases during an upgrade lose no value, and keep their deadlines.
 - **Roaming.** Clients move both ways between new and released nodes, under a leader of either version. A replay evicts
   nobody.
 
