@@ -58,14 +58,20 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
         what = f"audit event {event['number']} is {event['event']}"
         if before in final:
             errors.looked_for(SURVIVED)
-        if event["reason"] == OWNER_LOST:
+        is_for_a_loss = event["reason"] == OWNER_LOST and not is_claimed(event)
+        if is_for_a_loss:
             errors.looked_for(UNFOUNDED)
         if before in final and event["to_state"] != "TERMINATED":
             errors.add(SURVIVED, f"{_words(final[before])}, but {what}")
-        elif event["reason"] == OWNER_LOST and before not in ended and (*before, event["index"]) not in in_entry:
+        elif is_for_a_loss and before not in ended and (*before, event["index"]) not in in_entry:
             errors.add(UNFOUNDED, f"{event['session_id']}: {what} with {OWNER_LOST}, but {event['owner']} was not lost")
     stats = {"losses": len(losses), "final_losses": len(final)}
     return errors.verdict(NAME, stats, not_checked="no session with that policy has lost its owner")
+
+
+def is_claimed(transition: Mapping[str, Any]) -> bool:
+    """Whether a claim has ended a life because its owner was lost, whatever its policy. `lifetimes.py` judges that."""
+    return bool(transition["op"] == "terminate" and transition["reason"] == OWNER_LOST)
 
 
 def final_losses(history: Sequence[Event]) -> dict[tuple[str, int], Event]:

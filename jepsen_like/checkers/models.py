@@ -20,7 +20,7 @@ The model of a session follows these rules, and shares nothing with the code und
     thaw        FROZEN                    RECOVERING                owner
     resume      FROZEN, transferred       ATTACHED or RECOVERING    the new owner
     failover    any but TERMINATED        ATTACHED or RECOVERING    any other node
-    terminate   any but TERMINATED        TERMINATED                owner, or an operator
+    terminate   any but TERMINATED        TERMINATED                owner, an operator, or a claim (`lifetimes.py`)
 
 Each op requires the version that it specifies, and increments it. `create` specifies none. The cluster forgets ended
 sessions after a while, and the floor is the greatest version that it has forgotten. A session gets its value from
@@ -349,7 +349,8 @@ def _step(op: Op, f: str, expected: int | None, session: Mapping[str, Any] | Non
     effect = EFFECTS[f]
     args = op.args
     binding = binding_of(args.get("binding"))
-    asked = Arguments(op.node, binding, args.get("to"), bool(args.get("operator")), args.get("value"))
+    is_for_any_owner = bool(args.get("operator") or args.get("if_abandoned"))
+    asked = Arguments(op.node, binding, args.get("to"), is_for_any_owner, args.get("value"))
     seen = None if session is None or op.type != "ok" else seen_of(session)
     if expected is None and seen is not None:
         expected = seen[0] - 1

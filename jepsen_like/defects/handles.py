@@ -122,6 +122,8 @@ _DEFECTS = [
             attribute(FirstLogin, "_why_too_early", lambda _: Login._why_too_early),
         ),
     ),
+    of_the_simulator("lost-owner-keeps-its-ids", rules.ABANDONED_ID),
+    of_the_simulator("id-claimed-within-the-window", rules.ABANDONED_ID),
     of_the_simulator("value-lost-in-a-move", rules.SAVED_VALUE),
     of_the_simulator("value-not-replaced", rules.SAVED_VALUE),
     Defect(
@@ -169,6 +171,8 @@ _DEFECTS = [
         edit(WorkerClient.forget_after_fork, "self._link.forget_after_fork()", "pass"),
     ),
     of_the_simulator("deadline-without-the-events", rules.HANDLE_TTL),
+    of_the_simulator("kind-lost-in-a-reconnect", rules.LASTING),
+    of_the_simulator("reconnect-extends-a-deadline", rules.DEADLINE),
     of_the_simulator("end-skips-the-release", rules.END_WAITS),
     of_the_simulator("end-skips-the-fence", rules.END_WAITS),
     Defect(

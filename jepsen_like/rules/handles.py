@@ -17,6 +17,7 @@ ONE_WINNER = Rule("one-winner", "Of two racing reconnects one wins, and one hear
 SAME_LIFE = Rule("same-life", "A reconnect that has verified an earlier login is refused.")
 IF_UNCHANGED = Rule("if-unchanged", "A reconnect with if_unchanged is refused if the value changed.")
 FREE_ID = Rule("free-id", "A login with replace=False never takes an id that is in use.")
+ABANDONED_ID = Rule("abandoned-id", "A lost owner's ids become free after one reattach window.")
 SAVED_VALUE = Rule("saved-value", "A new handle begins with the last acknowledged value.")
 LAST_VALUE = Rule("last-value", "The value that on_release returns reaches the next handle.")
 STOP_SAVES = Rule("stop-saves", "A graceful stop saves each last value while releases finish.")
@@ -28,6 +29,8 @@ PAUSED_WORKER = Rule("paused-worker", "A paused worker's handles end before the 
 ISOLATION = Rule("isolation", "A lost worker or a failed release ends no other handles.")
 FORK = Rule("fork", "No handle is live in a worker's forked child.")
 HANDLE_TTL = Rule("handle-ttl", "A handle ends when its session's TTL expires.")
+LASTING = Rule("lasting", "A session without a deadline lasts while it has a live handle.")
+DEADLINE = Rule("deadline", "A TTL that was passed is a deadline at every host.")
 END_WAITS = Rule("end-waits", "A call of end returns only when nobody serves the session.")
 NO_RETURN = Rule("no-return", "A session that has ended cannot be reconnected.")
 
@@ -45,6 +48,7 @@ HANDLE_RULES = [
     SAME_LIFE,
     IF_UNCHANGED,
     FREE_ID,
+    ABANDONED_ID,
     SAVED_VALUE,
     LAST_VALUE,
     STOP_SAVES,
@@ -56,6 +60,8 @@ HANDLE_RULES = [
     ISOLATION,
     FORK,
     HANDLE_TTL,
+    LASTING,
+    DEADLINE,
     END_WAITS,
     NO_RETURN,
 ]

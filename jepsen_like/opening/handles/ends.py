@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_of
 from jepsen_like.opening.handles.messages import Sight
+from jepsen_like.opening.handles.puppet import HOST_TTL_MS
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.stage import LEASE_S
 from jepsen_like.opening.handles.workers import Handle, Worker, eventually
@@ -16,6 +17,7 @@ from jepsen_like.rules import handles as rules
 from raftstore import Reason
 
 TTL_MS = 1_000
+LONG_TTL_MS = 600_000  # shorter than the default, which a wrong renewal would set
 ROUNDING_S = 0.05  # Cluster time counts whole milliseconds, on another clock.
 ENDED = (Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_FOUND)
 
@@ -63,6 +65,31 @@ async def expiry(script: Script) -> None:
     await together(of_a_login(), of_a_reconnect())
 
 
+@scene(rules.LASTING, rules.DEADLINE)
+async def kinds(script: Script) -> None:
+    """A lasting session and one with a deadline reconnect at another node. A short TTL shows the renewals there."""
+    stage = script.stage
+
+    async def of_a_lasting_one() -> None:
+        async with (
+            script.own_worker("n1", "ttl_ms", "keep_alive") as first,
+            script.own_worker("n2", "ttl_ms") as second,
+        ):
+            client = await Client.at(script, first)
+            await client.move(Client.reconnect, second)
+            sight = await watch(client, client.handle, until_s=client.handle.began_s + 1.5 * HOST_TTL_MS / 1_000)
+            await client.expect(rules.LASTING, sight.is_live, f"{client.handle} has ended with {sight.reason}")
+
+    async def of_a_deadline() -> None:
+        client = await Client.at(script, stage.home, ttl_ms=LONG_TTL_MS)
+        deadline_ms = client.handle.session.expires_at_ms
+        await client.move(Client.reconnect, stage.second)
+        moved_ms = client.handle.session.expires_at_ms - deadline_ms
+        client.require(rules.DEADLINE, not moved_ms, f"the reconnect has moved its deadline by {moved_ms} ms")
+
+    await together(of_a_lasting_one(), of_a_deadline())
+
+
 async def _outlive_ttl(client: Client, returns_at: Worker) -> None:
     """If its node is paused at the expiry, a handle lasts until its deadline. So only a lease later is it overdue."""
     expired_s = client.handle.began_s + TTL_MS / 1_000 + ROUNDING_S
@@ -100,4 +127,4 @@ async def watch(client: Client, handle: Handle, until_s: float) -> Sight:
     return await client.look(handle)
 
 
-SCENES = [ends, expiry]
+SCENES = [ends, expiry, kinds]

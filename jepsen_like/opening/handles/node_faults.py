@@ -5,11 +5,13 @@ All that waits for a lost node's lease waits for the same one.
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Awaitable, Sequence
 from typing import Any
 
 from jepsen_like.opening.handles.clients import WAYS, Client, Proof, outcome_of
-from jepsen_like.opening.handles.ends import require_no_return, watch
+from jepsen_like.opening.handles.ends import ROUNDING_S, require_no_return, watch
 from jepsen_like.opening.handles.moves import use_stale_handle
 from jepsen_like.opening.handles.races import PAIRS_OF_PROOFS, Racer, race
 from jepsen_like.opening.handles.refusals import replay
@@ -20,9 +22,13 @@ from jepsen_like.opening.handles.workers import Handle, Refusal, Worker
 from jepsen_like.opening.scenes import together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
+from raftstore import Reason
 
 CUT_OFF_CALL_MS = 500  # for calls at a node that cannot commit
 SHORT_TURN_S = 0.02  # A node's stop can convict only if it is quick: see QUICK_STOP_S.
+SHORT_WINDOW_S = 2.0
+CLAIM_EVERY_S = 0.25
+CLAIM_SLACK_S = 2 * LEASE_S  # The node's last renewal may commit late, and only a later entry shows the time.
 
 
 class _Exodus:
@@ -162,6 +168,37 @@ async def killed_node(script: Script) -> None:
     await exodus.look_back()
 
 
+@scene(rules.ABANDONED_ID, is_alone=True)
+async def abandoned_id(script: Script) -> None:
+    """A follower is paused, and another node claims one of its ids again and again."""
+    stage = script.stage
+    node = await script.follower()
+    survivor = stage.worker_at(await script.leader())
+    async with stage.reattach_window(round(SHORT_WINDOW_S * 1_000)):
+        client = await Client.at(script, stage.worker_at(node))
+        await client.confirm_live()
+        with script.paused(node) as lost_s:
+            new = await _claim_by(client, survivor, due_s=lost_s + LEASE_S + SHORT_WINDOW_S + CLAIM_SLACK_S)
+            waited_s = new.began_s - (await client.look(client.handle)).live_s
+            problem = f"a claim got the id {waited_s:.1f} s after {client.handle} was live, within the reattach window"
+            client.require(rules.ABANDONED_ID, waited_s >= SHORT_WINDOW_S - ROUNDING_S, problem)
+
+
+async def _claim_by(client: Client, worker: Worker, due_s: float) -> Handle:
+    """Claim the client's id until that succeeds. No claim that is made after `due_s` may find it taken."""
+    while True:
+        is_due = time.monotonic() > due_s
+        outcome = await outcome_of(client.login(worker, replace=False))
+        if isinstance(outcome, Handle):
+            return outcome
+        if not outcome.rejects_with(Reason.SESSION_EXISTS):
+            raise outcome
+        if is_due:
+            await client.expect(rules.ABANDONED_ID, False, "the id is still taken after a lease and a reattach window")
+            raise outcome
+        await asyncio.sleep(CLAIM_EVERY_S)
+
+
 @scene(rules.LAST_VALUE, rules.RELEASE_FIRST, is_alone=True)
 async def drained_node(script: Script) -> None:
     """An operator drains a follower, and its clients reconnect at the leader."""
@@ -199,4 +236,12 @@ async def _reconnect_at_the_leader(script: Script, clients: Sequence[Client], ru
     await together(*(client.move(Client.reconnect, worker, rule) for client in clients))
 
 
-SCENES = [cut_off_node, paused_node, killed_node, drained_node, stopped_node, stopped_node_of_a_paused_worker]
+SCENES = [
+    cut_off_node,
+    paused_node,
+    killed_node,
+    abandoned_id,
+    drained_node,
+    stopped_node,
+    stopped_node_of_a_paused_worker,
+]

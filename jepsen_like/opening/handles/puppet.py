@@ -1,6 +1,6 @@
-"""A worker that does what it is told: `python -m jepsen_like.opening.handles.puppet SOCKET [CALLBACK ...]`.
+"""A worker that does what it is told: `python -m jepsen_like.opening.handles.puppet SOCKET [OPTION ...]`.
 
-It has a real `WorkerHost` with the named callbacks. Its standard input is a socket, over which it gets the requests
+It has a real `WorkerHost` with the named options. Its standard input is a socket, over which it gets the requests
 of `messages.py`. Each names a public method of `Puppet`. Meanwhile it checks its handles, as a server does for each
 packet.
 """
@@ -23,6 +23,7 @@ from raftstore import Binding, OutcomeUnknown, Rejected, SessionHandle, Unavaila
 from raftstore.client.reading import session_from
 
 LOOK_EVERY_S = 0.005
+HOST_TTL_MS = 3_000  # of a host with the option `ttl_ms`
 BINDING = Binding("tunnel", "udp", "192.0.2.1:4000")
 
 
@@ -54,16 +55,18 @@ class _Held:
 class Puppet:
     """The commands. A handle is named by its `number`, and values are text."""
 
-    def __init__(self, endpoint: str, callbacks: list[str]) -> None:
+    def __init__(self, endpoint: str, options: list[str]) -> None:
         self._held: list[_Held] = []
         self._by_handle: dict[SessionHandle, _Held] = {}
         self._arrivals: dict[str, Message] = {}  # the first one of each session
         self._database = asyncio.Lock()  # stands for a connection that the releases share
         self._host = WorkerHost(
             endpoint,
-            on_release=self._on_release if "on_release" in callbacks else None,
+            ttl_ms=HOST_TTL_MS if "ttl_ms" in options else None,
+            keep_alive=True if "keep_alive" in options else None,
+            on_release=self._on_release if "on_release" in options else None,
             release_veto=True,
-            on_arrival=self._on_arrival if "on_arrival" in callbacks else None,
+            on_arrival=self._on_arrival if "on_arrival" in options else None,
         )
 
     # --- the host -----------------------------------------------------------------------------------------------------
@@ -191,10 +194,10 @@ async def _answer(puppet: Puppet, request: Message, writer: asyncio.StreamWriter
     writer.write(line_of(answer))
 
 
-async def main(endpoint: str, *callbacks: str) -> None:
+async def main(endpoint: str, *options: str) -> None:
     """Serve requests until the process is killed. Any unexpected error ends it."""
     reader, writer = await asyncio.open_connection(sock=socket.socket(fileno=sys.stdin.fileno()))
-    puppet = Puppet(endpoint, list(callbacks))
+    puppet = Puppet(endpoint, list(options))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(puppet.keep_looking())
         async for line in reader:

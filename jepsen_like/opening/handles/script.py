@@ -68,9 +68,9 @@ class Script:
 
     # --- faults of workers --------------------------------------------------------------------------------------------
     @asynccontextmanager
-    async def own_worker(self, node: str, *callbacks: str) -> AsyncIterator[Worker]:
+    async def own_worker(self, node: str, *options: str) -> AsyncIterator[Worker]:
         """Run a worker that no other scene uses."""
-        worker = self.stage.start_worker(node, *callbacks)
+        worker = self.stage.start_worker(node, *options)
         try:
             self._canaries[worker] = await self.stage.new_canary(worker)
             yield worker

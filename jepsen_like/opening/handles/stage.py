@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TypeVar
 
@@ -13,6 +14,7 @@ from jepsen_like.cluster.local_nodes import LocalNodes
 from jepsen_like.opening.handles.workers import POLL_S, Handle, Refusal, Worker
 from jepsen_like.opening.scenes import together
 from raftstore import RaftstoreError
+from raftstore.config.tables import SessionsTable
 from raftstore.testing.child import kill_all
 from raftstore.testing.waiting import until
 
@@ -20,6 +22,8 @@ T = TypeVar("T")
 
 NODES = ("n1", "n2", "n3")
 LEASE_S = 3.0  # Three scenes wait for one. It still outlasts an election when its renewal is due.
+CANARY_TTL_MS = 3_600_000  # whatever TTL its host has
+WINDOW = "sessions.reattach_window_ms"
 TIMING_MS = {
     "election_timeout_min_ms": 700,
     "election_timeout_max_ms": 1_100,
@@ -76,10 +80,10 @@ class Stage:
         """Return the shared worker with an `on_release` at this node."""
         return next(worker for worker in self.shared if worker.node == node)
 
-    def start_worker(self, node: str, *callbacks: str) -> Worker:
-        """Start a worker with these callbacks, and do not wait for it."""
+    def start_worker(self, node: str, *options: str) -> Worker:
+        """Start a worker with these options, and do not wait for it."""
         name = f"w{len(self._workers)}"
-        self._workers.append(Worker(name, node, self.nodes.endpoint(node), callbacks, self._logs, self._defect))
+        self._workers.append(Worker(name, node, self.nodes.endpoint(node), options, self._logs, self._defect))
         return self._workers[-1]
 
     def new_id(self) -> str:
@@ -106,8 +110,29 @@ class Stage:
     async def new_canary(self, worker: Worker) -> Handle:
         """Wait until a worker serves, and return a new handle of it."""
         await worker.wait_ready()
-        described = await _insist_on(lambda: worker.ask("login", session_id=self.new_id()), f"a login by {worker}")
+        described = await _insist_on(
+            lambda: worker.ask("login", session_id=self.new_id(), ttl_ms=CANARY_TTL_MS), f"a login by {worker}"
+        )
         return Handle.of(worker, described)
+
+    @asynccontextmanager
+    async def reattach_window(self, window_ms: int) -> AsyncIterator[None]:
+        """Give the cluster another reattach window for the duration of the block."""
+        await self._set_window(window_ms)
+        try:
+            yield
+        finally:
+            await self._set_window(SessionsTable().reattach_window_ms)
+
+    async def _set_window(self, window_ms: int) -> None:
+        async def change() -> bool:
+            async with self.nodes.client(await self.nodes.leader()) as api:
+                now = await api.cluster_map()
+                if now is not None and dict(now.settings)[WINDOW] != window_ms:
+                    await api.change_map(now.with_settings({WINDOW: window_ms}))
+            return now is not None
+
+        await _insist_on(change, "a change of the reattach window")
 
 
 async def _insist_on(call: Callable[[], Awaitable[T]], what: str) -> T:

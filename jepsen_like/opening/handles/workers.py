@@ -48,7 +48,7 @@ class Worker:
     """One worker process at `node`, whose log goes into `directory`. Call `kill`, whatever happens."""
 
     def __init__(
-        self, name: str, node: str, endpoint: str, callbacks: tuple[str, ...], directory: Path, defect: str | None
+        self, name: str, node: str, endpoint: str, options: tuple[str, ...], directory: Path, defect: str | None
     ) -> None:
         self.name = name
         self.node = node
@@ -56,7 +56,7 @@ class Worker:
         self._ids = itertools.count()
         self._answers: dict[int, asyncio.Future[Message | None]] = {}
         self._unsent: asyncio.Queue[bytes] = asyncio.Queue()
-        command = with_defect([sys.executable, "-m", puppet.__name__, endpoint, *callbacks], defect)
+        command = with_defect([sys.executable, "-m", puppet.__name__, endpoint, *options], defect)
         self._socket, theirs = socket.socketpair()
         with theirs:
             self._process = ChildProcess(command, log=self._log, env=python_environment(), talk=theirs)

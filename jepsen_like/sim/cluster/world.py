@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Collection
 from random import Random
 from typing import Any
 
+from jepsen_like.sim.cluster.absences import Absences
 from jepsen_like.sim.cluster.certificates import Certificates
 from jepsen_like.sim.cluster.losses import Losses
 from jepsen_like.sim.cluster.maps import Maps, has_majority
@@ -95,6 +96,7 @@ class World:
         self.machine_list: list[SimMachine] = []
         self.started: list[Process] = []  # including those that have exited
         self._losses: dict[str, Losses] = {}  # by cluster id
+        self._absences: dict[str, Absences] = {}  # likewise
         self._reaches: dict[str, bool] = {}
         self._deaf: dict[str, bool] = {}
         self._risky_until: dict[int, int] = {}  # until when each requested membership change may still be decided
@@ -377,7 +379,10 @@ class World:
             cluster_id = machine.cluster_map.cluster_id
             if cluster_id not in self._losses:
                 self._losses[cluster_id] = Losses(machine, self.record)
+                self._absences[cluster_id] = Absences(cluster_id, self.record)
             self._losses[cluster_id].applied(machine, events)
+            if self.plan.host is not None:
+                self._absences[cluster_id].applied(machine)
         for listener in list(self.on_events) if events else ():
             listener(process, events)
 

@@ -67,6 +67,18 @@ def busy_claimants(seed: int) -> Plan:
     return replace(plan, ops=plan.ops[::10], host=HostSettings(keep_alive=True, has_claims=True))
 
 
+def lingering_clients(seed: int) -> Plan:
+    """The servers pass no options, nothing fails, and the clients call so seldom that many outstay the default TTL."""
+    plan = _busy(seed, seconds=30, every_ms=900)
+    return replace(plan, host=HostSettings(), has_values=True, sessions=plan.sessions | {"ttl_default_ms": 8_000})
+
+
+def claimants_of_lost_owners(seed: int) -> Plan:
+    """As `busy_claimants`, but owners are cut off in turn, nobody takes over, and the reattach window is short."""
+    plan = under("isolate", busy_claimants)(seed)
+    return replace(plan, takeover="manual", sessions=plan.sessions | {"reattach_window_ms": 500})
+
+
 def busy_enders(seed: int) -> Plan:
     """As `busy_servers`, but many calls are those of `end`, and the servers have `on_release`."""
     plan = busy_servers(seed)

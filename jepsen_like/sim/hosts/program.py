@@ -18,6 +18,7 @@ from jepsen_like.history import Event
 from jepsen_like.sim.cluster.process import RELEASE_FAILS, Process
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.machine.virtual_time import MS, SimLoop
+from jepsen_like.sim.plans.hosts import draw_keep_alive
 from jepsen_like.sim.plans.plan import Plan
 from raftstore import SessionHandle, SessionHost, WorkerHost
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
@@ -34,7 +35,7 @@ class ServerOptions(NamedTuple):
     """How one server sets up its host."""
 
     ttl_ms: int | None
-    keep_alive: bool
+    keep_alive: bool | None
     has_on_arrival: bool
     has_on_release: bool
     release_veto: bool = True
@@ -52,7 +53,7 @@ def draw_options(plan: Plan, name: str) -> ServerOptions:
     rng = Random(f"options:{plan.seed}:{name}")
     return planned._replace(
         ttl_ms=rng.choice((planned.ttl_ms, None)),
-        keep_alive=rng.random() < 0.5,
+        keep_alive=draw_keep_alive(rng),
         has_on_arrival=rng.random() < (0.6 if planned.has_on_arrival else 0.3),
         has_on_release=rng.random() < (0.9 if planned.has_on_release else 0.3),
     )

@@ -29,7 +29,7 @@ from raftstore.types import Session
 
 RECORDED = {"create", *EFFECTS} - {"freeze", "transfer", "thaw", "failover"}  # The model lets nodes move sessions.
 RECORDED_IN_PAIRS = RECORDED | {"failover"}  # A client has asked for it.
-RECORDED_FIELDS = ("event", "op", "incarnation", "state_version", "to_state", "detail", "reason")
+RECORDED_FIELDS = ("event", "op", "incarnation", "state_version", "to_state", "detail", "reason", "owner", "index")
 
 
 def record_operations(load: SimLoad, process: Process) -> None:
@@ -58,6 +58,7 @@ def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRec
     made = record_event(process, "host_made", record.session_id, state_version=record.state_version)
     entry = make(record, *more)
     handle = entry.handle
+    made["value"]["keep_alive"] = entry.holder.keep_alive
     if isinstance(handle, RemoteHandle):
         made["value"]["label"] = f"{handle.worker.requests.asked_by}:{handle.number}"
     else:
@@ -116,6 +117,7 @@ def _note_request(load: SimLoad, process: Process, request: Request, kinds: Set[
     binding, value = asked.get("binding"), asked.get("value")
     asked |= {"binding": binding and binding[0], "value": value and value.decode()}
     asked.pop("token", None)
+    asked |= {field.name: value for field, value in zip(request.op.additions, request.additions, strict=False)}
     return load.note_call(process, load.known_as(asked["session_id"]), kind, asked, process.rng)
 
 
@@ -194,5 +196,6 @@ class Transitions:
             record = machine.sessions.get(line["session_id"])
             if record is not None and record.state_version == line["state_version"]:  # The entry may change it again.
                 reported["value"] = None if record.value is None else record.value.decode()
+                reported["expires_at_ms"] = record.expires_at_ms
             value = {"cluster": cluster, **reported}
             self._world.record("observer", "info", "transition", key=line["session_id"], value=value, node=line["node"])

@@ -29,6 +29,7 @@ from jepsen_like.sim.mutants.health import HEALTH_MUTANTS, MODE_OF_HEALTH
 from jepsen_like.sim.mutants.host import CLAIM_MUTANTS, END_MUTANTS, HOST_MUTANTS
 from jepsen_like.sim.mutants.leadership import LEADERSHIP_MUTANTS
 from jepsen_like.sim.mutants.levels import LEVEL_MUTANTS
+from jepsen_like.sim.mutants.lifetimes import LIFETIME_MUTANTS
 from jepsen_like.sim.mutants.members import MEMBER_MUTANTS
 from jepsen_like.sim.mutants.modes import MODE_MUTANTS, MODE_OF
 from jepsen_like.sim.mutants.node import NODE_MUTANTS
@@ -49,6 +50,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The ownership machine": OWNERSHIP_MUTANTS,
     "The rules of `attach`": ATTACH_MUTANTS,
     "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
+    "How long a session lasts": LIFETIME_MUTANTS,
     "Workers": WORKER_MUTANTS,
     "Workers under overload": OVERLOAD_MUTANTS,
     "Graceful stops and drains": STOP_MUTANTS,

@@ -60,9 +60,14 @@ SCALED_BOUNDS = {
 }
 
 
+def draw_keep_alive(rng: Random) -> bool | None:
+    """Return the `keep_alive` of a server. Most pass none."""
+    return rng.choices((True, None, False), (3, 6, 1))[0]
+
+
 def with_host(plan: Plan, rng: Random) -> Plan:
     """The programs are servers built on `SessionHost`."""
-    settings = HostSettings(rng.choice((None, 3_000, 10_000)), rng.random() < 0.5, rng.random() < 0.5)
+    settings = HostSettings(rng.choice((None, 3_000, 10_000)), draw_keep_alive(rng), rng.random() < 0.5)
     # Beyond this bound, a late binding remains in place with no node acting for it.
     bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
     return replace(

@@ -118,7 +118,7 @@ class HostSettings(NamedTuple):
     """How the servers of a run set up their `SessionHost` or `WorkerHost`."""
 
     ttl_ms: int | None = None
-    keep_alive: bool = False
+    keep_alive: bool | None = None
     has_on_arrival: bool = False
     workers: int = 0  # worker processes per node; with 0, the server runs in the node's process
     is_varied: bool = False  # whether each server draws its own options, and overlaps and repeats its calls
