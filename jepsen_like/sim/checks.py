@@ -51,7 +51,10 @@ CHECKS: dict[str, str] = {
     "overload": "A healthy worker loses its deadline to load alone, or arrivals do not settle.",
     "pace": "Cluster time passes faster than real time.",
     "probe": "A gateway whose probe fails reports itself as healthy, or turns away clients that it hears.",
-    "promise": "A process owns a session while the `promise` of another one is valid, in real time.",
+    "promise": (
+        "A process owns a session while the `promise` of another one is valid, in real time. A session has a handle "
+        "and a valid promise at once, or promises keep it from getting its handle."
+    ),
     "recipe": (
         "The manual's recipe lacks a peer for a session that its node owns, or keeps one for a session that is lost."
     ),
@@ -66,7 +69,7 @@ CHECKS: dict[str, str] = {
     ),
     "stops": (
         "An undisturbed graceful stop or drain skips a release or loses a last value, or the summary of a stop reports "
-        "success although a last value is lost."
+        "success although a last value is lost. After a stop without a majority, a handle begins with the wrong value."
     ),
     "torn_answer": "`owns()` returns something that was never true during the call.",
     "two_gateways": "Two gateways carry one session in their kernels, while their leases are valid.",

@@ -2,7 +2,7 @@
 
 Such a data path acts for the session until the promised time has elapsed, whatever happens to the node. It measures
 that time from before its request. `watch` checks that no other process owns the session during that interval of world
-time.
+time, and `hosts/state_watch.py` that no handle begins in it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from random import Random
 from jepsen_like.sim.callers.load import SimLoad
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.watch import Interval
+from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.machine.virtual_time import MS
 
 ASKS_EVERY_MS = 400  # the mean interval, per node
@@ -30,14 +31,22 @@ class RemoteDataPaths:
     def _ask_all(self) -> None:
         world, rng = self._world, self._rng
         for process in world.serving(also_stopping=True):
-            work = self._ask(process, rng.choice(self._load.known).key, rng.choice(WANTED_MS), world.scheduler.now)
-            process.loop.run(process.loop.create_task, work)
+            ask_for_promise(world, process, rng.choice(self._load.known).key, rng.choice(WANTED_MS))
         if not world.is_ending:
             world.later(int(rng.expovariate(1 / ASKS_EVERY_MS) * MS), self._ask_all)
 
-    async def _ask(self, process: Process, session_id: str, for_ms: int, asked_at: int) -> None:
+
+def ask_for_promise(world: World, process: Process, session_id: str, for_ms: int) -> None:
+    """Let a data path next to this process request one promise, and rely on it."""
+    asked_at = world.scheduler.now
+
+    async def ask() -> None:
         answer = await process.node.promise(session_id, for_ms=for_ms)
-        now, end = self._world.scheduler.now, asked_at + answer["valid_ms"] * MS
+        now, end = world.scheduler.now, asked_at + answer["valid_ms"] * MS
         if answer["epoch"] is not None and end > now:
-            self._world.reached["promise"] += 1
-            self._world.promise.vouch(process.name, session_id, Interval(process.node_id, answer["epoch"], now, end))
+            world.reached["promise"] += 1
+            world.promise.vouch(process.name, session_id, Interval(process.node_id, answer["epoch"], now, end))
+            if process.node._runtime.bindings.index.live.get(session_id):
+                world.violation("promise", f"{process.name} has promised {session_id}, which has a handle")
+
+    process.loop.run(process.loop.create_task, ask())

@@ -80,6 +80,10 @@ class Promise:
         if name not in promises or promises[name].end < interval.end:
             promises[name] = interval
 
+    def promised_until(self, session_id: str) -> int:
+        """Return when the last promise of any process for this session ends, or 0."""
+        return max((interval.end for interval in self._vouched.get(session_id, {}).values()), default=0)
+
     def claim(self, name: str, session_id: str, interval: Interval) -> None:
         """Record that the process owns the session for this interval. Report a violation if another owns it now."""
         self.check(name, session_id, interval.node_id, interval.epoch)

@@ -1,4 +1,7 @@
-"""Checks during the run that each handle follows the table in raftstore/store/node/host/states.py."""
+"""Checks during the run that each handle follows the table in raftstore/store/node/host/states.py.
+
+It also checks that no handle begins while a `promise` for its session is valid.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +38,10 @@ class StateWatch:
         previous = self._index.unreleased.get(record.session_id)
         if previous is not None and previous.state in (State.VETOED, State.OVERDUE, State.UNSAVED):
             self._report(previous, "but the session has got its next handle")
+        world = self._process.world
+        if (until := world.promise.promised_until(record.session_id)) > world.scheduler.now:
+            detail = f"{self._process.name} has opened a handle of {record.session_id}, which is promised until {until}"
+            world.violation("promise", detail)
         return entry
 
     def _report(self, entry: HandleEntry, problem: str) -> None:

@@ -34,6 +34,7 @@ from jepsen_like.sim.mutants.members import MEMBER_MUTANTS
 from jepsen_like.sim.mutants.modes import MODE_MUTANTS, MODE_OF
 from jepsen_like.sim.mutants.node import NODE_MUTANTS
 from jepsen_like.sim.mutants.ownership import OWNERSHIP_MUTANTS
+from jepsen_like.sim.mutants.promises import PROMISE_MUTANTS
 from jepsen_like.sim.mutants.raft import RAFT_MUTANTS
 from jepsen_like.sim.mutants.restore import RESTORE_MUTANTS
 from jepsen_like.sim.mutants.service import SERVICE_MUTANTS
@@ -51,6 +52,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The rules of `attach`": ATTACH_MUTANTS,
     "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
     "How long a session lasts": LIFETIME_MUTANTS,
+    "Handles beside `promise`": PROMISE_MUTANTS,
     "Workers": WORKER_MUTANTS,
     "Workers under overload": OVERLOAD_MUTANTS,
     "Graceful stops and drains": STOP_MUTANTS,

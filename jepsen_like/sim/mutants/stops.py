@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
-from jepsen_like.sim.patching import Defect, Mutant, attribute, edit
+from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several
 from raftstore.client.worker.held import HeldHandles
 from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.runtime import Runtime
+from raftstore.store.node.serving.kept_values import KeptValues
 from raftstore.store.node.serving.last_releases import LastReleases
+from raftstore.store.storage import last_values
+from raftstore.system.disk import Disk
 
 
 def _skips_the_save(applies: Callable[[Any], bool]) -> Mutant:
@@ -23,6 +27,11 @@ def _skips_the_save(applies: Callable[[Any], bool]) -> Mutant:
         return save_last_value
 
     return attribute(HandleWrites, "save_last_value", wrap)
+
+
+def _write_without_a_sync(disk: Disk, path: str, content: bytes) -> None:
+    with closing(disk.open(path, create=True)) as file:
+        file.pwrite(content, 0)
 
 
 STOP_MUTANTS: dict[str, Defect] = {
@@ -50,5 +59,24 @@ STOP_MUTANTS: dict[str, Defect] = {
         "The summary of a node's stop does not count the last values that were lost.",
         "stops",
         edit(LastReleases.log_summary, "elif losses:", "elif False:"),
+    ),
+    "kept-values-never-synced": Defect(
+        "A stop writes its unsaved last values to the disk, and does not sync them.",
+        "stops",
+        attribute(last_values, "replace_file", lambda _: _write_without_a_sync),
+    ),
+    "session-leaves-before-its-kept-value": Defect(
+        "A node hands a session over before it has saved the last value from its previous stop.",
+        "stops",
+        several(
+            edit(KeptValues.begin, " if self._turns.take_if_free(one.session_id)", ""),
+            edit(KeptValues._settle, "self._turns.give_back(kept.session_id)", "pass"),
+            attribute(KeptValues, "why_refused", lambda _: lambda self, request: None),
+        ),
+    ),
+    "outdated-kept-value-is-saved": Defect(
+        "A node saves a last value from its disk, although the session has had another handle since.",
+        "stops",
+        attribute(KeptValues, "_is_unchanged", lambda _: lambda self, record, kept: record.epoch == kept.epoch),
     ),
 }

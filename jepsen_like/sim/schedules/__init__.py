@@ -10,6 +10,7 @@ from __future__ import annotations
 from jepsen_like.sim.run import Options, Result, run_plan
 from jepsen_like.sim.schedules.gateways import GATEWAY_SCHEDULES
 from jepsen_like.sim.schedules.hosts import HOST_SCHEDULES
+from jepsen_like.sim.schedules.kept_values import KEPT_VALUE_SCHEDULES
 from jepsen_like.sim.schedules.leadership import LEADERSHIP_SCHEDULES
 from jepsen_like.sim.schedules.levels import LEVEL_SCHEDULES
 from jepsen_like.sim.schedules.losses import LOSS_SCHEDULES
@@ -18,6 +19,7 @@ from jepsen_like.sim.schedules.nodes import NODE_SCHEDULES
 from jepsen_like.sim.schedules.ownership import OWNERSHIP_SCHEDULES
 from jepsen_like.sim.schedules.pauses import PAUSE_SCHEDULES
 from jepsen_like.sim.schedules.programs import PROGRAM_SCHEDULES
+from jepsen_like.sim.schedules.promises import PROMISE_SCHEDULES
 from jepsen_like.sim.schedules.raft import RAFT_SCHEDULES
 from jepsen_like.sim.schedules.restore import RESTORE_SCHEDULES
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
@@ -30,6 +32,7 @@ __all__ = ["SCHEDULES", "Schedule", "ScriptedRun", "quiet_plan", "run_schedule"]
 SCHEDULES: dict[str, Schedule] = {
     **GATEWAY_SCHEDULES,
     **HOST_SCHEDULES,
+    **KEPT_VALUE_SCHEDULES,
     **LEADERSHIP_SCHEDULES,
     **LEVEL_SCHEDULES,
     **LOSS_SCHEDULES,
@@ -38,6 +41,7 @@ SCHEDULES: dict[str, Schedule] = {
     **OWNERSHIP_SCHEDULES,
     **PAUSE_SCHEDULES,
     **PROGRAM_SCHEDULES,
+    **PROMISE_SCHEDULES,
     **RAFT_SCHEDULES,
     **RESTORE_SCHEDULES,
     **SHORT_LEASE_SCHEDULES,

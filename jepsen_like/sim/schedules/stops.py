@@ -24,7 +24,7 @@ def queueing(turn_ms: int, workers: int = 0) -> Plan:
     return replace(quiet_plan(lease_ttl_ms=3_000), host=host, keys=CLIENTS, packets_per_s=0.1, has_values=True)
 
 
-def _busy_server(run: ScriptedRun) -> Server:
+def busy_server(run: ScriptedRun) -> Server:
     """Return a follower's server, at which all clients have logged in."""
     assert isinstance(run.load, HostLoad)
     run.until_ready()
@@ -44,19 +44,19 @@ def _stop_node(run: ScriptedRun, server: Server) -> None:
 
 def stopped_node(run: ScriptedRun) -> None:
     """A follower of a healthy cluster stops gracefully."""
-    _stop_node(run, _busy_server(run))
+    _stop_node(run, busy_server(run))
 
 
 def stopped_node_during_an_election(run: ScriptedRun) -> None:
     """The leader crashes just as a follower has begun its releases. The plan needs five nodes."""
-    server = _busy_server(run)
+    server = busy_server(run)
     run.world.later(10 * MS, run.world.kill, run.leader.machine)
     _stop_node(run, server)
 
 
 def stopped_node_without_a_majority(run: ScriptedRun) -> None:
     """A follower is cut off, and then stops gracefully."""
-    server = _busy_server(run)
+    server = busy_server(run)
     heal = run.cut(server.process)
     _stop_node(run, server)
     heal()
@@ -64,7 +64,7 @@ def stopped_node_without_a_majority(run: ScriptedRun) -> None:
 
 def drained_node(run: ScriptedRun) -> None:
     """An operator drains a follower of a healthy cluster."""
-    process = _busy_server(run).process
+    process = busy_server(run).process
     outcomes: list[bool] = []
     run.world.steer(process, process.node.drain, outcomes.append)
     run.until("the drain has ended", lambda: bool(outcomes), STOP_MAX_MS)
@@ -73,7 +73,7 @@ def drained_node(run: ScriptedRun) -> None:
 
 def stopped_worker(run: ScriptedRun) -> None:
     """A worker of a healthy node stops gracefully."""
-    worker = _busy_server(run)
+    worker = busy_server(run)
     assert isinstance(worker, WorkerProgram)
     assert isinstance(run.load, HostLoad)
     worker.stop()

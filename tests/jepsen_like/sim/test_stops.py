@@ -6,7 +6,7 @@ import pytest
 
 from jepsen_like.sim.hosts.stop_watch import RELEASES_COMPARED, SUMMARIES_COMPARED, VALUES_COMPARED
 from jepsen_like.sim.run import run_plan
-from jepsen_like.sim.schedules import stops
+from jepsen_like.sim.schedules import kept_values, stops
 from jepsen_like.sim.schedules.script import Schedule
 from jepsen_like.sim.schedules.stops import CLIENTS, LONG_TURN_MS, SHORT_TURN_MS, queueing
 
@@ -45,5 +45,18 @@ def test_a_summary_of_success_is_compared_with_the_values(direct):
     assert counts_of_a_valid_run(queueing(SHORT_TURN_MS, workers=2), direct)[SUMMARIES_COMPARED] > 0
 
 
-def test_a_stop_without_a_majority_may_lose_values():
+def test_a_stop_without_a_majority_need_not_save_its_values():
     assert VALUES_COMPARED not in counts_of_a_valid_run(queueing(SHORT_TURN_MS), stops.stopped_node_without_a_majority)
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize(
+    "direct",
+    [
+        kept_values.clients_return_to_their_node,
+        kept_values.clients_return_to_another_node,
+        kept_values.outdated_file_returns,
+    ],
+)
+def test_handles_begin_with_the_right_values_after_a_stop_without_a_majority(direct, workers):
+    assert counts_of_a_valid_run(queueing(SHORT_TURN_MS, workers), direct)[kept_values.KEPT_COMPARED] > 0
