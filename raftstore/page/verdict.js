@@ -20,7 +20,8 @@ function showVerdict(state, previous) {
   if (String(state.last_resort) !== String(previous?.last_resort)) $("steps").replaceChildren(...state.last_resort.map(step));
   showNotes(state, previous);
   const since = state.sure_ms ? `The cluster last had one at ${zonedClock(state.sure_ms)}.` : "";
-  showText("stale", state.is_sure ? "" : `Nothing can be changed without a majority. ${since}`.trim());
+  const warning = `Nothing can be changed without a majority, and the lists below may be stale. ${since}`;
+  showText("stale", state.is_sure ? "" : warning.trim());
 }
 
 function showNoVerdict(sentence, advice) {

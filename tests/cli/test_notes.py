@@ -1,4 +1,4 @@
-"""Commands say on stderr that rows may be stale, and what the gateways' placeholders mean. Stdout stays the same."""
+"""Commands say on stderr that rows may be stale, and what the gateways' placeholders mean. The rows stay the same."""
 
 import sys
 
@@ -44,6 +44,15 @@ def test_local_state_without_a_majority_is_said_to_be_stale(cluster, command, op
     after = cluster.run(*words)
     assert (after.exit_code, after.stdout) == (0, before.stdout.replace('stale": false', 'stale": true'))
     assert after.stderr.startswith("vpn-1 has no majority, so ") and after.stderr.count("may be stale") == 1
+
+
+def test_a_list_is_stale_if_the_majority_goes_after_the_status(cluster, monkeypatch):
+    put(cluster, "alice", SEEN)
+    status = cluster.nodes["vpn-1"].status()
+    lose_majority(cluster)
+    monkeypatch.setattr(cluster.nodes["vpn-1"], "status", lambda: status)
+    result = cluster.run("session", "list")
+    assert result.exit_code == 0 and "alice" in result.stdout and "may be stale" in result.stderr
 
 
 @pytest.mark.parametrize("command", ["session list", "session get alice --local"])

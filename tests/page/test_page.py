@@ -74,6 +74,14 @@ def test_the_state_starts_with_the_verdict(cluster: FakeCluster, address: str) -
     assert len(stale["past"]["without_majority"]) == 1
 
 
+def test_sessions_are_found_without_a_majority(cluster: FakeCluster, address: str) -> None:
+    put(cluster, "alice", "vpn-1")
+    for fake in cluster.nodes.values():
+        fake.leader = None
+    found = ask(address, "state?find=ali")
+    assert not found["is_sure"] and "alice" in str(found["past"])
+
+
 def test_the_page_names_a_node_of_another_release(cluster: FakeCluster, address: str) -> None:
     cluster.nodes["vpn-1"].extra_status = {"peers": [{"lag": 1}]}
     assert "another release" in ask(address, "state")["problem"]

@@ -156,6 +156,8 @@ class FakeNode(SessionOps):
         timeout_ms: int | None = None,
     ) -> list[Session]:
         await self._op("list", "", {})
+        if consistency != "local" and self.leader is None:
+            raise Unavailable(Reason.NO_QUORUM)
         found = [s for _, s in sorted(self.sessions.items()) if after is None or s.session_id > after]
         found = [s for s in found if s.session_id.startswith(prefix or "")]
         return [s for s in found if owner in (None, s.owner) and state in (None, s.state)][:limit]

@@ -24,9 +24,8 @@ from raftstore.status import Status
 from raftstore.testing.files import CONFIG_NAME
 
 POLL_S = 0.1
-RETURNS_MAX = (
-    5  # how often one wait of `check --reattach` sends a client back whose session was unbound without a cause
-)
+# How often one wait of `check --reattach` sends a client back whose session was unbound without a cause.
+RETURNS_MAX = 5
 WHAT_A_NODE_MUST_DO = (
     "The command must run the node {node} of {config} with its API, and wait for the check's bootstrap. "
     "A script must start the node with `exec`, because the check identifies a node's links by its process."
