@@ -170,11 +170,11 @@ async def killed_node(script: Script) -> None:
 
 @scene(rules.ABANDONED_ID, is_alone=True)
 async def abandoned_id(script: Script) -> None:
-    """A follower is paused, and another node claims one of its ids again and again."""
+    """A follower is paused, nobody takes over, and another node claims one of its ids again and again."""
     stage = script.stage
     node = await script.follower()
     survivor = stage.worker_at(await script.leader())
-    async with stage.reattach_window(round(SHORT_WINDOW_S * 1_000)):
+    async with stage.settings({"takeover": "manual", "sessions.reattach_window_ms": round(SHORT_WINDOW_S * 1_000)}):
         client = await Client.at(script, stage.worker_at(node))
         await client.confirm_live()
         with script.paused(node) as lost_s:

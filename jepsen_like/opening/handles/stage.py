@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -14,7 +14,7 @@ from jepsen_like.cluster.local_nodes import LocalNodes
 from jepsen_like.opening.handles.workers import POLL_S, Handle, Refusal, Worker
 from jepsen_like.opening.scenes import together
 from raftstore import RaftstoreError
-from raftstore.config.tables import SessionsTable
+from raftstore.members import Setting
 from raftstore.testing.child import kill_all
 from raftstore.testing.waiting import until
 
@@ -23,7 +23,6 @@ T = TypeVar("T")
 NODES = ("n1", "n2", "n3")
 LEASE_S = 3.0  # Three scenes wait for one. It still outlasts an election when its renewal is due.
 CANARY_TTL_MS = 3_600_000  # whatever TTL its host has
-WINDOW = "sessions.reattach_window_ms"
 TIMING_MS = {
     "election_timeout_min_ms": 700,
     "election_timeout_max_ms": 1_100,
@@ -116,23 +115,28 @@ class Stage:
         return Handle.of(worker, described)
 
     @asynccontextmanager
-    async def reattach_window(self, window_ms: int) -> AsyncIterator[None]:
-        """Give the cluster another reattach window for the duration of the block."""
-        await self._set_window(window_ms)
+    async def settings(self, changes: Mapping[str, Setting]) -> AsyncIterator[None]:
+        """Change settings of the whole cluster for the duration of the block."""
+        usual = dict(self.nodes.config.settings())
         try:
+            await self._apply(changes)
             yield
         finally:
-            await self._set_window(SessionsTable().reattach_window_ms)
+            await self._apply({name: usual[name] for name in changes})
 
-    async def _set_window(self, window_ms: int) -> None:
-        async def change() -> bool:
-            async with self.nodes.client(await self.nodes.leader()) as api:
-                now = await api.cluster_map()
-                if now is not None and dict(now.settings)[WINDOW] != window_ms:
-                    await api.change_map(now.with_settings({WINDOW: window_ms}))
-            return now is not None
+    async def _apply(self, settings: Mapping[str, Setting]) -> None:
+        async def is_applied_everywhere() -> bool:
+            for node in NODES:
+                async with self.nodes.client(node) as api:
+                    now = await api.cluster_map()
+                    if now is None:
+                        return False
+                    if not settings.items() <= dict(now.settings).items():
+                        await api.change_map(now.with_settings(dict(settings)))
+                        return False
+            return True
 
-        await _insist_on(change, "a change of the reattach window")
+        await _insist_on(is_applied_everywhere, "a change of the settings")
 
 
 async def _insist_on(call: Callable[[], Awaitable[T]], what: str) -> T:
