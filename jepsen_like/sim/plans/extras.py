@@ -40,6 +40,11 @@ def _with_short_stalls(plan: Plan, rng: Random) -> Plan:
     return with_faults(plan, SHORT_STALL, SHORT_STALLS, plan.time_limit_ms - 500, rng)
 
 
+def _with_default_stall_limit(plan: Plan, rng: Random) -> Plan:
+    """`cluster.conf` omits `loop_stall_max_ms`, which therefore follows the lease."""
+    return replace(plan, stall_limit_follows=True).with_timing(plan.timing)
+
+
 def _with_upgrade(plan: Plan, rng: Random) -> Plan:
     """The nodes are upgraded to the next release, as they are in some seeds anyway."""
     return replace(with_faults(plan, UPGRADE, 1, plan.time_limit_ms // 3, rng), is_upgraded=True)
@@ -72,6 +77,7 @@ EXTRAS = {
     CLAIMS: Extra(0.4, _has_host_clients, with_claims),
     ENDS: Extra(0.0, _has_host_clients, with_ends),
     CLONE: Extra(0.0, lambda plan: not plan.is_sticky, _with_clones),
+    "default-stall-limit": Extra(0.0, lambda plan: not plan.has_gateways, _with_default_stall_limit),
 }
 
 

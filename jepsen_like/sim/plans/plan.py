@@ -16,7 +16,7 @@ from jepsen_like.checkers import unconfirmed
 from jepsen_like.checkers.compose import CHECKERS
 from jepsen_like.sim.plans.bounds import LIMITS, draw_bounds
 from raftstore.config import ClusterConfig
-from raftstore.config.tables import SHARED
+from raftstore.config.tables import FITTING_STALL_LIMIT_MIN_MS, SHARED
 from raftstore.members import ClusterMap
 from raftstore.protocol.ops import BULK_ENTRY_BYTES_MIN
 
@@ -213,7 +213,13 @@ class Plan:
         found = dict(cluster_map.settings)
         timing = {key: int(found.get(f"timing.{key}", value)) for key, value in self.timing.items()}
         sessions = {key: int(found.get(f"sessions.{key}", value)) for key, value in self.sessions.items()}
-        return replace(self, timing=timing, sessions=sessions)
+        return replace(self, sessions=sessions).with_timing(timing)
+
+    def with_timing(self, timing: dict[str, int]) -> Plan:
+        """Return the plan with this timing. If the stall limit follows the lease, the checks allow the longer one."""
+        if self.stall_limit_follows:
+            timing = timing | {"loop_stall_max_ms": max(FITTING_STALL_LIMIT_MIN_MS, timing["lease_ttl_ms"])}
+        return replace(self, timing=timing)
 
     def config(self, node_ids: Sequence[str] = ()) -> ClusterConfig:
         """Return a node's `cluster.conf`, with smaller segments, entries and snapshot intervals than a file allows.

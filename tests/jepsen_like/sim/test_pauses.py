@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from jepsen_like.sim.machine.virtual_time import MS
-from jepsen_like.sim.run import run_plan
+from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.schedules.pauses import LEASE_MS, long_stall, short_pauses, with_default_limit
 from jepsen_like.sim.schedules.script import Schedule
 from jepsen_like.sim.schedules.workers import Stage
@@ -15,6 +15,15 @@ from jepsen_like.sim.schedules.workers import Stage
 def test_a_handle_ends_with_the_lease_but_no_sooner(direct, workers):
     plan = with_default_limit(workers)
     result = run_plan(plan, script=Schedule(plan, direct).script)
+    assert result.valid is True, result.line()
+
+
+@pytest.mark.parametrize("servers", ["host", "workers"])
+def test_random_faults_pass_with_the_default_limit(servers):
+    options = Options(time_limit_s=15, extras=(servers, "short-stalls", "default-stall-limit"))
+    plan = plan_of(1, options)
+    assert plan.config().stall_limit_follows
+    result = run_plan(plan, options)
     assert result.valid is True, result.line()
 
 
