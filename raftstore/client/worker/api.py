@@ -145,7 +145,7 @@ class WorkerHost(Host):
 
         This goes on while `on_release` makes progress. Each handle stays live until shortly before its callback, and a
         session whose client has gone elsewhere goes first. All releases may take `release_timeout_ms`, by default 25 s.
-        If they take longer, or callbacks hang, the worker logs how many it has skipped.
+        If they take longer, async callbacks hang or you cancel this call, the worker logs how many it has skipped.
         """
         await self._worker.stop(release_timeout_ms)
 

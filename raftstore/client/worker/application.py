@@ -19,14 +19,14 @@ timeout.
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context
 from functools import partial
 from typing import NamedTuple
 
+from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arguments import last_value_from
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.callbacks import HostCallbacks, Options
@@ -34,6 +34,7 @@ from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.intake.bridge import Inbox
 from raftstore.store.node.serving.dispatch import Dispatcher
 from raftstore.store.node.serving.pacing import ReleasePacer
+from raftstore.store.node.serving.window import ReleaseWindow, run_one_by_one
 from raftstore.system.clock import Clock
 from raftstore.system.tasks import TaskSet
 
@@ -42,6 +43,7 @@ log = logging.getLogger("raftstore.worker")
 WORKER_STUCK_MS = 3_000  # A `WorkerHost` whose application's event loop has not run for this long stops renewing.
 
 _PROBLEM_CHARS_MAX = 200
+_PACED_BY_THE_NODE = ("MOVED", "NODE_STOPPING")
 
 Confirm = Callable[[bytes | None, str | None], object]  # receives the last value, or why the release has failed
 
@@ -70,8 +72,8 @@ class Application:
         self._inbox = Inbox(self.loop, lambda: None)
         self._now_ns = clock.now_ns
         self.has_on_release = options.on_release is not None
-        is_plain = self.has_on_release and not inspect.iscoroutinefunction(options.on_release)
-        self.releases_one_by_one = is_plain and dispatcher.threads is not None
+        self.releases_one_by_one = self.has_on_release and run_one_by_one(dispatcher, [options.on_release])
+        self.window = ReleaseWindow(clock, lambda: self.releases_one_by_one, backlog.BACKLOG_WORKERS_MAX)
         self._callbacks = HostCallbacks(dispatcher, options, drop)
         self._releases = Backlog(self._release_in_turn)
         self._pacer = ReleasePacer(dispatcher)
@@ -130,12 +132,20 @@ class Application:
         self._awaited.add(self.loop.create_task(self._release(release), context=context))
 
     async def _release_in_turn(self, release: _Release) -> None:
-        await self._pacer.wait()
-        await self._release(release)
+        async with self.window.room(release.handle.session_id) if self._needs_room(release) else nullcontext():
+            await self._pacer.wait()
+            await self._release(release)
+
+    def _needs_room(self, release: _Release) -> bool:
+        """The node paces its moves and its stop. While the worker is ready, callers wait for the other releases."""
+        if release.handle.reason in _PACED_BY_THE_NODE:
+            return False
+        return self.releases_one_by_one or self._dispatcher.are_all_leaving()
 
     async def _release(self, release: _Release) -> None:
         try:
-            result = await self._callbacks.release(release.handle)
+            with self.window.measuring(release.handle.session_id):
+                result = await self._callbacks.release(release.handle)
         except Exception as problem:
             log.exception("on_release failed or timed out for session %s. The worker continues.", release)
             release.confirm(None, ascii(problem)[:_PROBLEM_CHARS_MAX])

@@ -118,6 +118,8 @@ class Connection:
         if answer is None or not link.is_connected:
             raise ConnectionResetError("the connection was closed")
         link.op_id = OpId(answer["node"], int(answer["incarnation"], 16), 0)
+        if self._application.releases_one_by_one:  # This is not a field of `hello`, which 0.10.0 would then refuse.
+            link.request({"op": "one_by_one"}, lambda _: None)
         link.ask_for_deadline()
         if options.keep_alive is None:
             UnreferencedHandles(link, self._held).check_soon()

@@ -54,19 +54,28 @@ class Stop:
     async def run(self, link: NodeLink | None, timeout_ms: int) -> None:
         """Release what can be released within the timeout, and log the result. All handles have ended afterwards."""
         limit = asyncio.timeout(timeout_ms / 1_000)
+        why = "it was canceled; pass release_timeout_ms to limit a stop"
         try:
-            with suppress(TimeoutError):
-                async with limit, moving_timeout(self.patience_s):
-                    await self._release_all(link)
+            try:
+                with suppress(TimeoutError):
+                    async with limit, moving_timeout(self._left_s):
+                        await self._release_all(link)
+            finally:
+                while self._served:
+                    self._held.end_for_stop(self._served.popleft())
+            why = "on_release has failed or has not answered"
+            if limit.expired():
+                why = f"the releases may take only {timeout_ms / 1_000:g} s; raise release_timeout_ms of its stop"
+            if not self._is_flushed:
+                await self._give_up(link)
         finally:
-            while self._served:
-                self._held.end_for_stop(self._served.popleft())
-        why = "on_release has failed or has not answered"
-        if limit.expired():
-            why = f"the releases may take only {timeout_ms / 1_000:g} s; raise release_timeout_ms of its stop"
-        if not self._is_flushed:
-            await self._give_up(link)
-        self._log_summary(why, link)
+            self._log_summary(why, link)
+
+    def _left_s(self) -> float:
+        """A callback that blocks its thread shows no progress until it returns, so only the limit ends that wait."""
+        if self._application.releases_one_by_one and self._held.releasing:
+            return dispatch.RELEASE_MAX_S
+        return self.patience_s()
 
     async def _release_all(self, link: NodeLink | None) -> None:
         left = None if link is None else link.ask({"op": "leave"})
@@ -80,9 +89,9 @@ class Stop:
 
     def _has_room(self) -> bool:
         """Return whether one more release would start soon."""
-        if not self._application.releases_one_by_one:
+        if not self._application.has_on_release:
             return self._held.releasing < backlog.BACKLOG_WORKERS_MAX
-        return self._held.releasing < self._dispatcher.release_times.lead
+        return self._held.releasing < self._application.window.size
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition that depends on the releases, unless no release can end any more."""

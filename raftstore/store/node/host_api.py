@@ -17,6 +17,7 @@ from raftstore.store.node.host.methods import BlockingHost, Host
 from raftstore.store.node.host.references import is_referenced_elsewhere
 from raftstore.store.node.node import Node
 from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
+from raftstore.store.node.serving.window import run_one_by_one
 from raftstore.types import Session
 
 T = TypeVar("T")
@@ -31,6 +32,7 @@ class _Host(HandleHolder):
         options.validate()
         super().__init__(node, node._runtime.bindings, options.ttl_ms, options.keep_alive)
         self._make_handle = make_handle
+        self._on_release = options.on_release
         self._callbacks = HostCallbacks(self._runtime.dispatcher, options, self._drop)
         self._has_callbacks = options.on_arrival is not None or options.on_release is not None
         self._has_warned = False
@@ -45,6 +47,9 @@ class _Host(HandleHolder):
 
     def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         self._callbacks.announce(handle, vetoed)
+
+    def releases_one_by_one(self) -> bool:
+        return run_one_by_one(self._runtime.dispatcher, [self._on_release])
 
     @property
     def is_ready(self) -> bool:

@@ -202,8 +202,8 @@ class Node(Caller):
 
         The node then calls `on_release` for each remaining session, for as long as those calls make progress. Meanwhile
         it keeps serving the others, and hands over any session whose client has gone elsewhere. All releases may take
-        `release_timeout_ms`, by default 25 s, which does not include the drain. If they take longer, or a callback
-        hangs, the node logs how many it has skipped, and other nodes must wait for its lease to expire.
+        `release_timeout_ms`, by default 25 s, which does not include the drain. If they take longer, or async callbacks
+        hang, the node logs how many it has skipped, and other nodes must wait for its lease to expire.
 
         A last value waits out an election, and without a majority it waits on disk for the node's next start. The
         summary in the log counts those values, and any that are or may be lost. See "Rules of hosts" in the manual.

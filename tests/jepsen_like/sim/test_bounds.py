@@ -42,7 +42,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "CALL_WAITS_FOR_RELEASES",
         "leader.EXTRA_SWEEPS_MAX",
         "raft.pacing.*",
-        *("serving.pacing.RUNNING_MIN", "release_times.*", "UNANSWERED_EARLY_MAX"),
+        *("WINDOW_IN_TURN_MIN", "window.GROWTH_MAX", "SLOW_RELEASES_KEPT", "UNANSWERED_EARLY_MAX"),
     ),
     "The simulator does not run this code.": (
         *("admin.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),

@@ -24,7 +24,7 @@ from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import BaseHandle
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.callbacks import checked
-from raftstore.store.node.serving.dispatch import Dispatcher, StillRunningError
+from raftstore.store.node.serving.dispatch import Dispatcher, Occasion, StillRunningError
 from raftstore.store.node.serving.pacing import Pacer
 from raftstore.types import Reason
 
@@ -126,7 +126,9 @@ class HostCallbacks:
         on_release = partial(_call_marked, self._dispatcher, self._call_on_release)
         is_repeat = served._release_call is not None
         try:
-            return await self._dispatcher.run_release([on_release], served, is_repeat=is_repeat, is_patient=True)
+            return await self._dispatcher.run_release(
+                [on_release], served, is_repeat=is_repeat, is_patient=True, occasion=Occasion.of(handle.reason)
+            )
         except Exception:
             if self._options.release_veto:
                 raise

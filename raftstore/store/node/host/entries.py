@@ -10,7 +10,6 @@ cannot be divided, and visits seven objects for each handle of a worker, so avoi
 from __future__ import annotations
 
 import asyncio
-from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
@@ -22,6 +21,7 @@ from raftstore.store.node.host.states import SETTLED, TRANSITIONS, UNCONFIRMED, 
 from raftstore.store.node.host.write_queue import WriteQueue
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.intake.session_lists import living
+from raftstore.store.node.serving.window import ReleaseWindow
 from raftstore.store.ownership import SessionRecord
 from raftstore.types import Session
 
@@ -31,6 +31,8 @@ class Holder(Protocol):
 
     is_remote: bool
     requests: Requests
+    release_window: ReleaseWindow  # for stops, drains and hand-overs
+    background_window: ReleaseWindow  # for the releases of handles that have ended for other reasons
     ttl_ms: int
     keep_alive: bool | None
 
@@ -39,8 +41,6 @@ class Holder(Protocol):
     def is_referenced(self, entry: HandleEntry) -> bool: ...
 
     def forget(self, handle: BaseHandle) -> None: ...
-
-    def room_to_release(self, handle: BaseHandle) -> AbstractAsyncContextManager[None]: ...
 
     async def take_up(self, session_id: str) -> None: ...
 

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,6 +13,7 @@ from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailab
 from raftstore.protocol import ops
 from raftstore.protocol.prefixes import check_page
 from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arguments import (
     BINDING,
     KEEP_ALIVE,
@@ -35,6 +35,7 @@ from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.host.writes import is_transient
 from raftstore.store.node.intake.session_lists import peek_session
 from raftstore.store.node.moves.caller import Caller
+from raftstore.store.node.serving.window import ReleaseWindow
 from raftstore.types import Binding, Reason, Session, SessionState
 
 T = TypeVar("T")
@@ -64,6 +65,10 @@ class HandleHolder(ABC):
         self._runtime = node._runtime
         self.bindings = bindings
         self._statistics = bindings.statistics
+        at_once = backlog.BACKLOG_WORKERS_MAX if self.is_remote else None  # A `WorkerHost` runs no more callbacks.
+        self.release_window = ReleaseWindow(self._runtime.clock, self.releases_one_by_one, at_once)
+        # A callback may stop or drain the node, and those releases must not wait behind the ones that it blocks.
+        self.background_window = ReleaseWindow(self._runtime.clock, self.releases_one_by_one, at_once)
         self.ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
         self.keep_alive = keep_alive
         self._has_own_ttl = ttl_ms is not None
@@ -86,9 +91,9 @@ class HandleHolder(ABC):
     def forget(self, handle: BaseHandle) -> None:  # noqa: B027 - only a worker keeps anything
         """Drop an ended handle, because the node will not ask for its release again."""
 
-    def room_to_release(self, handle: BaseHandle) -> AbstractAsyncContextManager[None]:
-        """Return the context for a release by a stop or a drain. Only a worker needs its own."""
-        return nullcontext()
+    @abstractmethod
+    def releases_one_by_one(self) -> bool:
+        """Return whether each of the program's releases waits for the one before it."""
 
     async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle checks the node directly
         """Return when none of this holder's handles can still be live. The node has already ended them all."""

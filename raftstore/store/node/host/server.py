@@ -55,8 +55,8 @@ class HandleServer(Server):
         entry = self._unreleased.owed(session_id)
         return None if entry is None else entry.holder
 
-    def room_to_release(self, session_id: str) -> AbstractAsyncContextManager[bool]:
-        return self._unreleased.room_for(session_id)
+    def room_to_release(self, session_id: str, within_s: float | None = None) -> AbstractAsyncContextManager[bool]:
+        return self._unreleased.room_for(session_id, within_s)
 
     def end(self, session_id: str, reason: str) -> None:
         """End the session's handle, and make the release wait for its writes.

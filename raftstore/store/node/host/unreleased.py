@@ -66,8 +66,6 @@ class Unreleased:
         self._backlog = Backlog(self._release_in_background)
         self._repeats = Backlog(self._release_in_background, REPEATS_AT_ONCE_MAX)
         self._pacer = ReleasePacer(runtime.dispatcher)
-        # A callback may stop or drain the node, and those releases must not wait behind the ones that it blocks.
-        self._leaving_pacer = ReleasePacer(runtime.dispatcher)
         self._unsaved = Backlog(self._save_in_background)
         self._review: asyncio.Task[None] | None = None
         self._calls_running = 0
@@ -84,16 +82,18 @@ class Unreleased:
         return self._index.live.get(session_id) or self._entries.get(session_id)
 
     @asynccontextmanager
-    async def room_for(self, session_id: str) -> AsyncIterator[bool]:
-        """Wait until the holder of the session's handle has room for its release. See `Server.room_to_release`."""
+    async def room_for(self, session_id: str, within_s: float | None) -> AsyncIterator[bool]:
+        """Wait until the holder of the session's handle has room for its release. See `Server.room_to_release`.
+
+        A caller has no reason to wait if the handle has already ended.
+        """
         entry = self.owed(session_id)
-        if entry is None or entry.state is State.UNSAVED:
+        has_caller = within_s is not None
+        if entry is None or entry.state is State.UNSAVED or (has_caller and entry.state is not State.LIVE):
             yield True
-        elif entry.holder.is_remote:
-            async with entry.holder.room_to_release(entry.handle):
-                yield True
-        else:
-            yield await self._leaving_pacer.wait()
+            return
+        async with entry.holder.release_window.room(session_id, within_s) as has_room:
+            yield has_room and (has_caller or entry.holder.is_remote or await self._pacer.wait())
 
     def is_in_the_way(self, session_id: str, taker: Holder) -> bool:
         """Return whether a release must come before this holder gets the session's next handle."""
@@ -266,7 +266,8 @@ class Unreleased:
         try:
             if entry.state in UNCONFIRMED:
                 async with asyncio.timeout(None if is_patient else CALL_WAITS_FOR_RELEASES * dispatch.RELEASE_MAX_S):
-                    await self._run_callback(entry)
+                    with entry.holder.release_window.measuring(session_id):
+                        await self._run_callback(entry)
             if entry.state is State.UNSAVED:
                 await self._save_last_value(entry, left_ms)
         finally:
@@ -307,14 +308,20 @@ class Unreleased:
         if entry is None:
             return
         if entry.state in IDLE:
-            await self._pacer.wait()
+            async with entry.holder.background_window.room(session_id):
+                await self._pacer.wait()
+                if entry.state in IDLE:
+                    await self._run_unawaited(entry)
+                    return
         if entry.call is not None:  # Another task is waiting for it, and will report a failure.
             await asyncio.wait((entry.call,))
-        elif entry.state in IDLE:
-            try:
+
+    async def _run_unawaited(self, entry: HandleEntry) -> None:
+        try:
+            with entry.holder.background_window.measuring(entry.session_id):
                 await self._run_callback(entry)
-            except Exception as problem:
-                self._runtime.releases.note_problem(session_id, problem)
+        except Exception as problem:
+            self._runtime.releases.note_problem(entry.session_id, problem)
 
     async def _run_callback(self, entry: HandleEntry) -> None:
         if entry.call is None:

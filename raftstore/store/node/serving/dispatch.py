@@ -14,15 +14,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from concurrent.futures import Future as ThreadFuture
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
 from raftstore.store.node.serving.callback_threads import CallbackThreads, Work
 from raftstore.store.node.serving.callbacks import Calls
 from raftstore.store.node.serving.losses import Losses
-from raftstore.store.node.serving.release_times import ReleaseTimes
 from raftstore.system.clock import Clock, SystemClock
 from raftstore.system.moving_timeout import moving_timeout
 from raftstore.types import OpId, Session, Table
@@ -39,13 +40,13 @@ News = Iterable[tuple[object, ...]]  # the arguments of each call
 
 # How long `on_release` may take from its start. It also times out if no callback starts for this long before it.
 RELEASE_MAX_S = 3.0
-RELEASE_QUEUED_MAX_S = 300.0  # How long it may take in a stop or a drain, while slow ones keep finishing.
+RELEASE_QUEUED_MAX_S = 300.0  # How long it may take in a crowd, while the callbacks make progress.
+SLOW_RELEASES_KEPT = 256  # How many of the last slow releases can give others more time.
 # How long all releases of a graceful stop may take by default. It fits into gunicorn's 30 s, and twice into the 90 s of
 # the shipped unit and manifests, where workers stop before their node.
 STOP_RELEASES_MAX_MS = 25_000
 LATE_ANSWER_MAX_S = 3.0  # how long an async `on_late_commit` may take before it counts as False
 
-_NO_SESSION = ""  # Unlike None, it takes no pending callbacks along to another thread.
 _NS_PER_S = 1_000_000_000
 _TIMER_SLACK_S = 0.005  # A callback that its timeout has cancelled may seem to have run for slightly less.
 
@@ -65,39 +66,87 @@ class _OwnTimeoutError(Exception):
         return repr(self.__cause__)
 
 
+class Occasion(Enum):
+    """Why a release runs, as far as that decides how long it may take."""
+
+    OTHER = auto()
+    MOVE = auto()  # a hand-over or a drain
+    STOP = auto()
+
+    @classmethod
+    def of(cls, reason: str | None) -> Occasion:
+        """Return the occasion for a handle that has ended for this reason."""
+        if reason in ("NODE_STOPPING", "WORKER_STOPPING"):
+            return cls.STOP
+        return cls.MOVE if reason == "MOVED" else cls.OTHER
+
+
+class _Steps(Generator[Any, Any, object]):
+    """Awaits a coroutine, and runs each of its steps through `run_step`."""
+
+    def __init__(self, work: Work, run_step: Callable[[Callable[[], object]], object]) -> None:
+        self._coroutine = work()
+        self._run_step = run_step
+
+    def __await__(self) -> Generator[Any, Any, object]:
+        return self
+
+    def send(self, value: Any) -> object:
+        return self._run_step(partial(self._coroutine.send, value))
+
+    def throw(self, *problem: Any) -> object:
+        return self._coroutine.throw(*problem)
+
+
 class _TimedRelease:
     """One run of the release callbacks. It is timed from its start, on whichever thread that is.
 
-    When all sessions leave together, their callbacks queue for whatever they share, such as a database connection. The
+    When many sessions leave together, their callbacks queue for whatever they share, such as a database connection. The
     sign of that is a callback that needs more than half of its time. Whenever one of those finishes, the others are
-    timed from then on. Quick callbacks give no time to one that hangs among them.
+    timed from then on. Quick callbacks give no time to one that hangs among them. At a node that stays, sessions may
+    never stop moving, so only the callbacks that have started earlier count there.
+
+    A stop has a limit of its own, and no second attempt. It is therefore enough that a slow callback continues after
+    any wait. A callback that blocks its thread shows no such sign and cannot be canceled, so only that limit ends it.
     """
 
-    def __init__(self, dispatcher: Dispatcher, work: Work, is_patient: bool) -> None:
+    def __init__(self, dispatcher: Dispatcher, work: Work, is_patient: bool, occasion: Occasion) -> None:
         self._dispatcher = dispatcher
         self._now_ns = dispatcher.clock.now_ns
         self._work = work
         self._is_patient = is_patient
+        self._occasion = occasion
         self._queued_ns = self._now_ns()
         self._started_ns: int | None = None
-        self._was_in_crowd = False
+        self._was_in_crowd = occasion is Occasion.STOP
         self._is_in_time = False  # If so, its outcome is on its way, perhaps behind callbacks that block the loop.
+        self._is_suspended = False  # whether it waits in an `await`, which is known only in a stop
 
     async def run(self) -> object:
-        dispatcher = self._dispatcher
-        started_ns = dispatcher.last_start_ns = self._started_ns = self._now_ns()
+        self._dispatcher.last_start_ns = self._started_ns = self._now_ns()
         self._is_in_crowd()
         try:
-            return await self._work()
+            return await (_Steps(self._work, self._run_step) if self._occasion is Occasion.STOP else self._work())
         finally:
-            ended_ns = self._now_ns()
-            took_s = (ended_ns - started_ns) / _NS_PER_S
-            dispatcher.release_times.note(ended_ns, took_s)
             if self.left_s() > _TIMER_SLACK_S:
                 self._is_in_time = True
-                dispatcher.last_release_ns = ended_ns
-                if took_s > RELEASE_MAX_S / 2 and self._is_in_crowd():
-                    dispatcher.last_slow_release_ns = ended_ns
+                self._note_progress()
+
+    def _run_step(self, step: Callable[[], object]) -> object:
+        self._note_progress()
+        self._is_suspended = False
+        awaited = step()
+        self._is_suspended = True
+        return awaited
+
+    def _note_progress(self) -> None:
+        assert self._started_ns is not None
+        now_ns = self._now_ns()
+        is_slow = now_ns - self._started_ns > RELEASE_MAX_S / 2 * _NS_PER_S
+        if is_slow or self._is_in_time:
+            self._dispatcher.last_release_ns = now_ns
+        if is_slow and (self._is_in_crowd() or self._occasion is Occasion.MOVE):
+            self._dispatcher.slow_releases.append((self._started_ns, now_ns))
 
     def _is_in_crowd(self) -> bool:
         """Return whether all sessions are leaving, or were at an earlier call."""
@@ -106,6 +155,8 @@ class _TimedRelease:
 
     def left_s(self) -> float:
         """Return how much longer its outcome is worth waiting for."""
+        if self._occasion is Occasion.STOP and self._dispatcher.threads is not None and not self._is_suspended:
+            return min(RELEASE_MAX_S, RELEASE_QUEUED_MAX_S - (self._now_ns() - self._queued_ns) / _NS_PER_S)
         if self._started_ns is None and self._is_patient:
             return self._dispatcher.left_to_start_s(self._queued_ns)
         since_ns = self._queued_ns if self._started_ns is None else self._started_ns
@@ -114,11 +165,19 @@ class _TimedRelease:
         return self._left_to_run_s(since_ns)
 
     def _left_to_run_s(self, started_ns: int) -> float:
-        limit_s = RELEASE_MAX_S
-        if self._is_in_crowd():
-            queued_s = max(0, self._dispatcher.last_slow_release_ns - started_ns) / _NS_PER_S
-            limit_s += min(queued_s, RELEASE_QUEUED_MAX_S)
-        return limit_s - (self._now_ns() - started_ns) / _NS_PER_S
+        left_s = RELEASE_MAX_S - (self._now_ns() - started_ns) / _NS_PER_S
+        if left_s > _TIMER_SLACK_S:
+            return left_s
+        return left_s + min((self._queued_until_ns(started_ns) - started_ns) / _NS_PER_S, RELEASE_QUEUED_MAX_S)
+
+    def _queued_until_ns(self, started_ns: int) -> int:
+        """Return until when it may have waited behind other callbacks."""
+        is_in_crowd = self._is_in_crowd()
+        if is_in_crowd or self._occasion is Occasion.MOVE:
+            for other_started_ns, progress_ns in reversed(self._dispatcher.slow_releases.copy()):
+                if is_in_crowd or other_started_ns <= started_ns:
+                    return max(started_ns, progress_ns)
+        return started_ns
 
 
 class Dispatcher:
@@ -129,11 +188,11 @@ class Dispatcher:
         # Whether the program gets no new sessions, and is losing those that it has. Any thread may call it.
         self.are_all_leaving: Callable[[], bool] = lambda: False
         self.losses = Losses()
-        # The threads that run callbacks write these four.
-        self.release_times = ReleaseTimes()
+        # The threads that run callbacks write these three.
         self.last_start_ns = 0  # when any callback last started
-        self.last_release_ns = 0  # when a release last ended within its time
-        self.last_slow_release_ns = 0  # when one in a crowd last did so after more than half of RELEASE_MAX_S
+        self.last_release_ns = 0  # when a release last made progress
+        # For the releases that have done so after more than half of RELEASE_MAX_S: their start, and that moment.
+        self.slow_releases: deque[tuple[int, int]] = deque(maxlen=SLOW_RELEASES_KEPT)
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
         self.on_node_gone: list[NodeCallback] = []
@@ -187,10 +246,6 @@ class Dispatcher:
         """Call `then` where callbacks run, once the pending ones have started. Returns False if that loop is closed."""
         return self.post(partial(self._begin, None, then))
 
-    def after_releases(self, then: Callable[[], object]) -> bool:
-        """Like `after_pending`, but where the current call's releases run, because a callback may be waiting for it."""
-        return self.post(partial(self._begin, _NO_SESSION, then, is_awaited=True))
-
     async def delivered(self) -> None:
         """Wait until every notification that was posted before this call has started. Await this on `loop`."""
         done = asyncio.Event()
@@ -242,9 +297,12 @@ class Dispatcher:
         """Call one callback after the pending ones, without waiting for it. Exceptions are logged."""
         self._notify_all([callback], lambda: [arguments], self._calls)
 
-    async def release(self, session: Session | None, *, is_patient: bool = False) -> None:
+    async def release(
+        self, session: Session | None, *, is_patient: bool = False, occasion: Occasion = Occasion.OTHER
+    ) -> None:
         """Run the `on_release` callbacks, as `run_release` does. With None there is nothing to release."""
-        await self.run_release([] if session is None else list(self.on_release), session, is_patient=is_patient)
+        callbacks = [] if session is None else list(self.on_release)
+        await self.run_release(callbacks, session, is_patient=is_patient, occasion=occasion)
 
     async def run_release(
         self,
@@ -253,6 +311,7 @@ class Dispatcher:
         *,
         is_repeat: bool = False,
         is_patient: bool = False,
+        occasion: Occasion = Occasion.OTHER,
     ) -> object:
         """Run release callbacks to completion, after all pending callbacks. Returns the result of the last one.
 
@@ -260,7 +319,7 @@ class Dispatcher:
         They must also start within RELEASE_MAX_S or, if `is_patient`, within that time of the callback before them.
         A repeat of a failed release lets all other blocking callbacks go first.
         """
-        release = _TimedRelease(self, partial(_call_in_order, callbacks, argument), is_patient)
+        release = _TimedRelease(self, partial(_call_in_order, callbacks, argument), is_patient, occasion)
         done = self._begin_release(release.run, _session_of(argument), is_repeat)
         try:
             return await self._result_of(done, release.left_s)

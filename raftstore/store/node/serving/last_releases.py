@@ -1,7 +1,7 @@
 """Lets the application release all sessions, because the node is stopping.
 
-This goes on while the releases make progress, up to an overall limit. Each has its own timeout (dispatch.py, and
-../workers/window.py), and a task that meets one starts no further release. Hanging callbacks therefore end the stop.
+This goes on while the releases make progress, up to an overall limit. Each has its own timeout (dispatch.py), and a
+task that meets one starts no further release. Async callbacks that hang therefore end the stop.
 
 **Meanwhile the node keeps its lease, and so no other node can take a session.** It therefore still renews its sessions,
 and hands over any whose client has gone elsewhere (../intake/upkeep.py). That gives nobody a second owner, because a

@@ -8,8 +8,6 @@ needs would wait behind all of them. A `Pacer` therefore lets the application ca
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -20,8 +18,6 @@ from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.tasks import shielded
 
 CALLBACKS_AT_ONCE_MAX = 64  # How many arrivals, or releases, a host starts before it lets the application catch up.
-RUNNING_MIN = 16  # How many async releases may start together.
-RUNNING_STEP_S = 0.001  # How long it takes until one more of them may run than before.
 
 
 class Pacer:
@@ -39,88 +35,54 @@ class Pacer:
         """
         async with self._line:
             if self._started >= CALLBACKS_AT_ONCE_MAX:
-                await asyncio.wait((_set_mark(self._dispatcher.after_pending),), timeout=dispatch.RELEASE_MAX_S)
+                await asyncio.wait((_set_mark(self._dispatcher),), timeout=dispatch.RELEASE_MAX_S)
                 self._started = 0
             self._started += 1
 
 
 class ReleasePacer:
-    """Paces the releases for which no caller waits, so that the others go first. Only one event loop uses it."""
+    """Paces releases on the application's loop. Only one event loop uses it.
+
+    How many may be open at all is up to a `ReleaseWindow`, which also keeps the queue of a callback thread short.
+    """
 
     def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._line = BatchLock()
         self._started = 0
-        self._ramp = _Ramp(dispatcher)
-        self._marks: deque[tuple[asyncio.Future[None], int]] = deque()  # each with the time at which it was set
+        self._mark: tuple[asyncio.Future[None], int] | None = None  # with the time at which it was set
 
     async def wait(self) -> bool:
-        """Return True when one more release may be started, or False if a callback is blocking all others.
+        """Return True when one more release may be started, or False if the application's loop is blocked.
 
         While that lasts, this returns at once, because each release must get to its own timeout.
         """
+        if self._dispatcher.threads is not None:
+            return True
         async with self._line:
-            if self._started >= self._batch_size():
+            if self._started >= CALLBACKS_AT_ONCE_MAX:
                 if not await self._catches_up():
                     return False
                 self._started = 0
-            if self._dispatcher.threads is None:
-                await self._ramp.wait()
             self._started += 1
             return True
 
-    def _batch_size(self) -> int:
-        if self._dispatcher.threads is None:  # These callbacks must not block, so a long one holds up no other.
-            return CALLBACKS_AT_ONCE_MAX
-        return self._dispatcher.release_times.lead // 2
-
     async def _catches_up(self) -> bool:
         dispatcher = self._dispatcher
-        batches_ahead = 0 if dispatcher.threads is None else 1  # That thread would idle while this loop is busy.
-        if len(self._marks) <= batches_ahead:
-            self._marks.append((_set_mark(dispatcher.after_releases), dispatcher.clock.now_ns()))
-        if len(self._marks) <= batches_ahead:
-            return True
-        mark, marked_ns = self._marks[0]
+        if self._mark is None:
+            self._mark = _set_mark(dispatcher), dispatcher.clock.now_ns()
+        mark, marked_ns = self._mark
         left_s = partial(dispatcher.left_to_start_s, marked_ns)
         if not mark.done() and left_s() > 0:
             with suppress(TimeoutError):
                 async with moving_timeout(left_s):
                     await shielded(mark)
         if mark.done():
-            self._marks.popleft()
+            self._mark = None
         return mark.done()
 
 
-class _Ramp:
-    """Lets the number of async releases that run together grow gradually.
-
-    If a thousand began at once and each made two queries over one connection, none would finish before all had made
-    their first, and that cannot be told from a hang.
-    """
-
-    def __init__(self, dispatcher: dispatch.Dispatcher) -> None:
-        self._dispatcher = dispatcher
-        self._used_ns = 0
-        self._started = 0  # counted like `ReleaseTimes.finished`
-        self._room = RUNNING_MIN
-
-    async def wait(self) -> None:
-        """Return when one more release may start. That takes one step at most."""
-        dispatcher = self._dispatcher
-        begun_ns = dispatcher.clock.now_ns()
-        finished = dispatcher.release_times.finished
-        if begun_ns - max(self._used_ns, dispatcher.last_release_ns) > dispatch.RELEASE_MAX_S * 1e9:
-            self._started = finished
-            self._room = RUNNING_MIN
-        self._used_ns = begun_ns
-        self._started = max(self._started, finished) + 1  # Not all releases come through here.
-        if self._started - finished > self._room:
-            await asyncio.sleep(RUNNING_STEP_S)
-            self._room += max(1, round((dispatcher.clock.now_ns() - begun_ns) / 1e9 / RUNNING_STEP_S))
-
-
-def _set_mark(after: Callable[[Callable[[], object]], bool]) -> asyncio.Future[None]:
+def _set_mark(dispatcher: dispatch.Dispatcher) -> asyncio.Future[None]:
     """Return a future that completes when the pending callbacks have started, or at once if they never will."""
     loop = asyncio.get_running_loop()
     reached: asyncio.Future[None] = loop.create_future()
@@ -129,6 +91,6 @@ def _set_mark(after: Callable[[Callable[[], object]], bool]) -> asyncio.Future[N
         with suppress(RuntimeError):  # The host has stopped.
             loop.call_soon_threadsafe(settle, reached, None)
 
-    if not after(report):
+    if not dispatcher.after_pending(report):
         reached.set_result(None)
     return reached

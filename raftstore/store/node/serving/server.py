@@ -15,8 +15,9 @@ from typing import Literal
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError
 from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.intake.admission import Admission
-from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.store.node.serving.dispatch import Dispatcher, Occasion
 from raftstore.store.node.serving.pacing import ReleasePacer
+from raftstore.store.node.serving.window import ReleaseWindow, run_one_by_one
 from raftstore.store.ownership import to_session
 from raftstore.types import Session, SessionState
 
@@ -76,10 +77,12 @@ class Server:
         """Return what runs the session's release. Different holders do not wait for each other."""
         return None
 
-    def room_to_release(self, session_id: str) -> AbstractAsyncContextManager[bool]:
-        """Return the context for a release by a stop or a drain. It is entered when the program can start on it soon.
+    def room_to_release(self, session_id: str, within_s: float | None = None) -> AbstractAsyncContextManager[bool]:
+        """Return the context for a release by a stop, a drain or a hand-over.
 
-        The session is served until then, and a hand-over of it need not wait. The value is False if a callback hangs.
+        It is entered when the program can start on the release soon, and the session is served until then. A hand-over
+        passes the time that it has, and goes first. The value is False if that time is too short, or if the program's
+        event loop is blocked.
         """
         return nullcontext(True)
 
@@ -133,6 +136,7 @@ class CallbackServer(Server):
         self._node = node
         self._dispatcher = dispatcher
         self._pacer = ReleasePacer(dispatcher)
+        self._window = ReleaseWindow(dispatcher.clock, lambda: run_one_by_one(dispatcher, dispatcher.on_release))
 
     def needs_release(self) -> bool:
         return bool(self._dispatcher.on_release)
@@ -140,14 +144,22 @@ class CallbackServer(Server):
     has_release_callback = accepts_unbound = needs_release
 
     @asynccontextmanager
-    async def room_to_release(self, session_id: str) -> AsyncIterator[bool]:
-        yield not self._dispatcher.on_release or await self._pacer.wait()
+    async def room_to_release(self, session_id: str, within_s: float | None = None) -> AsyncIterator[bool]:
+        if not self._dispatcher.on_release:
+            yield True
+            return
+        async with self._window.room(session_id, within_s) as has_room:
+            yield has_room and (within_s is not None or await self._pacer.wait())
 
     async def release(self, session_id: str, *, is_patient: bool) -> bool:
         if not self._dispatcher.on_release:
             return False
         record = self._node.machine.sessions.get(session_id)
-        await self._dispatcher.release(None if record is None else to_session(record), is_patient=is_patient)
+        session = None if record is None else to_session(record)
+        is_admitted = session_id in self._window
+        occasion = Occasion.STOP if is_admitted and is_patient and self._node.core.is_stopping else Occasion.OTHER
+        with self._window.measuring(session_id):
+            await self._dispatcher.release(session, is_patient=is_patient, occasion=occasion)
         return True
 
     def accept(self, sessions: Sequence[Session]) -> None:
@@ -220,11 +232,11 @@ class Servers(Server):
     def holder_of(self, session_id: str) -> object:
         return self.handles.holder_of(session_id)
 
-    def room_to_release(self, session_id: str) -> AbstractAsyncContextManager[bool]:
+    def room_to_release(self, session_id: str, within_s: float | None = None) -> AbstractAsyncContextManager[bool]:
         if self.kind == "gateway":  # It sets its own limit (`Releases.limit`), or removes many clients in one step.
             return nullcontext(True)
         slowest = self.handles if self.handles.must_release(session_id) else self._callbacks
-        return slowest.room_to_release(session_id)
+        return slowest.room_to_release(session_id, within_s)
 
     def end(self, session_id: str, reason: str) -> None:
         self.handles.end(session_id, reason)

@@ -42,6 +42,7 @@ _FIELDS = {
         "hello": ("ttl_ms", "keep_alive", "arrivals"),
         "deadline": (),
         "leave": (),
+        "one_by_one": (),
         "unreferenced": ("handle",),
         "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms", "replace"),
         "get": ("session_id", "timeout_ms"),
@@ -83,6 +84,7 @@ class WorkerLink(Lines):
             "hello": self._hello,
             "deadline": self._deadline,
             "leave": self._leave,
+            "one_by_one": self._one_by_one,
             "unreferenced": self._unreferenced,
         }
         self._calls: dict[str, Call] = {
@@ -201,6 +203,10 @@ class WorkerLink(Lines):
         )
         self.has_greeted = True
         return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}"}
+
+    def _one_by_one(self, _request: Message) -> Message:
+        self._worker.is_one_by_one = True
+        return {}
 
     def _deadline(self, _request: Message) -> Message:
         answer: Message = {"valid_ms": self._worker.renew()}

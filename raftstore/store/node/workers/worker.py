@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
@@ -19,7 +19,6 @@ from raftstore.store.node.host.states import Event, State
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.deadline import Deadline
-from raftstore.store.node.workers.window import ReleaseWindow
 from raftstore.store.node.workers.wire import Message, encoded
 from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.wording import counted
@@ -88,7 +87,9 @@ class RemoteWorker(HandleHolder):
         self._is_connected = True
         self._handles_at_leave: int | None = None  # set when it announces its stop
         self._deadline = Deadline(self._runtime, self.lose)
-        self._window = ReleaseWindow(self._runtime.clock, dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S)
+        self.is_one_by_one = False  # whether the worker has said that it runs one `on_release` at a time
+        self._heard_ns = 0  # when it last answered a release in a way that shows progress
+        self._newest_awaited = 0  # Answers for later handles do not count, because there may be no end to those.
         self._last_number = 0
         self._handles: dict[int, RemoteHandle] = {}  # handles sent to the worker, until they are released
         self._ended: deque[RemoteHandle] = deque()  # ended handles that the worker has not been notified of yet
@@ -212,22 +213,30 @@ class RemoteWorker(HandleHolder):
             self._send({"event": "release", "handle": handle.number, "reason": handle.reason})
 
     # --- releases --------------------------------------------------------------------------------------------------
-    @asynccontextmanager
-    async def room_to_release(self, handle: BaseHandle) -> AsyncIterator[None]:
-        number = cast("RemoteHandle", handle).number
-        await self._window.enter(number, self._last_number)
-        try:
-            if number not in self._handles:  # It was released during the wait, so no answer will make room.
-                self._window.leave(number)
-            yield
-        finally:
-            self._window.leave(number)
+    def releases_one_by_one(self) -> bool:
+        return self.is_one_by_one
 
     def _timeout_for(self, handle: RemoteHandle) -> AbstractAsyncContextManager[object]:
-        """A stop or a drain counts from the worker's last answer, and any other call from its own request."""
-        if handle.number in self._window:
-            return moving_timeout(partial(self._window.left_s, self._runtime.clock.now_ns()))
-        return asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S)
+        """A release that has waited for room counts from the worker's last answer, and any other from its request."""
+        if handle.session_id not in self.release_window:
+            return asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S)
+        self._newest_awaited = self._last_number
+        return moving_timeout(partial(self._left_to_answer_s, self._runtime.clock.now_ns()))
+
+    def _left_to_answer_s(self, asked_ns: int) -> float:
+        """Only the worker sees whether its callbacks make progress, so a stop waits for it until its own limit."""
+        silent_s = 0 if self._runtime.core.is_still_serving else self._seconds_since(max(asked_ns, self._heard_ns))
+        return dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S - silent_s
+
+    def _seconds_since(self, time_ns: int) -> float:
+        return (self._runtime.clock.now_ns() - time_ns) / 1e9
+
+    def _note_progress(self, number: int, *, is_failure: bool) -> None:
+        """A failure after a long silence is the worker's own timeout, and no progress."""
+        if number > self._newest_awaited:
+            return
+        if not is_failure or self._seconds_since(self._heard_ns) < dispatch.RELEASE_MAX_S / 2:
+            self._heard_ns = self._runtime.clock.now_ns()
 
     async def release(self, handle: RemoteHandle) -> None:
         """Return when the worker has confirmed the release of an ended handle, or is lost.
@@ -269,7 +278,7 @@ class RemoteWorker(HandleHolder):
         """Handle a `released` message."""
         handle = self._handles.get(number)
         self._lost.pop(number, None)
-        self._window.note_answer(number, is_failure=problem is not None)
+        self._note_progress(number, is_failure=problem is not None)
         if handle is not None and problem is None:
             self.confirm_release(handle)
         elif handle is not None and problem is not None:

@@ -8,7 +8,7 @@ import pytest
 from raftstore.store.node.host.binders import TakeUp
 from raftstore.store.node.intake import throttle
 from raftstore.store.node.serving.releases import Releases
-from raftstore.store.node.workers.window import ReleaseWindow
+from raftstore.store.node.serving.window import WINDOW_MIN, ReleaseWindow
 from raftstore.store.node.workers.worker import RemoteWorker
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
@@ -41,14 +41,22 @@ async def test_a_drain_begins_few_releases_in_each_iteration(monkeypatch):
     assert begun.largest <= FEW
 
 
-async def test_releases_that_have_waited_for_a_worker_begin_together():
-    window = ReleaseWindow(SystemClock(), silence_max_s=3.5)
-    waiting = asyncio.gather(*(window.enter(handle, HANDLES) for handle in range(HANDLES)))
-    await asyncio.sleep(0)
-    window.note_answer(1, is_failure=False)  # An answer out of order makes room for all.
+async def test_releases_that_have_waited_for_room_begin_together():
+    window, begun, has_opened = ReleaseWindow(SystemClock(), lambda: False), [], asyncio.Event()
+
+    async def release(session_id):
+        async with window.room(session_id):
+            with window.measuring(session_id):
+                begun.append(session_id)
+                if len(begun) > WINDOW_MIN:
+                    has_opened.set()
+                await asyncio.sleep(2)
+
+    waiting = asyncio.gather(*(release(str(number)) for number in range(HANDLES)))
+    await has_opened.wait()
     for _ in range(HANDLES // STARTS + 10):
         await asyncio.sleep(0)
-    assert HANDLES - 1 in window
+    assert len(begun) == HANDLES
     await waiting
 
 

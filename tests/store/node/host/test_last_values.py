@@ -23,6 +23,7 @@ from raftstore import (
     local_cluster,
 )
 from raftstore.testing.waiting import until
+from tests.store.node.host.crowds import EXTRA_MAX_S, noting_ends
 from tests.store.node.host.rig import address, socket_of
 
 pytestmark = pytest.mark.usefixtures("without_tls")
@@ -87,7 +88,8 @@ class Program:
 
     def __init__(self, case):
         self._kind = case.callback
-        self.finished = set()
+        self.finished = {}  # when each callback has returned
+        self.ended = {}  # when each handle has ended
         self.is_stuck = False
         self.is_over = threading.Event()
         self._lock = asyncio.Lock()
@@ -121,7 +123,7 @@ class Program:
             await asyncio.sleep(WORK_S * (1 + NAMES.index(handle.session_id) % 20))
         if self._hangs(handle):
             await asyncio.sleep(FOREVER_S)
-        self.finished.add(handle.session_id)
+        self.finished[handle.session_id] = time.monotonic()
         return b"last"
 
     def on_release_blocking(self, handle):
@@ -135,8 +137,11 @@ class Program:
                 time.sleep(WORK_S)
         if self._hangs(handle):
             self.is_over.wait(FOREVER_S)
-        self.finished.add(handle.session_id)
+        self.finished[handle.session_id] = time.monotonic()
         return b"last"
+
+    def longest_unserved_s(self):
+        return max(finished_s - self.ended[name] for name, finished_s in self.finished.items())
 
     def close(self):
         self.is_over.set()
@@ -161,6 +166,7 @@ class Site:
         await self._open_host(case, stack)
         stack.callback(self.program.close)
         handles = [await self.call(self.host.login, name, binding=address(), value=b"first") for name in NAMES]
+        stack.enter_context(noting_ends(self.program.ended))
         stack.callback(asyncio.create_task(self.program.poll(handles)).cancel)
 
     async def _open_host(self, case, stack):
@@ -265,5 +271,6 @@ async def test_each_last_value_is_saved_or_counted(case, caplog):
     assert len(unsaved) <= counted
     if case.end == "finished" and not may_lose(case):
         assert counted == doubted and finished_in_time == len(NAMES)
+        assert site.program.longest_unserved_s() <= 2 * WORK_S + EXTRA_MAX_S
     if case.end == "limit" and case.occasion != "failure" and case.cluster == "healthy":
         assert len(NAMES) - len(unsaved) >= min(10, finished_in_time)

@@ -211,11 +211,11 @@ def test_a_wrong_limit_stops_nothing(is_worker, stops):
 
 
 @all_stops
-def test_a_hanging_callback_ends_a_stop(is_worker, stops, caplog):
+def test_a_hanging_callback_holds_a_stop_only_until_its_limit(is_worker, stops, caplog):
     with site_with(is_worker) as site:
         site.release_s = PATIENCE_MS / 1_000
-        took_s = seconds_of(getattr(site, stops).stop)
-        assert took_s < (12 if stops == "host" else 8.5)  # That includes the wait for the callback's thread.
+        took_s = seconds_of(lambda: getattr(site, stops).stop(release_timeout_ms=10_000))
+        assert 10 <= took_s < (12 if stops == "host" else 18.5)  # That includes the wait for the callback's thread.
         wait_until(lambda: any(f"skipped {CLIENTS} releases" in line for line in messages(caplog, logging.WARNING)))
 
 
@@ -264,12 +264,20 @@ def test_a_stop_serves_each_client_until_shortly_before_its_release(is_worker, s
         stopping.result()
 
 
-@pytest.mark.parametrize("stops", ["node", "host"])
-def test_a_callback_that_never_started_counts_as_skipped_without_a_veto(stops, caplog):
-    with site_with(is_worker=stops == "host", release_veto=False) as site:
+@all_stops
+def test_one_slow_callback_costs_a_stop_no_value(is_worker, stops):
+    with site_with(is_worker, release_veto=False) as site:
         site.release_s = 0
         site.slow_name = NAMES[20]
         getattr(site, stops).stop()
+        wait_until(lambda: site.last_values() == CLIENTS)
+
+
+def test_a_callback_that_never_started_counts_as_skipped_without_a_veto(caplog):
+    with site_with(is_worker=False, release_veto=False) as site:
+        site.release_s = 0
+        site.slow_name = NAMES[20]
+        site.node.drain()
         (line,) = [line for line in messages(caplog, logging.WARNING) if "skipped" in line]
         assert f"skipped {CLIENTS - len(site.released)} releases" in line
 

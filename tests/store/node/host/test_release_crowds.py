@@ -8,10 +8,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from raftstore import BlockingSessionHost, BlockingWorkerHost, blocking_local_cluster
+from raftstore import BlockingSessionHost, BlockingWorkerHost, WorkerHost, blocking_local_cluster
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
-from raftstore.store.node.serving.release_times import LEAD_MIN, LEAD_QUICK, ReleaseTimes
 from raftstore.testing.waiting import until, wait_until
+from tests.store.node.host.crowds import EXTRA_MAX_S, HOSTS, Program, crowd
 from tests.store.node.host.rig import CALM, address, both_hosts, servers, socket_of
 
 pytestmark = pytest.mark.usefixtures("without_tls")
@@ -41,13 +41,89 @@ def over_one_connection(queries, query_s):
     return on_release
 
 
-@both_hosts
-@pytest.mark.parametrize(("queries", "query_s"), [(1, 0.02), (2, 0.01), (3, 0.005)])
-async def test_a_stop_saves_all_values_over_one_connection(is_worker, queries, query_s):
-    async with servers(1, on_release=over_one_connection(queries, query_s), is_worker=is_worker) as (server,):
-        await logins(server, 600)
-        await server.node.stop()
-        assert saved(server) == 600
+ANY_HOST = {
+    "quick": Program(60, 0),
+    "one query": Program(100, 0.06),
+    "slow query": Program(40, 0.4),
+}
+ASYNC_HOSTS = {
+    "two queries": Program(300, 0.01, queries=2),
+    "four queries": Program(100, 0.02, queries=4),
+    "pool": Program(200, 0.3, connections=10),
+    "independent": Program(100, 2.8, connections=100),
+}
+BLOCKING_HOSTS = {
+    "very slow": Program(15, 1.2),
+    "one stall": Program(200, 0.005, stall=(100, 1.2, 0.06)),
+}
+CASES = [
+    pytest.param(host, program, id=f"{host.__name__}-{name}")
+    for host in HOSTS
+    for name, program in (ANY_HOST | (BLOCKING_HOSTS if "Blocking" in host.__name__ else ASYNC_HOSTS)).items()
+]
+all_cases = pytest.mark.parametrize(("host", "program"), CASES)
+
+
+@all_cases
+@pytest.mark.parametrize("leaves_by", ["drain", "stop"])
+async def test_each_client_is_served_until_shortly_before_its_release(host, program, leaves_by):
+    async with crowd(host, program) as site:
+        await getattr(site, leaves_by)()
+        assert await site.saved() == program.clients
+        assert site.longest_extra_s() <= EXTRA_MAX_S + program.stall_s
+
+
+@pytest.mark.parametrize(("host", "program"), [case for case in CASES if "Worker" in case.id])
+async def test_a_stopping_worker_serves_each_client_until_shortly_before_its_release(host, program):
+    async with crowd(host, program) as site:
+        await site.stop_host()
+        assert await site.saved() == program.clients
+        assert site.longest_extra_s() <= EXTRA_MAX_S + program.stall_s
+
+
+@all_cases
+async def test_a_crowd_of_hand_overs_either_moves_or_stays_served(host, program):
+    async with crowd(host, program) as site:
+        moved, refused = await site.roam()
+        assert moved and all(handle.value == b"last" for handle in moved)
+        assert all(site.handles[name].is_live for name in refused)
+        assert site.longest_extra_s() <= EXTRA_MAX_S + program.stall_s
+
+
+@pytest.mark.parametrize("host", HOSTS)
+async def test_a_crowd_of_hand_overs_that_surprises_the_window_loses_no_value(host):
+    """These callbacks look independent until the first has ended."""
+    program = Program(20, 0.8)
+    async with crowd(host, program) as site:
+        await site.roam()
+        await asyncio.sleep(program.clients * program.query_s)
+        assert await site.saved() == sum(not handle.is_live for handle in site.handles.values())
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize(
+    "program",
+    [Program(20, 0.2, queries=4), Program(1, 1, queries=8)],
+    ids=["none finishes for long", "one long callback"],
+)
+async def test_a_stop_waits_for_callbacks_that_make_progress(host, program):
+    async with crowd(host, program) as site:
+        await site.stop()
+        assert await site.saved() == program.clients
+
+
+@pytest.mark.parametrize("host", [WorkerHost, BlockingWorkerHost])
+async def test_a_stopping_worker_waits_for_callbacks_that_make_progress(host):
+    async with crowd(host, Program(3, 1, queries=7)) as site:
+        await site.stop_host()
+        assert await site.saved() == 3
+
+
+async def test_a_canceled_stop_logs_its_summary(caplog):
+    async with crowd(WorkerHost, Program(100, 0.1)) as site:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(site.stop_host(), 2)
+        await until(lambda: "because it was canceled" in caplog.text)
 
 
 async def test_one_slow_callback_does_not_hold_back_the_others():
@@ -122,28 +198,3 @@ def test_a_blocking_callback_may_wait_for_a_thread_that_polls(is_worker, work_s)
         (host if is_worker else node).stop()
         sessions = node._node._runtime.machine.sessions  # A worker's node saves the values in the background.
         wait_until(lambda: all(sessions[name].value == b"last" for name in removed), within_s=1)
-
-
-def lead_after(*durations_s):
-    times, now_ns = ReleaseTimes(), 0
-    for took_s in durations_s:
-        now_ns += round(took_s * 1e9)
-        times.note(now_ns, took_s)
-    return times.lead
-
-
-@pytest.mark.parametrize(
-    ("durations_s", "lead"),
-    [
-        ([], LEAD_MIN),
-        ([0.3] * 20, LEAD_MIN),
-        ([0.025] * 200, 8),
-        ([1, 0], LEAD_QUICK),
-        ([1] + [0] * 500, 501),
-        ([1] + [0.025] * 200, 8),
-        (([0.4] + [0.01] * 7) * 20, 22),
-    ],
-    ids=["unknown", "always slow", "steady", "one wait", "one wait for many", "a wait long ago", "mixed"],
-)
-def test_the_lead_follows_the_recent_callbacks(durations_s, lead):
-    assert lead_after(*durations_s) == lead

@@ -1,65 +1,108 @@
-"""How many releases a stop requests from a worker at once, and how long it waits for them."""
+"""How many releases may be open at once, and how long a node waits for those of a worker."""
 
 import asyncio
 import time
+from contextlib import nullcontext
 
 import pytest
 
 from raftstore import WorkerHost
-from raftstore.store.node.workers.window import WINDOW_MAX, WINDOW_MIN, WINDOW_PAUSE_S, ReleaseWindow
+from raftstore.store.node.host.backlog import BACKLOG_WORKERS_MAX
+from raftstore.store.node.serving.window import LATE_S, PROBE_S, QUEUE_S, RECENT_S, WINDOW_MIN, ReleaseWindow
 from raftstore.system.clock import SystemClock
 from tests.store.node.host.rig import address, servers, socket_of
 
-HANDLES = 2 * WINDOW_MAX
-SILENCE_MAX_S = 3.5
+HANDLES = 2 * BACKLOG_WORKERS_MAX
 
 
-@pytest.fixture
-async def window():
-    """A window at which all handles are waiting."""
-    window = ReleaseWindow(SystemClock(), SILENCE_MAX_S)
-    waiting = [asyncio.create_task(window.enter(handle, HANDLES)) for handle in range(HANDLES)]
-    await asyncio.sleep(0.01)
-    yield window
-    for task in waiting:
-        task.cancel()
+class Program:
+    """Releases sessions through a window. With `connections`, the callbacks queue."""
 
+    def __init__(self, connections=None, *, is_one_by_one=False):
+        self.window = ReleaseWindow(SystemClock(), lambda: is_one_by_one)
+        self._connections = asyncio.Semaphore(connections) if connections else nullcontext()
+        self.longest_wait_s = 0
+        self.begun = []
 
-def open_in(window):
-    return sum(handle in window for handle in range(HANDLES))
+    async def release(self, session_id, takes_s, within_s=None):
+        async with self.window.room(session_id, within_s) as has_room:
+            if has_room:
+                self.begun.append(session_id)
+                begun_s = time.monotonic()
+                with self.window.measuring(session_id):
+                    async with self._connections:
+                        self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - begun_s)
+                        await asyncio.sleep(takes_s)
+            return has_room
 
-
-async def test_a_worker_that_answers_in_order_gets_about_as_many_as_it_has_just_answered(window):
-    assert open_in(window) == WINDOW_MIN
-    for handle in range(50):
-        window.note_answer(handle, is_failure=False)
-        await asyncio.sleep(0.1)
-    assert WINDOW_MIN < open_in(window) <= WINDOW_MIN + 5
-
-
-async def test_a_worker_that_answers_out_of_order_gets_the_maximum(window):
-    window.note_answer(1, is_failure=False)
-    await asyncio.sleep(0.01)
-    assert open_in(window) == WINDOW_MAX
-
-
-async def test_a_silent_worker_gets_the_maximum_first(window):
-    await asyncio.sleep(WINDOW_PAUSE_S)
-    assert open_in(window) == WINDOW_MAX
-    await asyncio.sleep(WINDOW_PAUSE_S)
-    assert open_in(window) == HANDLES
+    async def release_all(self, durations_s):
+        """Return how long it took."""
+        begun_s = time.monotonic()
+        await asyncio.gather(*(self.release(str(number), one) for number, one in enumerate(durations_s)))
+        return time.monotonic() - begun_s
 
 
 @pytest.mark.parametrize(
-    ("handle", "after_s", "is_failure", "is_progress"),
-    [(0, 2.9, False, True), (0, 1, True, True), (0, 3, True, False), (HANDLES + 1, 1, False, False)],
-    ids=["a release", "a quick failure", "a timeout", "a later handle"],
+    ("durations_s", "rounds"),
+    [([0.05], 4), ([0.3], 4), ([1], 1), ([2.8], 1), ([1.6, 2.0, 2.4], 1), ([0] + [2.5] * 9, 1)],
+    ids=["quick", "moderate", "slow", "very slow", "uneven", "some with nothing to do"],
 )
-async def test_only_progress_extends_the_wait(window, handle, after_s, is_failure, is_progress):
-    asked_ns = SystemClock.now_ns()
-    await asyncio.sleep(after_s)
-    window.note_answer(handle, is_failure=is_failure)
-    assert (window.left_s(asked_ns) > SILENCE_MAX_S - 0.1) is is_progress
+async def test_independent_callbacks_need_few_rounds(durations_s, rounds):
+    took_s = await Program().release_all(durations_s * (1_000 // len(durations_s)))
+    assert took_s <= PROBE_S + rounds * max(durations_s) + 0.05
+
+
+@pytest.mark.parametrize("is_one_by_one", [False, True])
+async def test_one_stall_does_not_open_the_window(is_one_by_one):
+    program = Program(1, is_one_by_one=is_one_by_one)
+    await program.release_all([0.05] * 50 + [1.2] + [0.05] * 200)
+    assert program.longest_wait_s < QUEUE_S + 1.2 + 0.2
+
+
+async def test_the_window_shrinks_when_the_program_slows_down():
+    program = Program(1)
+    await program.release_all([0.05] * 50 + [0.2] * 100)
+    assert program.window.size <= LATE_S / 0.2
+
+
+async def test_the_pace_of_one_crowd_does_not_apply_to_the_next():
+    program = Program()
+    await program.release_all([0.01] * 100)
+    assert program.window.size > WINDOW_MIN
+    await asyncio.sleep(RECENT_S + 0.1)
+    assert program.window.size == WINDOW_MIN
+
+
+async def test_a_caller_goes_before_those_that_wait():
+    program = Program(1)
+    draining = asyncio.create_task(program.release_all([0.1] * 100))
+    await asyncio.sleep(1)
+    begun = len(program.begun)
+    assert await program.release("caller", 0.1, within_s=5)
+    assert program.begun[begun] == "caller"
+    await draining
+
+
+async def test_a_caller_is_refused_if_its_release_would_end_too_late():
+    program = Program(1)
+    draining = asyncio.create_task(program.release_all([0.1] * 100))
+    await asyncio.sleep(1)
+    assert not await program.release("caller", 0.1, within_s=QUEUE_S / 2)
+    await draining
+
+
+async def test_releases_that_wait_for_something_else_neither_close_nor_open_the_window():
+    program = Program(1)
+
+    async def frozen(session_id):
+        async with program.window.room(session_id):
+            await asyncio.sleep(20)
+
+    waiting = asyncio.gather(*(frozen(f"frozen-{number}") for number in range(WINDOW_MIN)))
+    await asyncio.sleep(0)
+    assert await program.release_all([0.1] * 100) < 11
+    assert program.longest_wait_s < QUEUE_S + 0.2
+    await waiting
 
 
 @pytest.mark.parametrize("stops", ["node", "host"])
