@@ -178,6 +178,8 @@ class Unreleased:
 
     def tick(self) -> None:
         """Retry unsaved last values, and forget the sessions that have left. Call this periodically."""
+        if not self._runtime.core.raft.sees_majority():  # Nothing can be saved, and each round visits every value.
+            return
         if self._entries and (self._review is None or self._review.done()):
             self._review = asyncio.get_running_loop().create_task(self._review_all())
 
