@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore import Binding, SessionHost, local_cluster
+from raftstore import Binding, SessionHandle, SessionHost, local_cluster
 
 BINDING = Binding("tunnel-1", "udp", "198.51.100.7:51820")
 
@@ -11,7 +11,11 @@ BINDING = Binding("tunnel-1", "udp", "198.51.100.7:51820")
 async def test_a_lost_session_is_cleaned_up() -> None:
     async with local_cluster(1) as nodes:
         node, closed = nodes["vpn-1"], []
-        host = SessionHost(node, on_release=lambda handle: closed.append(handle.reason), release_veto=False)
+
+        def on_release(handle: SessionHandle) -> None:
+            closed.append(handle.reason)
+
+        host = SessionHost(node, on_release=on_release, release_veto=False)
         handle = await host.login("alice", binding=BINDING)
 
         version = handle.session.state_version

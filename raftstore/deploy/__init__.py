@@ -10,7 +10,6 @@ UNIT = "raftstore@.service"
 # wheel, in a folder of that name beside this file.
 PROGRAMS = {
     "tcp_server.py": "A small, complete server that embeds a node.",
-    "recipes/absolute_expiry.py": "Ends a session at a fixed time.",
     "recipes/accounting.py": "Records each start and stop of a session exactly once.",
     "recipes/counter_login.py": "A login that has only a counter to prove that it is fresh.",
     "recipes/devices.py": "Limits the number of a user's devices.",

@@ -29,6 +29,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("records.ATTACHED", "records.RECOVERING", "records.FROZEN", "records.TERMINATED", "nodes.FORMER_CLUSTER"),
         *("sessions._FIELD_COUNT", "snapshot.NODE_FIELDS", "election.BOOTSTRAP_*"),
         *("races._REATTACHED", "peer_exchange.SPENT_PROOFS_MIN", "losses.EMPTY_BYTES_MAX"),
+        "references._ONLY_KEPT",
     ),
     "It limits the size of one value, and no queue or batch.": (
         *("*PROBLEM_CHARS_MAX", "DETAIL_BYTES_MAX", "TOKEN_BYTES_MAX", "WORKER_LINE_BYTES_MAX"),
@@ -42,6 +43,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "CALL_WAITS_FOR_RELEASES",
         "leader.EXTRA_SWEEPS_MAX",
         "raft.pacing.*",
+        "unreferenced.CHECKS_MAX",
         *("WINDOW_IN_TURN_MIN", "window.GROWTH_MAX", "SLOW_RELEASES_KEPT", "UNANSWERED_EARLY_MAX"),
     ),
     "The simulator does not run this code.": (
