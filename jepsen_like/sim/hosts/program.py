@@ -284,7 +284,8 @@ class Server(ABC):
         if takes_s >= RELEASE_MAX_S:
             self.hangs_until = max(self.hangs_until, self._world.scheduler.now + int(takes_s * 1_000) * MS)
         await asyncio.sleep(takes_s)
-        if self._lock_s:
+        assert self._world.plan.host is not None
+        for _ in range(self._world.plan.host.release_queries if self._lock_s else 0):
             async with self._database:
                 await asyncio.sleep(self._lock_s)
 

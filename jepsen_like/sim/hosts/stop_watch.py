@@ -2,8 +2,9 @@
 
 - If nothing disturbs it, a stop or a drain releases each handle that was live when it began, and saves its last value.
 - Whatever happens, the summary of a stop does not report plain success after a last value was lost.
+- Where the releases queue for one lock, no client waits for the whole queue, and no renewed session expires.
 
-`World.reached` counts the comparisons, under the three names below. Each exemption quotes the manual.
+`World.reached` counts the comparisons, under the names below. Each exemption quotes the manual.
 """
 
 from __future__ import annotations
@@ -29,8 +30,11 @@ from raftstore.store.ownership.transitions import standing
 RELEASES_COMPARED = "release of a stop or drain compared"
 VALUES_COMPARED = "last value of a stop or drain compared"
 SUMMARIES_COMPARED = "last value compared with a summary"
+WAITS_COMPARED = "unserved time in a stop or drain compared"
 
 STOP_LIMIT_MS = 25_000  # the documented default, on the clock of the process that stops
+EXTRA_MAX_MS = 3_000  # how long a client may be unserved beyond its own callback
+PROBE_MS = 500  # how soon the first callback must end for that
 SUMMARY_LOGGERS = ("raftstore.node", "raftstore.worker")
 SUCCESS = re.compile(r"is stopping, and released \S+ sessions? in ")
 
@@ -118,6 +122,7 @@ class StopWatch:
             drain.live = [watched for watched in drain.live if _is_due_after_drain(watched, progress)]
             self._check_releases(drain)
             self._check_values(drain)
+            self._check_renewals(drain)
         return progress
 
     async def stop_worker(self, worker: Server, stop_host: Callable[[], Awaitable[None]]) -> None:
@@ -168,6 +173,37 @@ class StopWatch:
             if not watched.has_raised and not any(release["outcome"] == "ok" for release in watched.releases):
                 how = "was cut short" if watched.releases else "was never called"
                 self._report(departure, f"did not release {watched.name}: on_release {how}")
+            else:
+                self._check_wait(departure, watched)
+
+    def _check_wait(self, departure: Departure, watched: Watched) -> None:
+        """Check the time from a handle's end to that of its callback, if the plan says how long its own work takes.
+
+        Allowed by docs/reference/hosts.md, "Many releases at once": "If the first four take longer than half a second,
+        the host takes them for independent."
+        """
+        host = self._world.plan.host
+        assert host is not None
+        own_ms = host.release_lock_ms * host.release_queries
+        if not 0 < own_ms <= PROBE_MS / host.release_queries or not watched.releases:
+            return
+        self._world.reached[WAITS_COMPARED] += 1
+        turns = self._events("handle_turned", watched.handle.session_id)
+        ended = max(one["time"] for one in turns if one["value"]["handle"] == watched.name)
+        unserved_ms = (watched.releases[-1]["until"] - ended) / MS
+        if unserved_ms > own_ms + EXTRA_MAX_MS:
+            self._report(departure, f"left {watched.name} unserved for {unserved_ms:.0f} ms")
+
+    def _check_renewals(self, drain: Departure) -> None:
+        """Check that no session has expired after the drain has ended its handle. Other plans may shorten a TTL."""
+        host = self._world.plan.host
+        assert host is not None
+        for watched in drain.live if host.release_lock_ms and host.keep_alive else ():
+            session_id = watched.handle.session_id
+            transitions = (one["value"] for one in self._events("transition", session_id))
+            has_moved = any((one["event"], one["reason"]) == ("Frozen", "DRAIN") for one in transitions)
+            if watched.handle.reason == "MOVED" and not has_moved and _has_expired(drain.process, session_id):
+                self._report(drain, f"let {session_id} expire during its release")
 
     def _check_values_of_worker(self, stop: Departure) -> None:
         if self._nodes.is_good_since(stop.process, stop.began):

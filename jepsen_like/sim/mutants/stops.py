@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
+from inspect import unwrap
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several
 from raftstore.client.worker.held import HeldHandles
+from raftstore.store.node.host.ttl import KeepAlive
+from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.runtime import Runtime
+from raftstore.store.node.serving.dispatch import _TimedRelease
 from raftstore.store.node.serving.kept_values import KeptValues
 from raftstore.store.node.serving.last_releases import LastReleases
+from raftstore.store.node.serving.window import ReleaseWindow
 from raftstore.store.storage import last_values
 from raftstore.system.disk import Disk
 
@@ -78,5 +83,25 @@ STOP_MUTANTS: dict[str, Defect] = {
         "A node saves a last value from its disk, although the session has had another handle since.",
         "stops",
         attribute(KeptValues, "_is_unchanged", lambda _: lambda self, record, kept: record.epoch == kept.epoch),
+    ),
+    "drain-ends-all-handles": Defect(
+        "A drain ends each handle without waiting until its callback can start soon.",
+        "stops",
+        edit(ReleaseWindow._admit, "not self._has_room_for(place)", "place.until_s and not self._has_room_for(place)"),
+    ),
+    "drain-stops-renewing": Defect(
+        "A session is no longer renewed once a drain has ended its handle.",
+        "stops",
+        edit(KeepAlive._leaving, "entry.handle.reason == MOVED", "False"),
+    ),
+    "hand-over-needs-no-room": Defect(
+        "A hand-over ends its handle, although its callback cannot finish before the request's deadline.",
+        "stops",
+        edit(unwrap(Unreleased.room_for), "(has_caller and entry.state is not State.LIVE)", "has_caller"),
+    ),
+    "stop-overlooks-progress": Defect(
+        "A stop cancels its callbacks when none has finished for three seconds, although they keep making queries.",
+        "stops",
+        edit(_TimedRelease._run_step, "self._note_progress()", "pass"),
     ),
 }

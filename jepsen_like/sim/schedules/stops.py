@@ -1,4 +1,4 @@
-"""Schedules in which a server with many clients stops or is drained, while its releases queue for one lock."""
+"""Schedules in which a server with many clients stops, is drained or is left, while its releases queue for a lock."""
 
 from __future__ import annotations
 
@@ -12,16 +12,24 @@ from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet
 from jepsen_like.sim.workers.program import WorkerProgram
 
 CLIENTS = 12
+CROWD = 36  # With long turns, their queue outlasts the timeout of a reconnect.
 SHORT_TURN_MS = 50
 LONG_TURN_MS = 400  # The whole queue then takes longer than the three seconds that a single release may take.
 SETTLE_MS = 3_000  # A stop counts as undisturbed only if its node has been healthy for a while.
 STOP_MAX_MS = 40_000
+SHORT_TTL_MS = 2_000
 
 
-def queueing(turn_ms: int, workers: int = 0) -> Plan:
-    """Return a plan in which each release holds its server's lock for this long."""
-    host = HostSettings(workers=workers, release_lock_ms=turn_ms)
-    return replace(quiet_plan(lease_ttl_ms=3_000), host=host, keys=CLIENTS, packets_per_s=0.1, has_values=True)
+def queueing(turn_ms: int, workers: int = 0, *, clients: int = CLIENTS, queries: int = 1) -> Plan:
+    """Return a plan in which each release holds its server's lock for this long, once for each query."""
+    host = HostSettings(workers=workers, release_lock_ms=turn_ms, release_queries=queries)
+    return replace(quiet_plan(lease_ttl_ms=3_000), host=host, keys=clients, packets_per_s=0.1, has_values=True)
+
+
+def with_short_ttl(plan: Plan) -> Plan:
+    """Let the sessions need a renewal while their releases wait for the lock."""
+    assert plan.host is not None
+    return replace(plan, host=plan.host._replace(ttl_ms=SHORT_TTL_MS, keep_alive=True))
 
 
 def busy_server(run: ScriptedRun) -> Server:
@@ -32,7 +40,7 @@ def busy_server(run: ScriptedRun) -> Server:
     server = run.load.servers_at(run.others(run.leader)[0])[0]
     for client in run.load.clients:
         run.load.arrive(server, client, "login", Usual())
-    run.until("all clients are served", lambda: len(server.live_handles()) == CLIENTS)
+    run.until("all clients are served", lambda: len(server.live_handles()) == run.world.plan.keys)
     return server
 
 
@@ -81,10 +89,29 @@ def stopped_worker(run: ScriptedRun) -> None:
     run.wait(run.load.nodes.timeout_ns / MS + 1)
 
 
+def left_server(run: ScriptedRun) -> None:
+    """All clients of a server reconnect at another node together. Each must end up served by one of the two."""
+    server = busy_server(run)
+    load = run.load
+    assert isinstance(load, HostLoad)
+    other = load.servers_at(run.leader)[0]
+    for client in load.clients:
+        load.arrive(other, client, "reconnect", Usual())
+    run.wait(1)
+    run.until("all reconnects have ended", lambda: not any(client.calls for client in load.clients), STOP_MAX_MS)
+    served = [watched for one in (server, other) for watched in one.watched() if watched.handle.is_live]
+    if dropped := len(load.clients) - len(served):
+        run.world.violation("stops", f"{dropped} clients have lost their handle to a hand-over, and got no other")
+
+
 STOP_SCHEDULES: dict[str, Schedule] = {
     "stop-skips-the-save": Schedule(queueing(SHORT_TURN_MS), stopped_node),
     "drain-skips-the-save": Schedule(queueing(SHORT_TURN_MS), drained_node),
     "stop-skips-the-releases": Schedule(queueing(SHORT_TURN_MS), stopped_node),
     "worker-stop-skips-the-queue": Schedule(queueing(SHORT_TURN_MS, workers=2), stopped_worker),
     "summary-hides-a-loss": Schedule(queueing(SHORT_TURN_MS), stopped_node_without_a_majority),
+    "drain-ends-all-handles": Schedule(queueing(LONG_TURN_MS), drained_node),
+    "drain-stops-renewing": Schedule(with_short_ttl(queueing(LONG_TURN_MS)), drained_node),
+    "hand-over-needs-no-room": Schedule(queueing(LONG_TURN_MS, clients=CROWD), left_server),
+    "stop-overlooks-progress": Schedule(queueing(LONG_TURN_MS, queries=3), stopped_node),
 }

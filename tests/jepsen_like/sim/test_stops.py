@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from jepsen_like.sim.hosts.stop_watch import RELEASES_COMPARED, SUMMARIES_COMPARED, VALUES_COMPARED
+from jepsen_like.sim.hosts.stop_watch import RELEASES_COMPARED, SUMMARIES_COMPARED, VALUES_COMPARED, WAITS_COMPARED
 from jepsen_like.sim.run import run_plan
 from jepsen_like.sim.schedules import kept_values, stops
 from jepsen_like.sim.schedules.script import Schedule
-from jepsen_like.sim.schedules.stops import CLIENTS, LONG_TURN_MS, SHORT_TURN_MS, queueing
+from jepsen_like.sim.schedules.stops import CLIENTS, CROWD, LONG_TURN_MS, SHORT_TURN_MS, queueing, with_short_ttl
 
 
 def counts_of_a_valid_run(plan, direct):
@@ -30,8 +30,27 @@ def counts_of_a_valid_run(plan, direct):
 )
 def test_releases_that_share_a_lock_lose_no_last_value(direct, workers, turn_ms):
     counts = counts_of_a_valid_run(queueing(turn_ms, workers), direct)
-    assert counts[RELEASES_COMPARED] == CLIENTS
+    assert counts[RELEASES_COMPARED] == counts[WAITS_COMPARED] == CLIENTS
     assert counts[VALUES_COMPARED] > 0
+
+
+@pytest.mark.parametrize(
+    ("direct", "workers"), [(stops.stopped_node, 0), (stops.stopped_node, 2), (stops.stopped_worker, 2)]
+)
+def test_a_stop_waits_for_releases_that_take_the_lock_several_times(direct, workers):
+    assert counts_of_a_valid_run(queueing(LONG_TURN_MS, workers, queries=3), direct)[RELEASES_COMPARED] == CLIENTS
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_no_session_expires_in_the_queue_of_a_drain(workers):
+    plan = with_short_ttl(queueing(LONG_TURN_MS, workers))
+    assert counts_of_a_valid_run(plan, stops.drained_node)[RELEASES_COMPARED] == CLIENTS
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_crowd_of_hand_overs_drops_no_client(workers):
+    counts = counts_of_a_valid_run(queueing(LONG_TURN_MS, workers, clients=CROWD), stops.left_server)
+    assert 0 < counts["handle MOVED"] < CROWD
 
 
 @pytest.mark.parametrize("workers", [0, 2])
