@@ -152,6 +152,8 @@ class SessionOps(ABC):
     ) -> Session:
         """Set the session to expire `ttl_ms` milliseconds from now, regardless of how much time it had left.
 
+        That is a deadline, which only a host with `keep_alive=True` renews.
+
         Without `ttl_ms`, the session gets `sessions.ttl_default_ms` from cluster.conf, or keeps its time if it has more
         left. No renewal gives it more than `sessions.ttl_max_ms`.
         """

@@ -73,8 +73,12 @@ class KeepAlive:
         """Schedule the first renewal for a new handle."""
         if renews(entry.keep_alive, entry.bound):
             self._plan(entry)
-        elif entry.keep_alive is None and self._runtime.machine.level < ADDITIONS_LEVEL:
+        elif self._runtime.machine.level < ADDITIONS_LEVEL and self._has_defaults(entry):
             self._warn_once(_BELOW_LEVEL, entry)
+
+    def _has_defaults(self, entry: HandleEntry) -> bool:
+        ttl_ms = entry.ttl_ms or entry.holder.ttl_ms
+        return entry.keep_alive is None and ttl_ms == self._runtime.config.sessions.ttl_default_ms
 
     def _plan(self, entry: HandleEntry, pause_s: float = 0.0) -> None:
         """Schedule the next renewal of the handle's session, no sooner than after the pause."""

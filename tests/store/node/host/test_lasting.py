@@ -184,10 +184,12 @@ async def test_on_the_wire_an_unknown_handle_may_be_unreferenced():
 async def test_below_level_5_a_session_keeps_its_deadline(is_worker, monkeypatch, caplog):
     monkeypatch.setenv(HOLD_VARIABLE, "4")
     async with short_lived(is_worker=is_worker) as (server, *_):
+        await server.login("guest", ttl_ms=2 * TTL_MS)
         handles = [await server.login(name) for name in ("alice", "bob")]
         assert not await outlives_its_ttl(handles[0])
         warnings = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
-        assert sum("below protocol level 5" in warning for warning in warnings) == 1
+        [warning] = [warning for warning in warnings if "below protocol level 5" in warning]
+        assert "session alice" in warning
 
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
@@ -200,7 +202,7 @@ async def test_the_first_login_of_a_new_cluster_lasts(strategy):
 def test_blocking_hosts_follow_the_same_rules(tmp_path, is_worker):
     released = []
     options = {"on_release": lambda handle: released.append(handle.session_id), "release_veto": False}
-    with blocking_node(config_in(tmp_path, **SHORT_TTL), api=is_worker) as node:
+    with blocking_node(config_in(tmp_path, **SHORT_TTL)) as node:
         host = (
             BlockingWorkerHost(tmp_path / "api.sock", **options) if is_worker else BlockingSessionHost(node, **options)
         )
