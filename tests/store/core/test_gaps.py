@@ -5,10 +5,12 @@ import pytest
 from tests.support.node_parts import MS, REQUESTS, ReplicaRig
 from tests.support.virtual_cluster import BINDING, make_config, ready_world, requests_of
 
+EARLY_LIMIT = {"lease_ttl_ms": 9_000, "loop_stall_max_ms": 1_000}  # A stall ends `owns` long before the lease does.
+
 
 @pytest.mark.parametrize("pause_ms", [1_050, 1_200])
 def test_a_stall_that_the_watchdog_misses_is_reported(pause_ms):
-    world = ready_world(config=make_config(timing={"lease_ttl_ms": 9_000}))
+    world = ready_world(config=make_config(timing=EARLY_LIMIT))
     node = world.nodes["vpn-1"]
     node.do(requests_of(world).create("s", BINDING, None, None, None))
     node.pause(pause_ms)
@@ -23,14 +25,14 @@ def test_a_stall_within_the_limit_costs_nothing():
     world = ready_world()
     node = world.nodes["vpn-1"]
     node.do(requests_of(world).create("s", BINDING, None, None, None))
-    node.pause(800)
-    world.run(1_500)
+    node.pause(1_200)
+    world.run(2_000)
     assert node.owns("s") and node.fenced_log == []
 
 
 def test_a_pause_in_the_middle_of_an_extension_is_reported(monkeypatch):
     """Another thread may have seen the old deadline pass before the new one was stored."""
-    world = ready_world(config=make_config(timing={"lease_ttl_ms": 9_000}))
+    world = ready_world(config=make_config(timing=EARLY_LIMIT))
     node = world.nodes["vpn-1"]
     node.do(requests_of(world).create("s", BINDING, None, None, None))
     world.run(10)
