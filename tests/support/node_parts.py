@@ -127,6 +127,8 @@ class ReplicaRig:
 
     def submit(self, request: Request, *, timeout_ms: int = 2_000) -> PendingCall:
         """Submit a caller's operation, as the core does."""
+        if self.replica.machine.level < ops.ADDITIONS_LEVEL:
+            request.additions = ()
         if request.gives_up and request.session_id is not None:
             self.owned.begin_giving_up(request.session_id)
         call = PendingCall()
