@@ -156,7 +156,7 @@ async def served_again(stopped, other):
 
 async def overwritten(stopped, other):
     async with restarted(stopped) as again:
-        await until(lambda: is_written(again.node))
+        await until(lambda: is_written(again.node), poll_s=1)
 
 
 async def is_written(node):
