@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import Binding, WorkerHost
+from raftstore.members import LEVEL_SERVED
 from raftstore.testing.namespace import Namespace
 from tests.released.api import PATIENCE_S, until
 from tests.released.cluster import SETTINGS, Cluster
@@ -51,11 +52,11 @@ async def log_in(socket_path):
             await asyncio.gather(*(worker.login(one, binding=binding, value=os.urandom(500)) for one in ids))
 
 
-def leave_behind(cluster):
+def leave_behind(cluster, hold):
     """Run the near nodes with the default timing, and with a log that begins after all that the far one has."""
     plain = cluster.config.read_text().replace(SETTINGS, KEPT_SESSIONS)
     cluster.config.write_text(plain + "\n[storage]\nsnapshot_every_bytes = 65536\n")
-    cluster.begin(PRESENT)
+    cluster.begin(PRESENT, hold=hold)
     cluster.stop(FAR)
     cluster.wait_ready(*NEAR)
     asyncio.run(log_in(f"{cluster.directory}/run/{NEAR[0]}.sock"))
@@ -75,7 +76,7 @@ def snapshot_bytes(cluster, node_id):
 def test_a_snapshot_crosses_a_slow_link_once_without_an_election(tree_of, host, release):
     with Cluster(PRESENT) as cluster:
         cluster.enter = dict.fromkeys(cluster.ids, host.enter)
-        leave_behind(cluster)
+        leave_behind(cluster, hold=None if release is None else LEVEL_SERVED)
         before = cluster.api[NEAR[0]].status()
         host.run("tc", "qdisc", "add", "dev", "lo", "root", *SHAPER.split())
         cluster.start(PRESENT if release is None else tree_of(release), FAR)
