@@ -12,6 +12,7 @@ from raftstore.manage.remarks import remarks
 from raftstore.manage.verdict import verdict
 from raftstore.store.node.serving.comeback import Comeback
 from raftstore.store.node.serving.server import CallbackServer
+from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
 
@@ -168,7 +169,7 @@ def node_with_a_session(incarnation=INCARNATION):
         machine=rig.replica.machine,
         core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
     )
-    server = CallbackServer(node, SimpleNamespace(on_assigned=True, assigned=named.extend))
+    server = CallbackServer(node, SimpleNamespace(clock=SystemClock(), on_assigned=True, assigned=named.extend))
     return node, Comeback(node, server, named.append), named
 
 
