@@ -24,7 +24,7 @@ EXPECTED = {
 }
 
 
-def work_and_replace_node(*, worker, node, successor, hold=None):
+def work_and_replace_node(*, worker, node, successor, hold=None, is_backup_checked=True):
     """Run the worker at the node. Then check that a node of the tree `successor` opens what they have stored."""
     with Cluster(node, "--nodes", 1) as cluster:
         cluster.begin(node, hold=hold)
@@ -32,7 +32,8 @@ def work_and_replace_node(*, worker, node, successor, hold=None):
         api = cluster.api[NODE]
         until(lambda: api.sessions()["bob"]["state"] == "RECOVERING", "the node has detached the last session")
         sessions, events = api.sessions(), api.events()
-        assert "unchecked" not in json.loads(cluster.run(worker, "snapshot", "save", "saved.snap", "-o", "json"))
+        saved = json.loads(cluster.run(worker, "snapshot", "save", "saved.snap", "-o", "json"))
+        assert ("unchecked" not in saved) == is_backup_checked
         cluster.stop(NODE)
 
         assert json.loads(cluster.run(successor, "snapshot", "inspect", "saved.snap", "-o", "json"))["whole"]
@@ -43,7 +44,12 @@ def work_and_replace_node(*, worker, node, successor, hold=None):
 
 
 def test_a_released_worker_works_with_a_new_node(last_release):
-    work_and_replace_node(worker=last_release, node=PRESENT, successor=PRESENT)
+    """The released command saves a backup of the new level too, but can check only its frame."""
+    work_and_replace_node(worker=last_release, node=PRESENT, successor=PRESENT, is_backup_checked=False)
+
+
+def test_a_released_worker_works_with_a_held_node(last_release):
+    work_and_replace_node(worker=last_release, node=PRESENT, successor=last_release, hold=LEVEL_SERVED)
 
 
 def test_the_release_opens_what_a_held_node_has_stored_for_new_workers(last_release):

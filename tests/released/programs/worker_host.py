@@ -1,6 +1,7 @@
 """Takes sessions through their lives with two `WorkerHost`s at vpn-1, and prints what each step has shown."""
 
 import asyncio
+import inspect
 import json
 
 from raftstore import Binding, Rejected, WorkerHost
@@ -8,6 +9,7 @@ from raftstore import Binding, Rejected, WorkerHost
 SOCKET = "run/vpn-1.sock"
 WIFI = Binding("t1", "udp", "198.51.100.7:51820")
 MOBILE = Binding("t2", "udp", "203.0.113.9:4500")
+VETO = {"release_veto": True} if "release_veto" in inspect.signature(WorkerHost).parameters else {}  # not in 0.4.0
 
 
 async def leave_last_value(handle):
@@ -29,7 +31,7 @@ def shown(handle):
 async def main():
     seen = {}
     async with (
-        WorkerHost(SOCKET, keep_alive=True, on_release=leave_last_value, release_veto=True) as one,
+        WorkerHost(SOCKET, keep_alive=True, on_release=leave_last_value, **VETO) as one,
         WorkerHost(SOCKET) as other,
     ):
         first = await one.login("alice", binding=WIFI, value=b"key")
