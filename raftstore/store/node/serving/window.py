@@ -31,6 +31,7 @@ IN_TURN_S = 0.25  # Callbacks that run one by one get this much work, because a 
 # If the first releases take this long, they may be slow and independent, and the window opens fully. Until one of them
 # ends, that cannot be told from a queue.
 PROBE_S = 0.5
+FEW_MAX = 8  # A silence among more releases may be that of a queue, in which each takes one lock several times.
 TRIVIAL_S = 0.05  # A quicker release may have had nothing to do, and says nothing about the others.
 RECENT_S = 3.0  # How long a measurement counts: a pause of the program, or its pace once the crowd has left.
 
@@ -70,6 +71,7 @@ class ReleaseWindow:
         self._crowded_s = 0.0  # when even the smallest window was last full
         self._size = 0.0
         self._knows_pace = False
+        self._silence_s = 0.0  # the longest time of at least PROBE_S in which a few running releases showed no change
         self._pause = _Pause()
         self._next_look: asyncio.Handle | None = None
 
@@ -107,17 +109,26 @@ class ReleaseWindow:
 
     def _note_change(self) -> None:
         """Keep what the time since the last change has shown. Call this before a release begins or ends."""
+        now_s = self._now_s()
         if self._is_stale():
-            self._size, self._knows_pace, self._pause = 0, False, _Pause()
+            self._size, self._knows_pace, self._silence_s, self._pause = 0, False, 0, _Pause()
         elif self._has_probed():
             self._size = WINDOW_MAX
-        self._changed_s = self._now_s()
+        elif 0 < self._running <= FEW_MAX and now_s - self._changed_s >= PROBE_S:
+            self._silence_s = max(self._silence_s, now_s - self._changed_s)
+        self._changed_s = now_s
         if self._open >= self._size_min:
             self._crowded_s = self._changed_s
 
     def _learn_side_by_side(self, took_s: float, together: int, *, has_timed_out: bool) -> None:
-        """Resize the window after one release, during which the program has dealt with `together` of them."""
-        fitting = together * min(GROWTH_MAX, QUEUE_S / max(took_s, _INSTANT_S))
+        """Resize the window after one release, during which the program has dealt with `together` of them.
+
+        A silence shows how long a callback can take by itself, so the queue comes on top of that. Otherwise the window
+        would never grow for independent callbacks that need QUEUE_S.
+        """
+        if took_s > LATE_S:
+            self._silence_s = 0
+        fitting = together * min(GROWTH_MAX, (self._silence_s + QUEUE_S) / max(took_s, _INSTANT_S))
         if has_timed_out:
             if self._now_s() - self._progress_s >= dispatch.RELEASE_MAX_S:  # All hang, and should time out together.
                 self._size = max(self._size, together * GROWTH_MAX)

@@ -137,6 +137,20 @@ async def test_one_slow_callback_does_not_hold_back_the_others():
         await until(lambda: saved(server) == 1_500, within_s=1)
 
 
+@both_hosts
+async def test_one_quick_callback_does_not_keep_slow_ones_from_running_together(is_worker):
+    durations_s = iter([0.1] + [2] * 399)
+
+    async def on_release(handle):
+        await asyncio.sleep(next(durations_s))
+        return b"last"
+
+    async with servers(1, on_release=on_release, is_worker=is_worker) as (server,):
+        await logins(server, 400)
+        await server.node.stop()
+        assert saved(server) == 400
+
+
 async def test_the_summary_of_a_drain_counts_the_vetoes(caplog):
     async with servers(on_release=lambda handle: 1 / (handle.session_id != "user-0000")) as (server, *_):
         await logins(server, 3)

@@ -59,6 +59,13 @@ async def test_one_stall_does_not_open_the_window(is_one_by_one):
     assert program.longest_wait_s < QUEUE_S + 1.2 + 0.2
 
 
+@pytest.mark.parametrize("takes_s", [0.8, 2])
+async def test_slow_callbacks_after_a_quick_one_do_not_flood_their_pool(takes_s):
+    program = Program(10)
+    await program.release_all([0.1] + [takes_s] * 300)
+    assert program.longest_wait_s < QUEUE_S + takes_s
+
+
 async def test_the_window_shrinks_when_the_program_slows_down():
     program = Program(1)
     await program.release_all([0.05] * 50 + [0.2] * 100)
