@@ -35,7 +35,7 @@ T = TypeVar("T")
 WAYS = ("kill", "kill", "stop", "pause", "stalled node", "paused node", "killed node")
 BYSTANDERS = 6  # how many clients go to other workers
 POLL_NS = 250 * MS
-PAUSE_NS = 1_500 * MS  # longer than a deadline
+PAUSE_NS = 3_500 * MS  # longer than a deadline
 SETTLE_MAX_NS = 40_000 * MS  # more than twice the time that the dearest callbacks of all clients take
 # For each session and wave. A failed release or a refused call causes another one.
 # Allowed by `SessionHost.__init__`: "It receives a new handle, with the client's last binding, for each session that is
