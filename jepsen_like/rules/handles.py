@@ -30,7 +30,7 @@ ISOLATION = Rule("isolation", "A lost worker or a failed release ends no other h
 FORK = Rule("fork", "No handle is live in a worker's forked child.")
 HANDLE_TTL = Rule("handle-ttl", "A handle ends when its session's TTL expires.")
 LASTING = Rule("lasting", "A session without a deadline lasts while it has a live handle.")
-DEADLINE = Rule("deadline", "A TTL that was passed is a deadline at every host.")
+DEADLINE = Rule("ttl-deadline", "A TTL that was passed is a deadline at every host.")
 END_WAITS = Rule("end-waits", "A call of end returns only when nobody serves the session.")
 NO_RETURN = Rule("no-return", "A session that has ended cannot be reconnected.")
 

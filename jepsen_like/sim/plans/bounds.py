@@ -109,6 +109,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.client.worker.calls.WORKER_PAGES_SENT_MAX": (1,),
     "raftstore.store.node.host.slots.LISTING_SLOTS_MAX": (1,),
     "raftstore.store.node.host.holder.PAGE_SESSIONS_MAX": (1, 3),
+    "raftstore.store.node.serving.kept_values.SAVES_AT_ONCE": (1,),
 }
 # Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
 KEPT_COPIES = ("raftstore.store.node.serving.comeback.LATE_BINDINGS_MAX",)

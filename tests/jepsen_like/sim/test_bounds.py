@@ -29,7 +29,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("records.ATTACHED", "records.RECOVERING", "records.FROZEN", "records.TERMINATED", "nodes.FORMER_CLUSTER"),
         *("sessions._FIELD_COUNT", "snapshot.NODE_FIELDS", "election.BOOTSTRAP_*"),
         *("races._REATTACHED", "peer_exchange.SPENT_PROOFS_MIN", "losses.EMPTY_BYTES_MAX"),
-        "references._ONLY_KEPT",
+        *("references._ONLY_KEPT", "last_values.FORMAT", "last_values._DIGEST_BYTES", "last_values._FRAME_BYTES_MAX"),
     ),
     "It limits the size of one value, and no queue or batch.": (
         *("*PROBLEM_CHARS_MAX", "DETAIL_BYTES_MAX", "TOKEN_BYTES_MAX", "WORKER_LINE_BYTES_MAX"),
@@ -44,7 +44,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "leader.EXTRA_SWEEPS_MAX",
         "raft.pacing.*",
         "unreferenced.CHECKS_MAX",
-        *("WINDOW_IN_TURN_MIN", "window.GROWTH_MAX", "SLOW_RELEASES_KEPT", "UNANSWERED_EARLY_MAX"),
+        *("WINDOW_IN_TURN_MIN", "window.GROWTH_MAX", "window.FEW_MAX", "SLOW_RELEASES_KEPT", "UNANSWERED_EARLY_MAX"),
     ),
     "The simulator does not run this code.": (
         *("admin.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),
@@ -65,6 +65,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "KEPT_SNAPSHOTS",  # one to fall back on
         "NODES_MAX",  # more than the members
         "ASIDE_JOBS_MAX",  # A node stops when it is reached.
+        "last_values.KEPT_BYTES_MAX",  # more than the last values of all sessions
     ),
     "The caller chooses a smaller page.": ("LIST_LIMIT_MAX",),
     "It is the size of a cache, which is fixed on import.": ("gateway_reports.PARSED_MAX",),

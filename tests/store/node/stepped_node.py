@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 from raftstore.config.tables import LimitsTable
 from raftstore.members import LEVEL_SERVED
@@ -31,6 +32,7 @@ class SteppedNode:
         self.dispatcher = Dispatcher()
         self.gateway = AttachedGateway()
         self.turns = SessionTurns()
+        self.kept_values = SimpleNamespace(wait_saved=AsyncMock())  # No stop has left values on the disk.
         self.server = SimpleNamespace(
             resumes_every_arrival=lambda: True, needs_release=lambda: True, room_to_release=nullcontext
         )

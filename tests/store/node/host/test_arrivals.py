@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore import OutcomeUnknown, Reason, Rejected, SessionState, Unavailable
+from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
 from raftstore.client.worker.held import WORKER_STOPPING, HeldHandles
 from raftstore.local import LocalNode
 from raftstore.protocol import ops
@@ -112,7 +112,7 @@ async def test_an_arrival_that_ends_while_it_waits_in_a_worker_does_not_lift_a_v
         owner.node._call(lambda _: lose_all(owner))
         handles, arrival = (await until(lambda: waiting))[0]
         handles._bridge.inbox.post(lambda: handles.end(arrival, WORKER_STOPPING))
-        with pytest.raises(Rejected, match="your program has not released it"):
+        with pytest.raises(Unavailable, match=r"NOT_RELEASED.*your program has not released it"):
             await other.reconnect(counter=1)
         assert set(released) == {handle}
         assert owner.arrived == []

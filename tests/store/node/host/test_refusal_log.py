@@ -62,5 +62,5 @@ async def test_a_logout_after_a_close_names_the_call_that_ends_the_session(is_wo
     async with servers(1, is_worker=is_worker) as (server,):
         handle = await server.login()
         await handle.close()
-        with pytest.raises(Rejected, match=r"Node\.terminate"):
+        with pytest.raises(Rejected, match="the host's `end`"):
             await handle.logout()
