@@ -28,6 +28,7 @@ from jepsen_like.sim.hosts.clients import HostClient
 from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from jepsen_like.sim.workers.clients import WorkerLoad
 from jepsen_like.sim.workers.program import WorkerProgram
+from raftstore.store.ownership.sweep import OWNER_LOST
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,7 +36,7 @@ T = TypeVar("T")
 WAYS = ("kill", "kill", "stop", "pause", "stalled node", "paused node", "killed node")
 BYSTANDERS = 6  # how many clients go to other workers
 POLL_NS = 250 * MS
-PAUSE_NS = 3_500 * MS  # longer than a deadline
+BEYOND_DEADLINE_MS = 500  # A pause is this much longer than the longest deadline.
 SETTLE_MAX_NS = 40_000 * MS  # more than twice the time that the dearest callbacks of all clients take
 # For each session and wave. A failed release or a refused call causes another one.
 # Allowed by `SessionHost.__init__`: "It receives a new handle, with the client's last binding, for each session that is
@@ -57,6 +58,7 @@ class OverloadLoad(WorkerLoad):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._struck: Sequence[WorkerProgram] = ()
+        self._ended: set[str] = set()  # the sessions that the wave's fault has ended
         self._waves = self._run_waves()
         world.later(POLL_NS, self._advance)
 
@@ -97,6 +99,7 @@ class OverloadLoad(WorkerLoad):
             while len(workers := self._ready_workers()) < len(self._living_servers()) or not self._are_all_up():
                 yield
             self._struck = ()
+            self._ended.clear()
             target = rng.choice(workers)
             others = [one for one in workers if one is not target]
             wanted = [rng.choice(others) if number < BYSTANDERS else target for number in range(len(self.clients))]
@@ -141,23 +144,42 @@ class OverloadLoad(WorkerLoad):
         """The clients stay where they are, so `on_arrival` must get their sessions."""
         process, handles = target.process, target.live_handles()
         self._struck = self.servers_at(process) if way.endswith("node") else (target,)
+        pause_ns = (self.plan.timing["loop_stall_max_ms"] + BEYOND_DEADLINE_MS) * MS
         if way == "stalled node":
-            process.life.stalled_until = self.world.scheduler.now + PAUSE_NS
+            process.life.stalled_until = self.world.scheduler.now + pause_ns
         elif way == "paused node":
-            process.life.paused_until = self.world.scheduler.now + PAUSE_NS
+            process.life.paused_until = self.world.scheduler.now + pause_ns
         elif way == "pause":
-            target.pause(PAUSE_NS)
+            target.pause(pause_ns)
         else:
             (target.stop if way == "stop" else target.kill)()
 
         def missing() -> int:
             if set(handles) & set(target.live_handles()):  # The fault has had no effect yet.
                 return len(handles)
-            return sum(not self._is_served(client) for client in self.clients)
+            unserved = [client for client in self.clients if not self._is_served(client)]
+            self._bring_back_the_ended(unserved)
+            return len(unserved)
 
         yield from self._settle(missing)
         if way in ("kill", "stop"):
             self.start_worker(process)
+
+    def _bring_back_the_ended(self, unserved: Sequence[HostClient]) -> None:
+        """Have each client log in again whose session has ended because its node's pause has outlasted the lease.
+
+        Allowed by docs/reference/hosts.md, "The reattach window": "With `terminate`, the cluster ends the session when the
+        owner's lease has expired (`OWNER_LOST`)."
+        """
+        for process in self.world.serving():
+            for client in unserved:
+                record = process.core.replica.machine.sessions.get(client.key)
+                if record is not None and record.reason == OWNER_LOST:
+                    self._ended.add(client.key)
+        for client in unserved:
+            if client.key in self._ended and not client.calls and (workers := self._ready_workers()):
+                self.world.reached["overload ended a session"] += 1
+                self.arrive(self._rng.choice(workers), client, "login", Random(self._rng.random()))
 
     def _settle(self, missing: Callable[[], int]) -> Iterator[None]:
         """Wait until no client is missing."""

@@ -35,6 +35,14 @@ def test_a_wave_fills_a_workers_line():
     assert result.stats["reached"]["worker's line is full"] > 0
 
 
+@pytest.mark.slow
+def test_a_client_logs_in_again_if_a_pause_of_its_node_has_ended_its_session():
+    result = run_seed(1, Options(15, extras=("overload", "default-stall-limit")))
+    assert result.valid is True, result.line()
+    assert result.stats["reached"].get("overload ended a session")
+    assert result.stats["reached"].get("overload settled")
+
+
 def test_only_some_seeds_with_workers_are_overloaded():
     hosts = [plan_of(seed, Options(10)).host for seed in range(300)]
     overloaded = [host for host in hosts if host is not None and host.costs is not None]
