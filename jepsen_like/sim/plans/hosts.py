@@ -41,7 +41,8 @@ SLOW_RELEASES = (0.0, 0.0, 0.3)
 # A real overload takes tens of thousands of sessions. Here a few dozen stand in for them: each costs hundreds of times
 # as much, and the limits on the work in one step are as many times smaller.
 OVERLOAD_CLIENTS = 48
-HANDLE_MS = (5, 20, 25)  # With the higher ones, a single step for all handles exceeds `loop_stall_max_ms`.
+OVERLOAD_STALL_MAX_MS = 1_000
+HANDLE_MS = (5, 20, 25)  # With the higher ones, a single step for all handles exceeds that limit.
 CALL_MS = (1, 3)
 CALLBACK_MS = (10, 150, 200)  # With the higher ones, all callbacks in a row exceed WORKER_STUCK_MS.
 SCALED_BOUNDS = {
@@ -99,10 +100,10 @@ def with_ends(plan: Plan, rng: Random) -> Plan:
 
 
 def with_overload(plan: Plan, rng: Random) -> Plan:
-    """Let three nodes with the default timing serve the crowd of `workers/overload.py`, and no other load or faults."""
+    """Let three nodes with the default lease serve the crowd of `workers/overload.py`, and no other load or faults."""
     assert plan.host is not None
     costs = Costs(rng.choice(HANDLE_MS), rng.choice(CALL_MS), rng.choice(CALLBACK_MS))
-    timing = {key: getattr(TimingTable(), key) for key in plan.timing}
+    timing = {key: getattr(TimingTable(), key) for key in plan.timing} | {"loop_stall_max_ms": OVERLOAD_STALL_MAX_MS}
     return replace(
         plan,
         host=HostSettings(has_on_arrival=True, workers=2, costs=costs),

@@ -168,8 +168,8 @@ class OverloadLoad(WorkerLoad):
     def _bring_back_the_ended(self, unserved: Sequence[HostClient]) -> None:
         """Have each client log in again whose session has ended because its node's pause has outlasted the lease.
 
-        Allowed by docs/reference/hosts.md, "The reattach window": "With `terminate`, the cluster ends the session when the
-        owner's lease has expired (`OWNER_LOST`)."
+        Allowed by docs/reference/hosts.md, "The reattach window": "With `terminate`, the cluster ends the session when
+        the owner's lease has expired (`OWNER_LOST`)."
         """
         for process in self.world.serving():
             for client in unserved:
