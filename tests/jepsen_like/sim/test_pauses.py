@@ -9,6 +9,7 @@ from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.schedules.pauses import LEASE_MS, long_stall, short_pauses, with_default_limit
 from jepsen_like.sim.schedules.script import Schedule
 from jepsen_like.sim.schedules.workers import Stage
+from raftstore.store.node.workers.deadline import WORKER_DEADLINE_MAX_MS
 
 
 @pytest.mark.parametrize(("direct", "workers"), [(short_pauses, 0), (short_pauses, 2), (long_stall, 0)])
@@ -53,3 +54,10 @@ def test_a_dead_workers_client_waits_no_longer_than_the_stall_limit(limit_ms):
     outages = [outage_after_a_kill_ms(plan, phase_ms) for phase_ms in range(0, 1_200, 100)]
     print(f"loop_stall_max_ms = {limit_ms}: back after {min(outages)} to {max(outages)} ms")
     assert max(outages) < (limit_ms or LEASE_MS) + 100
+
+
+def test_a_long_lease_does_not_prolong_the_wait_for_a_dead_worker():
+    """Otherwise the deadline would outlast the hand-over, which would be refused as if the program had vetoed it."""
+    plan = with_default_limit(workers=2)
+    plan = plan.with_timing(plan.timing | {"lease_ttl_ms": 10_000})
+    assert outage_after_a_kill_ms(plan, 0) < WORKER_DEADLINE_MAX_MS + 100

@@ -54,6 +54,9 @@ from raftstore.store.node.intake.admission import Admission
 WORKER_HEARD_MS = 250
 # How long a node keeps reading before it gives up on a worker, in case the node itself was the one that was paused.
 WORKER_GRACE_S = 0.02
+# The longest deadline, unless `cluster.conf` sets `loop_stall_max_ms`. A release waits little longer for a silent
+# worker (`RemoteWorker.release`), and its caller would be refused if the deadline had not passed by then.
+WORKER_DEADLINE_MAX_MS = 3_000
 
 _NS_PER_MS = 1_000_000
 _MILLION = 1_000_000
@@ -81,6 +84,8 @@ class Deadline:
         """Return how many milliseconds the worker may serve, counted from before its request."""
         now_ns = self._runtime.clock.now_ns()
         until_ns = self._limit_ns()
+        if self._runtime.config.stall_limit_follows:
+            until_ns = min(until_ns, now_ns + WORKER_DEADLINE_MAX_MS * _NS_PER_MS)
         self._granted_ns = max(self._granted_ns, until_ns)
         self._heard_until_ns = now_ns + WORKER_HEARD_MS * _NS_PER_MS
         self.watch()
