@@ -278,6 +278,7 @@ def test_a_callback_that_never_started_counts_as_skipped_without_a_veto(caplog):
         site.release_s = 0
         site.slow_name = NAMES[20]
         site.node.drain()
+        wait_until(lambda: site.slow_name in site.released)  # It has started, and may outlast the drain.
         (line,) = [line for line in messages(caplog, logging.WARNING) if "skipped" in line]
         assert f"skipped {CLIENTS - len(site.released)} releases" in line
 
