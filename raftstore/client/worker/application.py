@@ -41,6 +41,7 @@ from raftstore.system.tasks import TaskSet
 log = logging.getLogger("raftstore.worker")
 
 WORKER_STUCK_MS = 3_000  # A `WorkerHost` whose application's event loop has not run for this long stops renewing.
+WORKER_STOPPING = "WORKER_STOPPING"
 
 _PROBLEM_CHARS_MAX = 200
 _PACED_BY_THE_NODE = ("MOVED", "NODE_STOPPING")
@@ -74,6 +75,7 @@ class Application:
         self.has_on_release = options.on_release is not None
         self.releases_one_by_one = self.has_on_release and run_one_by_one(dispatcher, [options.on_release])
         self.window = ReleaseWindow(clock, lambda: self.releases_one_by_one, backlog.BACKLOG_WORKERS_MAX)
+        self._background_window = ReleaseWindow(clock, lambda: self.releases_one_by_one, is_eager=True)
         self._callbacks = HostCallbacks(dispatcher, options, drop)
         self._releases = Backlog(self._release_in_turn)
         self._pacer = ReleasePacer(dispatcher)
@@ -132,9 +134,14 @@ class Application:
         self._awaited.add(self.loop.create_task(self._release(release), context=context))
 
     async def _release_in_turn(self, release: _Release) -> None:
-        async with self.window.room(release.handle.session_id) if self._needs_room(release) else nullcontext():
+        window = self._window_for(release)
+        async with window.room(release.handle.session_id) if self._needs_room(release) else nullcontext():
             await self._pacer.wait()
             await self._release(release)
+
+    def _window_for(self, release: _Release) -> ReleaseWindow:
+        """The worker's stop ends its handles at the pace of `window`. Any other handle has ended regardless."""
+        return self.window if release.handle.reason == WORKER_STOPPING else self._background_window
 
     def _needs_room(self, release: _Release) -> bool:
         """The node paces its moves and its stop. While the worker is ready, callers wait for the other releases."""
@@ -144,7 +151,7 @@ class Application:
 
     async def _release(self, release: _Release) -> None:
         try:
-            with self.window.measuring(release.handle.session_id):
+            with self._window_for(release).measuring(release.handle.session_id):
                 result = await self._callbacks.release(release.handle)
         except Exception as problem:
             log.exception("on_release failed or timed out for session %s. The worker continues.", release)

@@ -21,7 +21,7 @@ from functools import partial
 from weakref import WeakKeyDictionary
 
 from raftstore.client.reading import session_from
-from raftstore.client.worker.application import Application
+from raftstore.client.worker.application import WORKER_STOPPING, Application
 from raftstore.client.worker.link import NodeLink
 from raftstore.store.node.host.handles import DETACHED, BaseHandle, MakeHandle, Writes
 from raftstore.store.node.intake.bridge import Bridge
@@ -33,7 +33,6 @@ log = logging.getLogger("raftstore.worker")
 LEASE_LAPSED = "LEASE_LAPSED"
 CONNECTION_LOST = "CONNECTION_LOST"
 TTL_EXPIRED = "TTL_EXPIRED"
-WORKER_STOPPING = "WORKER_STOPPING"
 
 Deliver = Callable[[BaseHandle | None], object]  # receives the handle, or None if it ended before the program saw it
 

@@ -68,7 +68,7 @@ class HandleHolder(ABC):
         at_once = backlog.BACKLOG_WORKERS_MAX if self.is_remote else None  # A `WorkerHost` runs no more callbacks.
         self.release_window = ReleaseWindow(self._runtime.clock, self.releases_one_by_one, at_once)
         # A callback may stop or drain the node, and those releases must not wait behind the ones that it blocks.
-        self.background_window = ReleaseWindow(self._runtime.clock, self.releases_one_by_one, at_once)
+        self.background_window = ReleaseWindow(self._runtime.clock, self.releases_one_by_one, at_once, is_eager=True)
         self.ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
         self.keep_alive = keep_alive
         self._has_own_ttl = ttl_ms is not None

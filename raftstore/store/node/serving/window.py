@@ -52,12 +52,18 @@ class ReleaseWindow:
     """The releases of one program or worker. Only one event loop uses it, but any thread may read `size`.
 
     Ask for `room` before a handle ends, and wrap the wait for its callback in `measuring`.
+
+    A window that `is_eager` is for handles that have ended anyway. Their wait only keeps callbacks that share a lock
+    from timing out in its queue, so it opens at the first sign that they are independent.
     """
 
-    def __init__(self, clock: Clock, is_one_by_one: Callable[[], bool], size_max: int | None = None) -> None:
+    def __init__(
+        self, clock: Clock, is_one_by_one: Callable[[], bool], size_max: int | None = None, *, is_eager: bool = False
+    ) -> None:
         self._now_ns = clock.now_ns
         self._is_one_by_one = is_one_by_one
         self._side_by_side_max = size_max
+        self._is_eager = is_eager
         self._callers: deque[_Place] = deque()
         self._others: deque[_Place] = deque()
         self._places: dict[str, _Place] = {}  # those that were admitted, by session
@@ -105,7 +111,7 @@ class ReleaseWindow:
 
     def _has_probed(self) -> bool:
         is_silent = self._running >= WINDOW_MIN and self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S
-        return is_silent and not self._knows_pace
+        return is_silent and (not self._knows_pace or (self._is_eager and self._running <= FEW_MAX))
 
     def _note_change(self) -> None:
         """Keep what the time since the last change has shown. Call this before a release begins or ends."""
@@ -178,7 +184,10 @@ class ReleaseWindow:
             self._running -= 1
             self._running_for_callers -= place.until_s is not None
             self._finished += 1
-            self._learn(begun_s, min(running, self._finished - finished), has_failed=has_failed)
+            # It may have overtaken those that are still running only because it did not need their lock.
+            counts_overtaken = self._is_eager and self._now_s() - begun_s >= TRIVIAL_S
+            together = running if counts_overtaken else min(running, self._finished - finished)
+            self._learn(begun_s, together, has_failed=has_failed)
             self._look_soon()
 
     def _learn(self, begun_s: float, together: int, *, has_failed: bool) -> None:

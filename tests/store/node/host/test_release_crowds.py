@@ -12,7 +12,7 @@ from raftstore import BlockingSessionHost, BlockingWorkerHost, WorkerHost, block
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.crowds import EXTRA_MAX_S, HOSTS, Program, crowd
-from tests.store.node.host.rig import CALM, address, both_hosts, servers, socket_of
+from tests.store.node.host.rig import CALM, SHORT_LEASE, address, both_hosts, servers, socket_of
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -212,3 +212,36 @@ def test_a_blocking_callback_may_wait_for_a_thread_that_polls(is_worker, work_s)
         (host if is_worker else node).stop()
         sessions = node._node._runtime.machine.sessions  # A worker's node saves the values in the background.
         wait_until(lambda: all(sessions[name].value == b"last" for name in removed), within_s=1)
+
+
+async def lose_the_lease(on_release, is_worker, clients):
+    """Return when all callbacks have finished."""
+    finished = []
+
+    async def release(handle):
+        await on_release(handle)
+        finished.append(handle)
+
+    async with servers(on_release=release, is_worker=is_worker, settings={"timing": SHORT_LEASE}) as (server, *_):
+        await logins(server, clients)
+        server.node.isolate(set(server.node.config.node_ids))
+        await until(lambda: len(finished) == clients)
+
+
+@both_hosts
+@pytest.mark.parametrize("durations_s", [[0.1] + [2] * 99, [2.5, 0.3, 1.4, 0.6] * 25], ids=["one quick", "uneven"])
+async def test_independent_callbacks_start_soon_after_a_lost_lease(is_worker, durations_s):
+    begun_s = []
+
+    async def on_release(handle):
+        begun_s.append(time.monotonic())
+        await asyncio.sleep(durations_s[len(begun_s) - 1])
+
+    await lose_the_lease(on_release, is_worker, len(durations_s))
+    assert begun_s[-1] - begun_s[0] < 1
+
+
+@both_hosts
+async def test_callbacks_that_share_a_lock_do_not_time_out_after_a_lost_lease(is_worker, caplog):
+    await lose_the_lease(over_one_connection(4, 0.02), is_worker, 80)
+    assert "did not finish" not in caplog.text and "timed out" not in caplog.text
