@@ -25,7 +25,7 @@ WINDOW_MIN = 4  # How many releases may be open before the program's pace is kno
 WINDOW_IN_TURN_MIN = 2  # The same for callbacks that run one by one. With fewer, their thread would idle between them.
 WINDOW_MAX = 1_024
 GROWTH_MAX = 8  # The window is at most this many times as large as the program has shown that it can handle.
-QUEUE_S = 2.0  # Callbacks that run side by side get as many releases as they finish in this time.
+QUEUE_S = 2.0  # Callbacks that run side by side get as many releases as they finish in this time, beyond their own.
 LATE_S = 3.2  # The window shrinks when a release takes longer than this, which no callback may take by itself.
 IN_TURN_S = 0.25  # Callbacks that run one by one get this much work, because a hand-over must wait behind all of it.
 # If the first releases take this long, they may be slow and independent, and the window opens fully. Until one of them
@@ -77,7 +77,7 @@ class ReleaseWindow:
         self._crowded_s = 0.0  # when even the smallest window was last full
         self._size = 0.0
         self._knows_pace = False
-        self._silence_s = 0.0  # the longest time of at least PROBE_S in which a few running releases showed no change
+        self._silence_s = 0.0  # the longest time in which a few running releases showed no change
         self._pause = _Pause()
         self._next_look: asyncio.Handle | None = None
 
@@ -120,7 +120,7 @@ class ReleaseWindow:
             self._size, self._knows_pace, self._silence_s, self._pause = 0, False, 0, _Pause()
         elif self._has_probed():
             self._size = WINDOW_MAX
-        elif 0 < self._running <= FEW_MAX and now_s - self._changed_s >= PROBE_S:
+        elif 0 < self._running <= FEW_MAX:
             self._silence_s = max(self._silence_s, now_s - self._changed_s)
         self._changed_s = now_s
         if self._open >= self._size_min:
@@ -161,7 +161,8 @@ class ReleaseWindow:
         """Return how long one more release would take, at most, as far as that depends on the others."""
         if not self._open or not self._knows_pace:
             return 0
-        return (self._open + 1) * (self._pause.turn_s if self._is_one_by_one() else QUEUE_S / self.size)
+        turn_s = self._pause.turn_s if self._is_one_by_one() else (self._silence_s + QUEUE_S) / self.size
+        return (self._open + 1) * turn_s
 
     @contextmanager
     def measuring(self, session_id: str) -> Iterator[None]:

@@ -143,3 +143,7 @@ async def test_a_worker_that_hangs_holds_up_no_other(monkeypatch):
         await hanging.node.stop()
         may_return.set()
         assert len(released_s) == 20 and max(released_s) < begun_s + 1
+
+
+async def test_the_time_of_a_callback_does_not_count_as_its_queue():
+    assert await Program().release_all([0.4] * 1_000) <= 4 * 0.4 + 0.05
