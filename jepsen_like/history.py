@@ -39,8 +39,11 @@ OPENING = "opening"  # the process of the fixed scenes before the random faults
 OPENING_PREFIX = "opening-"  # of the ids of the opening's sessions. No workload uses such an id.
 TYPES = ("invoke", "ok", "fail", "info")
 READS = ("get", "get-local")
-BINDS = ("create", "revive", "login", "reattach", "reconnect", "resume", "failover")  # They can set a binding.
-WRITES = {"renew": "Renewed", "set_value": "ValueChanged"}  # They keep the binding. Each has its audit event.
+# These can set a binding.
+BINDS = ("create", "revive", "login", "reattach", "reconnect", "resume", "failover", "take", "replace")
+RECONNECTS = ("reconnect", "take")  # A host's reconnect spends its proof with one of these.
+# These keep the binding. Each has its audit event.
+WRITES = {"renew": "Renewed", "set_value": "ValueChanged", "keep": "Thawed"}
 
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=True, check_circular=False).encode
 

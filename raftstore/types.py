@@ -137,7 +137,7 @@ class Session(NamedTuple):
     session_id: str  #: The session's id.
     state: SessionState  #: Its current state.
     owner: str  #: The only node that may act for it.
-    epoch: int  #: Increases with each change of owner. Pass it to receivers as a fencing token.
+    epoch: int  #: Increases with each new owner and each new handle. Pass it to receivers as a fencing token.
     state_version: int  #: Incremented by each change. Pass it as `expected_version` to the next one.
     binding: Binding | None  #: The connection to the client, if there is one.
     created_at_ms: int  #: When it was created.
@@ -175,29 +175,37 @@ class Session(NamedTuple):
         }
 
 
-class _SessionWithValue(Session):
-    """A session that carries a value. It behaves as the same tuple, because programs unpack and compare it."""
+class _SessionWithMore(Session):
+    """A session that carries more than its fields. It is the same tuple, because programs unpack and compare it."""
 
-    _value: bytes
+    _value: bytes | None
+    _seen: int | None = None
 
     @property
-    def value(self) -> bytes:
+    def value(self) -> bytes | None:
         return self._value
 
     def _replace(self, /, **changes: Any) -> Session:  # type: ignore[override]
-        return with_value(Session(*self)._replace(**changes), self._value)
+        return with_value(Session(*self)._replace(**changes), self._value, self._seen)
 
     def __repr__(self) -> str:
         return repr(Session(*self))
 
 
-def with_value(session: Session, value: bytes | None) -> Session:
-    """Return `session`, which has no value yet, with this value attached."""
-    if value is None:
+def with_value(session: Session, value: bytes | None, seen: int | None = None) -> Session:
+    """Return `session` with this value attached. `seen` measures the proofs that it had spent when it was read."""
+    if value is None and seen is None:
         return session
-    carrier = _SessionWithValue(*session)
+    carrier = tuple.__new__(_SessionWithMore, session)
     carrier._value = value
+    if seen is not None:
+        carrier._seen = seen
     return carrier
+
+
+def seen_proofs(session: Session) -> int | None:
+    """Return what `with_value` has attached as `seen`. Only the result of a `get` has that."""
+    return session._seen if isinstance(session, _SessionWithMore) else None
 
 
 class ListedSession(Session):

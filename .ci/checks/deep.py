@@ -61,7 +61,7 @@ STEPS = [
     ),
     search(
         "host-seeds",
-        "simulate 160 fresh seeds with hosts and workers",
+        "simulate 200 fresh seeds with hosts and workers",
         240,
         "30 --with host",
         "50 --with workers",
@@ -69,6 +69,8 @@ STEPS = [
         "20 --with claims",
         "20 --with ends",
         "20 --with workers --with ends",
+        "20 --with ends --with rise",
+        "20 --with workers --with rise",
     ),
     search(
         "gateway-seeds",

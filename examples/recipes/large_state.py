@@ -4,20 +4,17 @@ SQLite stands for your database.
 """
 
 from sqlite3 import Connection
-from uuid import uuid4
 
 from raftstore import SessionHandle
 
-SCHEMA = """
-    CREATE TABLE state (session TEXT PRIMARY KEY, epoch BIGINT, writer TEXT, data BLOB)
-"""
+SCHEMA = "CREATE TABLE state (session TEXT PRIMARY KEY, epoch BIGINT, data BLOB)"
 CLAIM = """
-    INSERT INTO state (session, epoch, writer) VALUES (:session, :epoch, :writer)
-    ON CONFLICT (session) DO UPDATE SET epoch = :epoch, writer = :writer
+    INSERT INTO state (session, epoch) VALUES (:session, :epoch)
+    ON CONFLICT (session) DO UPDATE SET epoch = :epoch
     WHERE state.epoch <= :epoch
     RETURNING data
 """
-SAVE = "UPDATE state SET data = :data WHERE session = :session AND writer = :writer"
+SAVE = "UPDATE state SET data = :data WHERE session = :session AND epoch = :epoch"
 
 
 class FencedError(Exception):
@@ -32,13 +29,7 @@ class StoredState:
 
     def __init__(self, database: Connection, handle: SessionHandle) -> None:
         self._database = database
-        # The epoch keeps out earlier owners. The writer tells apart handles of one node,
-        # which can share an epoch.
-        self._claim = {
-            "session": handle.session_id,
-            "epoch": handle.epoch,
-            "writer": uuid4().hex,
-        }
+        self._claim = {"session": handle.session_id, "epoch": handle.epoch}
         # It claims and reads in one step, so that no earlier handle can write in between.
         with database:
             rows = database.execute(CLAIM, self._claim).fetchall()

@@ -99,7 +99,7 @@ def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Comparisons) -> No
     """Check an acknowledged op: every node must have its transitions, each of them once."""
     entries = [entry for one_id in op.op_ids for entry in log.by_id(one_id)]
     for one_id in op.op_ids:
-        count = len(log.by_id(one_id))
+        count = _times(log.by_id(one_id))
         _count_search(count, log, errors)
         if count > 1 or (not count and log.is_whole):
             errors.add(TWICE if count else MISSING, f"{op}: acknowledged, but has {count} transitions under {one_id}")
@@ -122,6 +122,11 @@ def _happened(op: Op, log: _Log, made: dict[int, Op], errors: Comparisons) -> No
             errors.add(MISSING, f"{op}: acknowledged, but audit event {number} is missing on {', '.join(missing)}")
 
 
+def _times(entries: Sequence[_Entry]) -> int:
+    """Return how often an op has taken effect. A `replace` ends a life before it begins one."""
+    return sum((entry.event["op"], entry.event["event"]) != ("replace", "Terminated") for entry in entries)
+
+
 def _count_search(found: int, log: _Log, errors: Comparisons) -> None:
     """Count a search for an acknowledged transition. Finding none in a trail with gaps says nothing."""
     if found or log.is_whole:
@@ -136,6 +141,8 @@ def _versions(op: Op) -> list[tuple[str, int]]:
     version = op.session["state_version"]
     if op.f == "migrate":
         return [("freeze", version - 1), ("transfer", version)]
+    if op.f == "replace":
+        return [(op.f, version - 1), (op.f, version)]
     return [(op.f, version)]
 
 
@@ -164,7 +171,7 @@ def _by_id(op: Op, log: _Log, made: dict[int, Op], errors: Comparisons) -> None:
                 number = entry.event["number"]
                 errors.add(REFUSED, f"{op}: refused ({op.reason}), but has audit event {number}: {one_id}")
             _in_time(op, entry.event, errors)
-        if len(entries) > 1:
+        if _times(entries) > 1:
             errors.add(TWICE, f"{op}: {len(entries)} transitions under {one_id}")
 
 

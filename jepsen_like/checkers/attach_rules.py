@@ -7,7 +7,8 @@ A call is judged by what its node knew, so only the simulator can record it. Eac
     looked      whether the first linearizable read has succeeded
     first       the session at that first read, or null
     steps       the operations that the call requested. Each has its `op`, the session as it was `seen` before, the
-                other calls that were `waiting` at that node (the indexes of their events), and how it ended
+                other calls that were `waiting` at that node (the indexes of their events), and how it ended. One that
+                `takes_over` has not asked the owner.
     end         null, or how the call ended
 
 The end of a step or a call has `outcome` (ok, fail or info), `reason` and `session`. That of a call also has:
@@ -17,6 +18,7 @@ The end of a step or a call has `outcome` (ok, fail or info), `reason` and `sess
     counted     whether the node has counted a refusal with this reason during the call
     unreleased  whether a program has failed to release a session during the call
     blind       whether a read of the call has failed, or the node has installed a snapshot
+    is_slow     whether the call began below protocol level 5
 
 A `freeze` event records the start of a move: `to` which node, with which `version` and `nonce` of the session, and
 whether that node has `asked` for it.
@@ -132,7 +134,7 @@ def _ends(call: Call) -> Iterator[Finding]:
             yield UNDID_AN_END, f"asked for a {step['op']}, although it had create=False"
         if step["op"] in BEGINS and has_lived:
             yield UNDID_AN_END, f"asked for a {step['op']}, although the session was alive at its first read"
-        if step["op"] == "failover" and step["seen"]["policy"] == "terminate":
+        if step["takes_over"] and step["seen"]["policy"] == "terminate":
             yield UNDID_AN_END, "asked for the failover of a session with the policy terminate"
     life_ms = call.first["created_at_ms"] if call.first is not None and has_lived else None
     if call.outcome == "ok" and not call.has_rotted and life_ms not in (None, call.end["session"]["created_at_ms"]):
@@ -212,7 +214,9 @@ def _answer(call: Call) -> Iterator[Finding]:
     if call.reason == "OWNERSHIP_CONFLICT" and has_lost:
         if call.outcome == "fail" and end["session"] is None:
             yield WRONG_ANSWER, "names no owner"
-        if call.outcome == "info" and not (may_have_acted or call.freezes or end["blind"]):
+        # Allowed by docs/reference/hosts.md, "Below protocol level 5": "A call whose owner does not answer raises
+        # `OutcomeUnknown`, even if it has lost a race."
+        if call.outcome == "info" and not (may_have_acted or call.freezes or end["blind"] or end["is_slow"]):
             yield WRONG_ANSWER, "definitely had no effect"
 
 

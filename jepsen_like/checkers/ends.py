@@ -5,6 +5,7 @@ The check fails in these cases:
 - When the call returns, a handle of the life that it found, or of an earlier one, is live. Or one becomes live later.
 - The call returns although that life goes on, or its result is wrong.
 - The call terminates a later life, whatever its outcome. `host_rules.py` checks that it ends no handle of one.
+- The call ends the handle of a later life, or a reconnect takes a session that was released only to be ended.
 - The call terminates a session before `on_release` has succeeded, although it has no `force`.
 
 Besides the events that `handles.py` and `host_rules.py` explain, the simulator records these two:
@@ -34,18 +35,22 @@ STILL_LIVE = "a handle was live after end had returned"
 LATER_LIFE = "end terminated a later life than the one that it found"
 GOES_ON = "end returned although the life went on"
 NOT_RELEASED = "end terminated a session without its release"
+LIVES_ON = "a session that was released for an end was taken by a reconnect"
 WRONG_RESULT = "end said wrongly whether there was a session"
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded calls of `end`. "not checked" if there are none."""
-    errors = Comparisons(STILL_LIVE, LATER_LIFE, GOES_ON, NOT_RELEASED, WRONG_RESULT)
+    errors = Comparisons(STILL_LIVE, LATER_LIFE, GOES_ON, NOT_RELEASED, LIVES_ON, WRONG_RESULT)
     returns = {event["value"]["ends_with"]: event for event in history if event["f"] == "end_returned"}
     faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
     stories = stories_of(history)
     calls = [(story, call) for story in stories for call in story.calls if is_end(call)]
+    for story in stories:
+        errors.extend(_releases_for_ends(story))
     for story, call in calls:
         errors.extend(_terminations(story, call))
+        errors.extend(_kicks(story, call))
         returned = returns.get(call["value"]["ends_with"])
         if returned is not None and not _has_rotted(call, returned, faults):
             errors.extend(_survivors(story, call, returned, stories))
@@ -112,6 +117,25 @@ def _terminations(story: SessionHistory, call: Event) -> Iterator[Finding]:
         if not has_let_go_by(last, end):
             what = f"{_words(call)} terminated the session (event {end['index']})"
             yield NOT_RELEASED, f"{what} before {last} was released"
+
+
+def _kicks(story: SessionHistory, call: Event) -> Iterator[Finding]:
+    """Only a handle of the life that the call has found, or of an earlier one, hears its reason."""
+    for handle in (one for one in story.handles if one.reason == call["value"]["ends_with"]):
+        yield LATER_LIFE, LOOKED
+        if story.life_of(handle) > story.found_life(call):
+            yield LATER_LIFE, f"{_words(call)} ended {handle}, which belongs to a later life"
+
+
+def _releases_for_ends(story: SessionHistory) -> Iterator[Finding]:
+    """A program may discard a session's state when it hears of an end, so no reconnect may use that release."""
+    for offer in (one for one in story.offers if one["value"]["is_for_end"]):
+        yield LIVES_ON, LOOKED
+        version = offer["value"]["state_version"]
+        is_only_offer = sum(one["value"]["state_version"] == version for one in story.offers) == 1
+        for taken in (one["value"] for one in story.transitions if one["value"]["state_version"] == version + 1):
+            if is_only_offer and (taken["op"], taken["reason"]) == ("take", "TRANSFER"):
+                yield LIVES_ON, f"{offer['key']} was released for an end (event {offer['index']}), but lives on"
 
 
 def _has_rotted(call: Event, returned: Event, faults: Sequence[Event]) -> bool:

@@ -26,7 +26,7 @@ from typing import Any
 from jepsen_like.checkers.host_rules import BIRTHS, SessionHistory, stories_of
 from jepsen_like.checkers.lost_owners import is_claimed
 from jepsen_like.checkers.verdict import LOOKED, Comparisons, Finding, Verdict
-from jepsen_like.history import Event, Finals
+from jepsen_like.history import RECONNECTS, Event, Finals
 
 NAME = "lifetimes"
 EXTENDED = "a host extended a deadline"
@@ -45,10 +45,14 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     expiries = {event["value"]["made"]: event for event in history if event["f"] == "host_expired"}
     absences = [event for event in history if event["f"] in ("owner_absent", "owner_present")]
     for story in stories_of(history):
+        errors.extend(_claimed_lives(story, absences))
+        # Allowed by docs/reference/hosts.md, "Below protocol level 5": "Every session that begins there has a
+        # deadline, and a lost owner keeps its ids."
+        if test.get("starts_held"):
+            continue
         kinds = _kinds(story)
         errors.extend(_deadlines(story, kinds))
         errors.extend(_expiries(story, kinds, expiries))
-        errors.extend(_claimed_lives(story, absences))
         errors.extend(_refused_claims(story, absences))
     return errors.verdict(NAME, {}, not_checked="no session of a host was recorded")
 
@@ -61,7 +65,7 @@ def _kinds(story: SessionHistory) -> dict[int, Kinds]:
         calls = _calls_behind(story, transition)
         if transition["value"]["event"] in BIRTHS:
             kinds = frozenset(map(_starts_lasting, calls)) or LASTING | DEADLINE
-        elif transition["value"]["op"] == "reconnect" and calls:
+        elif transition["value"]["op"] in RECONNECTS and calls:
             kinds = frozenset(is_lasting and not _sets_deadline(call) for is_lasting in kinds for call in calls)
         found[transition["index"]] = kinds
     return found
@@ -99,7 +103,7 @@ def _deadlines(story: SessionHistory, kinds: Mapping[int, Kinds]) -> Iterator[Fi
         if fields["op"] == "renew":
             is_allowed = _last_handle_is_kept_alive(story, transition)
         else:
-            calls = _calls_behind(story, transition) if fields["op"] == "reconnect" else []
+            calls = _calls_behind(story, transition) if fields["op"] in RECONNECTS else []
             is_allowed = any(call["keep_alive"] or call["ttl_ms"] is not None for call in calls)
         if is_allowed:
             continue

@@ -293,7 +293,16 @@ def session_model(
         births=births if is_whole else None,
         successors=nodes if test.get("takeover") == "auto" else (),
         orphans=final_losses(history),
+        kept=_kept_versions(history, events),
     )
+
+
+def _kept_versions(history: Sequence[Event], events: Sequence[Event]) -> set[int]:
+    """Return the versions that an owner may have kept. A trail with gaps may lack some that the history knows."""
+    offered = {event["value"]["state_version"] for event in history if event["f"] == "offered"}
+    return offered | {
+        event["state_version"] - 1 for event in events if event["event"] == "Thawed" and event["op"] == "keep"
+    }
 
 
 def _is_drain(event: Event) -> bool:

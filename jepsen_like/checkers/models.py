@@ -11,7 +11,11 @@ The model of a session follows these rules, and shares nothing with the code und
     revive      TERMINATED                ATTACHED or RECOVERING    becomes owner; epoch + 1
     login       as revive
     reattach    ATTACHED, RECOVERING      ATTACHED                  owner
-    reconnect   as reattach, and it replaces the value if it has one
+    reconnect   as reattach, and it replaces the value if it has one. For a new handle, both raise the epoch.
+    take        any but TERMINATED        ATTACHED                  any other node, or the new owner; epoch + 1
+    replace     as `end` and then `login`
+    end         any but TERMINATED        TERMINATED                any other node
+    keep        any but TERMINATED        the same                  owner, and it replaces the value if it has one
     detach      ATTACHED                  RECOVERING                owner
     renew       ATTACHED, RECOVERING      the same                  owner
     set_value   ATTACHED, RECOVERING      the same                  owner
@@ -24,7 +28,7 @@ The model of a session follows these rules, and shares nothing with the code und
 
 Each op requires the version that it specifies, and increments it. `create` specifies none. The cluster forgets ended
 sessions after a while, and the floor is the greatest version that it has forgotten. A session gets its value from
-`create`, `revive`, `login`, `set_value` and `reconnect`, keeps it through all other changes, and loses it when it ends.
+the op that begins its life or one that replaces it, keeps it through all other changes, and loses it when it ends.
 
 Some changes happen without a request, for instance when a session's TTL expires. `internal` lists those. The search may
 assume them at any time. A wrong guess is detected, because each one increments the version, which the responses show.
@@ -119,6 +123,7 @@ class Arguments(NamedTuple):
     to: str | None
     operator: bool
     value: str | None
+    new_epoch: bool = False
 
 
 def bound(state: State, owner: str | None, binding: str | None) -> State:
@@ -147,11 +152,35 @@ def _revive(state: State, asked: Arguments) -> State | None:
 
 
 def _reattach(state: State, asked: Arguments) -> State | None:
-    return bound(state, asked.node, asked.binding) if state.owner == asked.node and state.state in LIVE else None
+    if state.owner != asked.node or state.state not in LIVE:
+        return None
+    return bound(state._replace(epoch=state.epoch + asked.new_epoch), asked.node, asked.binding)
 
 
 def _reconnect(state: State, asked: Arguments) -> State | None:
     return _reattach(state if asked.value is None else state._replace(value=asked.value), asked)
+
+
+def _take(state: State, asked: Arguments) -> State | None:
+    if state.state in (None, TERMINATED) or (state.owner == asked.node and not state.transferred):
+        return None
+    value = state.value if asked.value is None else asked.value
+    return bound(state._replace(owner=None, value=value), asked.node, asked.binding)
+
+
+def _end(state: State, asked: Arguments) -> State | None:
+    return ended(state) if state.state not in (None, TERMINATED) and state.owner != asked.node else None
+
+
+def _replace(state: State, asked: Arguments) -> State | None:
+    tombstone = _end(state, asked)
+    return None if tombstone is None else _revive(tombstone, asked)
+
+
+def _keep(state: State, asked: Arguments) -> State | None:
+    if state.owner != asked.node or state.state in (None, TERMINATED):
+        return None
+    return state._replace(version=state.version + 1, value=state.value if asked.value is None else asked.value)
 
 
 def _detach(state: State, asked: Arguments) -> State | None:
@@ -214,6 +243,10 @@ EFFECTS: dict[str, Callable[[State, Arguments], State | None]] = {
     "resume": _resume,
     "failover": _failover,
     "terminate": _terminate,
+    "take": _take,
+    "replace": _replace,
+    "end": _end,
+    "keep": _keep,
 }
 
 Seen = tuple[Any, ...]  # the first fields of a `State`
@@ -238,7 +271,8 @@ class Session:
     in order. If it is None, they are not all known, and a life may begin at any version above the previous one. If
     `floor` is None, it is unknown which sessions the cluster has forgotten. `first_floor` is the initial floor.
     `successors` take sessions over from lost owners on their own, and keep their bindings. `orphans` are the ids and
-    last versions of the sessions that have ended with their owner (`lost_owners.py`).
+    last versions of the sessions that have ended with their owner (`lost_owners.py`). `kept` are the versions that an
+    owner has released in vain, and then raised on its own.
     """
 
     def __init__(
@@ -251,10 +285,12 @@ class Session:
         births: Mapping[str, Sequence[int]] | None = None,
         successors: Sequence[str] = (),
         orphans: Collection[tuple[str, int]] = (),
+        kept: Collection[int] = (),
     ) -> None:
         self.initial = ABSENT._replace(version=first_floor)
         self._successors = successors
         self._orphans = orphans
+        self._kept = kept
         self._nodes = nodes if transfers else ()
         self._floor = floor
         self._births = births
@@ -330,6 +366,7 @@ class Session:
             return []
         follow = [] if state.state == RECOVERING else [bound(state, state.owner, None)]
         follow += self._handed_over(state)
+        follow += [state._replace(version=state.version + 1)] if state.version in self._kept else []
         follow += [bound(state, node, state.binding) for node in self._successors if node != state.owner]
         # The search tries the last one first. If the session is not found later, it may have moved any number of times
         # before. Trying all those paths before the termination would take too long.
@@ -350,7 +387,7 @@ def _step(op: Op, f: str, expected: int | None, session: Mapping[str, Any] | Non
     args = op.args
     binding = binding_of(args.get("binding"))
     is_for_any_owner = bool(args.get("operator") or args.get("if_abandoned"))
-    asked = Arguments(op.node, binding, args.get("to"), is_for_any_owner, args.get("value"))
+    asked = Arguments(op.node, binding, args.get("to"), is_for_any_owner, args.get("value"), "new_epoch" in args)
     seen = None if session is None or op.type != "ok" else seen_of(session)
     if expected is None and seen is not None:
         expected = seen[0] - 1

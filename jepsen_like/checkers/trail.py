@@ -45,7 +45,8 @@ OPS: dict[str | None, int] = {
     "create": 10, "reattach": 11, "detach": 12, "renew": 13, "freeze": 14, "transfer": 15, "resume": 16,
     "thaw": 17, "failover": 18, "terminate": 19, "sweep": 20, "revive": 21, "change_table": 22,
     "change_table_in_bulk": 23, "create_with_value": 24, "revive_with_value": 25, "set_value": 26, "undrain": 27,
-    "failover_in_bulk": 28, "end_lease": 29, "login": 34, "reconnect": 35, "move_in_bulk": 36,
+    "failover_in_bulk": 28, "end_lease": 29, "login": 34, "reconnect": 35, "move_in_bulk": 36, "take": 37,
+    "replace": 38, "end": 39, "keep": 44,
 }  # fmt: skip
 STATES = {None: 0, "ATTACHED": 1, "RECOVERING": 2, "FROZEN": 3, "TERMINATED": 4}
 TRANSITIONS = frozenset((*list(EVENTS)[:10], "Revived", "ValueChanged"))  # each is one transition of one session

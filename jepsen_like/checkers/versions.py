@@ -24,7 +24,8 @@ FORKED = "one version of a session has two states"
 BROKEN_LINE = "the transitions of a session do not follow each other"
 WENT_BACK = "an answer is older than one that was given before it"
 WRONG_STEP = "a version did not change as the operation must change it"
-ADDED = {"migrate": 2}  # transitions of one op; all others make one
+FOR_A_HANDLE = ("reattach", "reconnect")  # These may raise the epoch. `handles.py` checks where they must.
+ADDED = {"migrate": 2, "replace": 2}  # transitions of one op; all others make one
 
 Line = dict[str, list[Event]]  # transitions of each session, in order
 
@@ -102,8 +103,8 @@ def _begins(what: str, event: Event, before: Event | None, whole: bool, errors: 
 
 def _follows(what: str, event: Event, before: Event, errors: Comparisons) -> None:
     is_revived = event["event"] == "Revived"
-    raised = is_revived or event["owner"] != before["owner"]
-    if event["epoch"] != before["epoch"] + raised:
+    raised = is_revived or event["owner"] != before["owner"] or event["op"] == "take"
+    if event["epoch"] - before["epoch"] not in ((0, 1) if event["op"] in FOR_A_HANDLE and not raised else (raised,)):
         change = f"from owner {before['owner']}, epoch {before['epoch']} to owner {event['owner']}"
         errors.add(BROKEN_LINE, f"{what} {change}")
     if event["from_state"] != before["to_state"]:

@@ -33,7 +33,7 @@ def _spends_at_first_sight(original: Any) -> Any:
     first_calls: dict[object, object] = {}
 
     def check(self: Any, record: Any) -> None:
-        proof = (self._session_id, self._created_at_ms, self._nonce, self._token)
+        proof = (self._session_id, self._verified.created_at_ms, self._nonce, self._token)
         if first_calls.setdefault(proof, self) is not self:
             raise Rejected(Reason.REPLAY_DETECTED, session_id=self._session_id)
         original(self, record)
@@ -81,6 +81,7 @@ _DEFECTS = [
     ),
     of_the_simulator("bound-before-the-release", rules.RELEASE_FIRST),
     of_the_simulator("release-not-confirmed", rules.RELEASE_FIRST),
+    of_the_simulator("owner-responds-before-it-stops", rules.RELEASE_FIRST),
     Defect(
         "veto-ignored",
         rules.VETO,
@@ -94,8 +95,8 @@ _DEFECTS = [
         "The `save` of an ended handle returns as if it had succeeded.",
         edit(WorkerClient.save, "raise await self._has_ended(handle, timeout_ms)", "return"),
     ),
-    of_the_simulator("transfer-keeps-epoch", rules.FENCING),
-    of_the_simulator("failover-keeps-epoch", rules.FENCING),
+    of_the_simulator("take-keeps-epoch", rules.FENCING),
+    of_the_simulator("reconnect-keeps-epoch", rules.FENCING),
     of_the_simulator("counter-not-spent", rules.PROOF_ONCE),
     of_the_simulator("token-not-spent", rules.PROOF_ONCE),
     Defect(
@@ -108,7 +109,11 @@ _DEFECTS = [
         "refused-replay-ends-the-handle",
         rules.NO_EVICTION,
         "A node ends a session's handle although it refuses the reconnect as a replay.",
-        edit(Reconnect._refusal_of_proof, "session = ", "self._bindings.end(self._session_id, REPLACED)\nsession = "),
+        edit(
+            Reconnect._check,
+            'detail = "the token',
+            'self._bindings.end(self._session_id, REPLACED)\ndetail = "the token',
+        ),
     ),
     of_the_simulator("race-loser-binds", rules.ONE_WINNER),
     of_the_simulator("reconnect-into-any-life", rules.SAME_LIFE),
@@ -124,7 +129,7 @@ _DEFECTS = [
     ),
     of_the_simulator("lost-owner-keeps-its-ids", rules.ABANDONED_ID),
     of_the_simulator("id-claimed-within-the-window", rules.ABANDONED_ID),
-    of_the_simulator("value-lost-in-a-move", rules.SAVED_VALUE),
+    of_the_simulator("value-lost-in-a-take", rules.SAVED_VALUE),
     of_the_simulator("value-not-replaced", rules.SAVED_VALUE),
     Defect(
         "last-value-not-sent",
@@ -132,6 +137,7 @@ _DEFECTS = [
         "A worker confirms a release without the value that `on_release` has returned.",
         edit(HeldHandles._confirm, "encoded(value)", "None"),
     ),
+    of_the_simulator("take-drops-the-last-value", rules.LAST_VALUE),
     of_the_simulator("stop-skips-the-save", rules.STOP_SAVES),
     of_the_simulator("worker-stop-skips-the-queue", rules.STOP_SAVES),
     Defect(

@@ -64,7 +64,7 @@ _DEFECTS = [
         "drained-node-takes-sessions",
         rules.DRAIN,
         "A drained node accepts new sessions.",
-        edit(transitions._new_session, "actor.draining", "False"),
+        edit(transitions._why_no_life, "actor.draining", "False"),
     ),
     Defect(
         "sticky-node-answers-for-all",

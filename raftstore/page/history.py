@@ -41,6 +41,8 @@ def describe(event: Event) -> str:
             text = f"moves from {detail} to {owner}"
         case "OwnerChanged":
             text = f"{owner} takes it over, because its owner was gone"
+        case "Thawed" if event["op"] == "keep":
+            text = f"{owner} keeps it, because nobody has taken it after its release"
         case "Resumed":
             text = f"{owner} resumes it"
         case "Terminated" | "Expired":

@@ -37,6 +37,7 @@ SESSION_VALUE_BYTES_MAX: Final = 512  # A session's value. A longer one raises I
 VALUES_LEVEL: Final = 3  # the first protocol level at which a session can carry a value
 HANDLES_LEVEL: Final = 4  # the first protocol level with the operations of `SessionHost`
 ADDITIONS_LEVEL: Final = 5  # the first protocol level at which an operation may have its additions
+RELEASE_LEVEL: Final = 5  # the first at which a node takes a session that its owner has released, in one transition
 # The most spent tokens that a session remembers in one life. The next is rejected with TOKENS_EXHAUSTED.
 TOKENS_MAX: Final = 128
 TOKEN_DIGEST_BYTES: Final = 8  # A collision makes a fresh token look spent, and never a spent one fresh.
@@ -329,7 +330,7 @@ class Operation:
     |---|---|
     | `gives_up` | It ends the proposing node's right to act for the session. |
     | `creates`, `revives` | It starts the first life of a session, or a later one. |
-    | `takes_over` | It takes a living session from another node. |
+    | `takes_over` | It takes a living session from another node, or ends it there. |
     | `connects` | A host proposes it when a client logs in or reconnects. |
     | `rebinds` | A low-level caller replaces a binding with it, so it is refused while a worker serves the session. |
     | `despite_the_disk` | A node whose disk is nearly full or slow still accepts it (`node/intake/upkeep.py`). |
@@ -344,7 +345,7 @@ class Operation:
     | trait | meaning |
     |---|---|
     | `is_write` | It changes a session, but neither its owner nor its binding. `on_release` may propose it. |
-    | `takes` | It acquires a session without asking its last owner. |
+    | `takes` | It acquires a session without asking its last owner, unless it names a release. |
     | `moves` | It gives one session to another node, so sticky nodes refuse it. |
     | `changes_table` | It changes the shared table. |
 
@@ -353,7 +354,8 @@ class Operation:
 
     Some field names are significant. An operation on a session starts with `session_id`, and one that gives the session
     up continues with `expected_version`. With a `binding`, `owns()` becomes true when the operation is committed.
-    `ttl_ms` gets its default and its limit from the settings, and `to` must name a node of the cluster.
+    `ttl_ms` gets its default and its limit from the settings, and `to` must name a node of the cluster. `released_by`
+    names the process of the owner that has released the expected version.
 
     `level` is the first protocol level that has the operation. Before that, a node refuses to propose it
     (`Core.submit`). If it appears in the log anyway, every release treats it as malformed, as the older ones do.
@@ -395,6 +397,7 @@ class Operation:
         self.ttl_at = names.index("ttl_ms") if "ttl_ms" in names else 0
         self.target_at = names.index("to") if "to" in names else 0
         self.value_at = names.index("value") if "value" in names else 0
+        self.released_at = names.index("released_by") if "released_by" in names else 0
 
         self.gives_up = gives_up
         self.creates = creates
@@ -444,6 +447,7 @@ _POLICY: Final = Choice("policy", POLICIES, optional=True)
 LASTING: Final = Flag("lasting")  # The new life lasts while it has a live handle. Otherwise its TTL is a deadline.
 AS_DEADLINE: Final = Flag("as_deadline")  # The TTL is a deadline from now on, even if the session was lasting.
 IF_ABANDONED: Final = Flag("if_abandoned")  # Any node may end it, but only if its owner has long been lost.
+NEW_EPOCH: Final = Flag("new_epoch")  # The binding is for a new handle, so it raises the epoch.
 
 # Never reuse a number, even if its operation is gone, because that would change the meaning of existing logs. Data
 # format 1 also used 1, 30 to 33, and 40 to 43.
@@ -486,7 +490,7 @@ set_value: Final = Operation(
     26, "set_value", SESSION_ID, _VERSION, Value(optional=True), level=VALUES_LEVEL, despite_the_disk=True
 )
 reattach: Final = Operation(
-    11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce(), rebinds=True, despite_the_disk=True
+    11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce(), additions=(NEW_EPOCH,), rebinds=True, despite_the_disk=True
 )
 detach: Final = Operation(12, "detach", SESSION_ID, _VERSION, _REASON, gives_up=True, despite_the_disk=True)
 renew: Final = Operation(13, "renew", SESSION_ID, _VERSION, _TTL_MS, additions=(AS_DEADLINE,), despite_the_disk=True)
@@ -522,11 +526,45 @@ reconnect: Final = Operation(
     TokenDigest(),
     Number("ttl_ms", 1, optional=True),
     Value(optional=True),
-    additions=(AS_DEADLINE,),
+    additions=(AS_DEADLINE, NEW_EPOCH),
     level=HANDLES_LEVEL,
     connects=True,
     despite_the_disk=True,
 )
+
+# These three bring a session from another node in one operation. They name the incarnation of the owner that has
+# released it, or None if that owner is lost. `take` is a `reconnect`, and `replace` ends the life and is a `login`.
+_RELEASED_BY: Final = Number("released_by", high=SEQ_MAX, optional=True)
+take: Final = Operation(
+    37,
+    "take",
+    *reconnect.fields,
+    _RELEASED_BY,
+    additions=(AS_DEADLINE,),
+    level=RELEASE_LEVEL,
+    takes_over=True,
+    connects=True,
+    despite_the_disk=True,
+)
+replace: Final = Operation(
+    38,
+    "replace",
+    *(SESSION_ID, _VERSION, _BINDING, _TTL_MS, _POLICY, Value(optional=True), _RELEASED_BY),
+    additions=(LASTING,),
+    level=RELEASE_LEVEL,
+    takes_over=True,
+    connects=True,
+)
+end: Final = Operation(
+    39, "end", SESSION_ID, _VERSION, _REASON, _RELEASED_BY, level=RELEASE_LEVEL, takes_over=True, is_write=False
+)
+# The owner voids a release that nobody has taken, and saves the last value if there is one.
+keep: Final = Operation(
+    44, "keep", SESSION_ID, _VERSION, Value(optional=True), level=RELEASE_LEVEL, despite_the_disk=True
+)
+# The owner gives a session up as if it were to propose this, and then responds to another node instead.
+release: Final = Operation(0, "release", SESSION_ID, _VERSION, _REASON, gives_up=True, despite_the_disk=True)
+
 # These two never appear in the log. Only the operations that they consist of do.
 migrate: Final = Operation(0, "migrate", SESSION_ID, _VERSION, Word("to"))
 attach: Final = Operation(

@@ -173,18 +173,19 @@ def drop_forgotten(known: dict[str, SessionRecord], machine: StateMachine) -> No
 def check_change(old: SessionRecord | None, new: SessionRecord, floor: int = 0) -> list[str]:
     """All rules that a transition breaks, as sentences.
 
-    The version must grow by one. The epoch must grow by one if and only if the owner changes.
+    The version must grow by one. The epoch must grow by one if the owner changes, and may with a new binding.
     """
     if old is None:
         first = new.state_version == new.epoch == floor + 1
         return [] if first else [f"session {new.session_id}: begins at version {new.state_version}"]
     begins_again = old.state == r.TERMINATED
+    is_for_a_handle = new.state == r.ATTACHED and new.epoch > old.epoch  # test_takes.py says when.
     same_origin = new.created_at_ms == old.created_at_ms and new.policy == old.policy
     rules = (
         (old.session_id == new.session_id, "became another session"),
         (new.state_version == old.state_version + 1, "state_version did not grow by one"),
         (
-            new.epoch == old.epoch + (begins_again or new.owner != old.owner),
+            new.epoch == old.epoch + (begins_again or new.owner != old.owner or is_for_a_handle),
             "epoch + 1 exactly when it begins anew",
         ),
         (new.nonce >= old.nonce or begins_again, "nonce went back"),

@@ -203,9 +203,8 @@ class Client:
 
     async def _judge_epoch(self, new: Handle) -> None:
         before, after = self.handle.session, new.session
-        if new.worker.node != self.handle.worker.node or after.created_at_ms != before.created_at_ms:
-            problem = f"{new} has epoch {after.epoch}, and {self.handle} had {before.epoch}"
-            self.require(rules.FENCING, after.epoch > before.epoch, problem)
+        problem = f"{new} has epoch {after.epoch}, and {self.handle} had {before.epoch}"
+        self.require(rules.FENCING, after.epoch > before.epoch, problem)
 
     # --- other verdicts -----------------------------------------------------------------------------------------------
     async def end(self, worker: Worker) -> None:

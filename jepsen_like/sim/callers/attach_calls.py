@@ -83,6 +83,7 @@ class AttachCall:
         counters = process.runtime.counters.copy()
         snapshots = process.core.raft.snapshots_installed
         unreleased = self._unreleased()
+        was_slow = process.core.replica.machine.level < ops.RELEASE_LEVEL
         end: dict[str, Any] = {}
         try:
             return await _noting(end, self._watched_node(rng).attach(self._session_id, **self._arguments))
@@ -99,6 +100,7 @@ class AttachCall:
                     "counted": process.runtime.counters[counter] > counters[counter],
                     "unreleased": self._unreleased() > unreleased,
                     "blind": self._is_blind or process.core.raft.snapshots_installed > snapshots,
+                    "is_slow": was_slow,
                 }
 
     def _watched_node(self, rng: Random) -> Node:
@@ -123,6 +125,7 @@ class AttachCall:
                 return do(op, fields, timeout_ms)
             entry = {
                 "op": kind_of(op),
+                "takes_over": op.takes_over and not (op.released_at and fields[op.released_at]),
                 "seen": self._known(),
                 "waiting": [i for i in self._waiting if i != self._index],
             }

@@ -1,6 +1,6 @@
 """The nodes of one run, and the checks that watch every run.
 
-- `process` runs nodes on machines, and `clone` runs a copy of one. `pair_faults` splits what a node proposes together.
+- `process` runs nodes on machines, and `clone` runs a copy of one. `offers` watches what it releases for other nodes.
 - `world` holds the machines, the network and the history.
 - `watch` checks at every instant that no session has two owners, `news` that programs are notified of each change, and
   `pace` that cluster time never runs fast.

@@ -19,8 +19,8 @@ from weakref import WeakKeyDictionary
 
 from jepsen_like.history import BINDS
 from jepsen_like.sim.cluster.certificates import Certificates
+from jepsen_like.sim.cluster.offers import Offers
 from jepsen_like.sim.cluster.pace import Pace
-from jepsen_like.sim.cluster.pair_faults import delay_some_steps
 from jepsen_like.sim.cluster.watch import Promise, Tracker
 from jepsen_like.sim.machine.audit import SimAudit
 from jepsen_like.sim.machine.data_path import DataPaths, EmbedderGateway
@@ -220,6 +220,7 @@ class Process:
         # By task, the callback for the next operation that the task submits.
         self.op_taken: dict[asyncio.Task[Any] | None, Callable[[OpId, int, str], None]] = {}
         self.is_stopping = False
+        self.early_bindings: set[tuple[str, int]] = set()  # the versions that it has asked for below protocol level 5
         self.bound_versions: WeakKeyDictionary[object, int] = WeakKeyDictionary()  # of each embedded handle
         self.on_event: list[Callable[[], None]] = []  # called after each event once the node is running
         self.on_end: Callable[[], None] = lambda: None
@@ -442,7 +443,7 @@ class Process:
             self._owner_of,
             has_other_threads=not self.world.plan.is_calm,  # They query hundreds of sessions on each change.
         )
-        delay_some_steps(runtime, Random(f"pairs:{self.world.plan.seed}:{self.name}"))
+        Offers(self)
         submit = runtime.submit
 
         def noted(ticket: Any) -> None:

@@ -242,7 +242,9 @@ class Tracker:
         now, until, world_ns = self._promise.scheduler.now, self._until, self._clock.world_ns
         for session_id in list(self._mine):
             held, interval = self._held.get(session_id), self._mine[session_id]
-            if interval.end <= now or held is None or held & EPOCH_MASK != interval.epoch:
+            if interval.end > now and held is not None and held & EPOCH_MASK > interval.epoch:
+                self._end(session_id, now)  # The binding for a new handle has raised the epoch, without a gap.
+            elif interval.end <= now or held is None or held & EPOCH_MASK != interval.epoch:
                 self._lose(session_id, min(now, interval.end))
         for session_id, held_until in self._held.items():
             epoch, expires_ns = held_until & EPOCH_MASK, held_until >> EPOCH_BITS

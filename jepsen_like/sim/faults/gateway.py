@@ -123,7 +123,9 @@ class GatewayFaults(MemberFaults):
             return first.node_id
 
         def drain_next(process: Process, events: list[Event]) -> None:
-            if process is first and any(event_as_dict(event)["event"] == "Frozen" for event in events):
+            if process is first and any(
+                event_as_dict(event)["event"] in ("Frozen", "OwnerChanged") for event in events
+            ):
                 self.world.on_events.remove(drain_next)
                 self.world.later(rng.randint(0, self.world.plan.latency_us) * 1_000, self._begin_drain, rng, others[0])
 

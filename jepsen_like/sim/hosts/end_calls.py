@@ -9,7 +9,7 @@ from typing import Any
 
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.patching import patched
-from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.core.hand_over_messages import HandOverRequest
 from raftstore.store.node.host.ending import End
 from raftstore.store.ownership import TERMINATED, SessionRecord
 

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from jepsen_like.sim.cluster.process import Process
+from jepsen_like.sim.cluster.world import World
+from jepsen_like.sim.hosts.program import text_of
 from jepsen_like.sim.hosts.steps import record_event
 from jepsen_like.sim.hosts.writes import outcome_of, reason_of
 from raftstore import RaftstoreError
 from raftstore.protocol import ops
-from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.core.hand_over_messages import HandOverRequest, Released
 from raftstore.store.core.proposals import Request
 from raftstore.store.node.host.binders import Binder, Reconnect
+from raftstore.store.ownership import SessionRecord
 
 
 def record_races(process: Process) -> None:
     """Record the hand-overs of this process, and the reconnects of its workers."""
     runtime: Any = process.node._runtime
     runtime.give_up = partial(_give_up, process, runtime.give_up)
+    releases = runtime.open_releases
+    releases.begin_releasing = partial(_begin_releasing, process, releases.begin_releasing)
     runtime.bindings.serve_worker = partial(_serve_worker, process, runtime.bindings.serve_worker)
 
 
@@ -41,12 +46,21 @@ def _run(process: Process, run: Callable[..., Any], binder: Binder, *more: Any) 
 
 def _give_up(process: Process, give_up: Callable[..., Any], request: Request, *more: Any) -> Any:
     if request.op is ops.freeze and request.deadline_ms is not None:
-        session_id = request.field("session_id")
-        entry = process.runtime.bindings.index.live.get(session_id)
-        has_handle = entry is not None and entry.handle.reason is None
-        fields = {"to": request.field("to"), "deadline": request.deadline_ms, "has_handle": has_handle}
-        record_event(process, "host_hand_over", session_id, state_version=request.field("expected_version"), **fields)
+        _record_hand_over(process, request.field("session_id"), request.field("to"), request.deadline_ms)
     return give_up(request, *more)
+
+
+def _begin_releasing(process: Process, begin: Callable[[str], None], session_id: str) -> None:
+    begin(session_id)
+    for asker in process.runtime.open_releases.get(session_id).askers.values():
+        _record_hand_over(process, session_id, asker.node_id, asker.request.deadline_ms)
+
+
+def _record_hand_over(process: Process, session_id: str, to: str, deadline_ms: int | None) -> None:
+    entry = process.runtime.bindings.index.live.get(session_id)
+    fields = {"to": to, "deadline": deadline_ms, "has_handle": entry is not None and entry.handle.reason is None}
+    version = process.core.replica.machine.sessions[session_id].state_version
+    record_event(process, "host_hand_over", session_id, state_version=version, **fields)
 
 
 class _ReconnectRecorder:
@@ -59,14 +73,16 @@ class _ReconnectRecorder:
             "binding": call._binding.transport_id,
             "counter": call._nonce,
             "token": None if call._token is None else call._token.hex(),
-            "read": None,
+            "incarnation": f"{process.runtime.incarnation:016x}",
             "asked": [],
             "outcome": "info",
             "reason": None,
             "until": None,
         }
+        versions = self._verified_versions()
+        self._fields |= {"read": max(versions, default=None), "first_read": min(versions, default=None)}
+        self._lent: dict[int, bytes] = {}  # the last values that owners have sent, by version
         call.run = partial(self._run, call.run)
-        call._read = partial(self._read, call._read)
         call._fetch._answer_to = partial(self._ask, call._fetch._answer_to)
 
     async def _run(self, run: Callable[[int], Awaitable[Any]], timeout_ms: int) -> Any:
@@ -79,16 +95,28 @@ class _ReconnectRecorder:
             raise
         else:
             fields["outcome"] = "ok"
+            self._record_lent_value(entry.bound)
             return entry
         finally:
             fields["until"] = self._process.world.scheduler.now
+            fields["has_snapshots"] = self._process.core.raft.snapshots_installed > 0
 
-    async def _read(self, read: Callable[[int], Awaitable[Any]], left_ms: int) -> Any:
-        record = await read(left_ms)
-        if record is not None and self._fields["read"] is None:
-            self._fields["read"] = record.state_version
-        return record
+    def _verified_versions(self) -> list[int]:
+        """Return the versions that this request's callers have verified, or none if one is from a lost cluster."""
+        process, binding = self._process, self._fields["binding"]
+        history = cast("World", process.world).history
+        calls = (one for one in history if one["f"] == "host_call" and one["value"].get("binding") == binding)
+        verified = [call["value"]["verified"] for call in calls if call["node"] == process.node_id]
+        is_known = all(one["cluster"] == process.core.raft.cluster_id for one in verified)
+        return [one["state_version"] for one in verified] if is_known else []
 
-    def _ask(self, ask: Callable[..., Any], request: HandOverRequest, owner: str, *more: Any) -> Any:
+    async def _ask(self, ask: Callable[..., Any], request: HandOverRequest, owner: str, *more: Any) -> Any:
         self._fields["asked"].append([owner, request.deadline_ms])
-        return ask(request, owner, *more)
+        response = await ask(request, owner, *more)
+        if isinstance(response, Released) and response.last_value is not None:
+            self._lent[response.version] = response.last_value
+        return response
+
+    def _record_lent_value(self, bound: SessionRecord) -> None:
+        if (value := self._lent.get(bound.state_version - 1)) is not None and self._call._value is None:
+            record_event(self._process, "host_lent", bound.session_id, value=text_of(value), got=text_of(bound.value))

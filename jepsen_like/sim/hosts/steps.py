@@ -6,8 +6,7 @@ what each login and reconnect did, regardless of the result that its caller rece
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Sequence, Set
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -19,16 +18,16 @@ from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.program import text_of
 from raftstore import Node, RaftstoreError, Rejected
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Answer, Request, Ticket
+from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.host.entries import HandleEntry
 from raftstore.store.node.host.writes import may_succeed_later
+from raftstore.store.node.serving.open_releases import OpenRelease
 from raftstore.store.node.workers.worker import RemoteHandle
 from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.types import Session
 
 RECORDED = {"create", *EFFECTS} - {"freeze", "transfer", "thaw", "failover"}  # The model lets nodes move sessions.
-RECORDED_IN_PAIRS = RECORDED | {"failover"}  # A client has asked for it.
 RECORDED_FIELDS = ("event", "op", "incarnation", "state_version", "to_state", "detail", "reason", "owner", "index")
 
 
@@ -41,7 +40,7 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
     runtime.bindings.writes.renew = partial(_renewed, process, runtime.bindings.writes.renew)
     runtime.bindings.writes.save_last_value = partial(_saved_last, process, runtime.bindings.writes.save_last_value)
-    _PairRecorder(load, process)
+    runtime.open_releases.offer = partial(_offered, process, runtime.open_releases.offer)
     runtime.releases.failure = partial(_vetoed, process, runtime.releases.failure)
     runtime.bindings.open = partial(_made, process, runtime.bindings.open)
 
@@ -56,6 +55,9 @@ def record_event(process: Process, f: str, session_id: str, **fields: Any) -> di
 def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRecord, *more: Any) -> HandleEntry:
     """Record a handle from the node's side, because its server may get it late or never."""
     made = record_event(process, "host_made", record.session_id, state_version=record.state_version)
+    is_early = (record.session_id, record.state_version) in process.early_bindings
+    is_fencing = process.core.replica.machine.level >= ops.RELEASE_LEVEL and not is_early
+    made["value"] |= {"epoch": record.epoch, "fencing": is_fencing}
     entry = make(record, *more)
     handle = entry.handle
     made["value"]["keep_alive"] = entry.holder.keep_alive
@@ -79,6 +81,11 @@ def _made(process: Process, make: Callable[..., HandleEntry], record: SessionRec
     if handle.reason is not None:
         note_end()
     return entry
+
+
+def _offered(process: Process, offer: Callable[..., None], release: OpenRelease, version: int) -> None:
+    record_event(process, "host_hands_on", release.session_id, state_version=version)
+    offer(release, version)
 
 
 def _vetoed(process: Process, failure: Callable[..., Exception], session_id: str, problem: Exception) -> Exception:
@@ -105,18 +112,23 @@ async def _renewed(process: Process, renew: Callable[..., Awaitable[None]], entr
         renewal["value"]["until"] = process.world.scheduler.now
 
 
-def _note_request(load: SimLoad, process: Process, request: Request, kinds: Set[str]) -> tuple[Taken, Done] | None:
-    """Record that an operation is about to be submitted. Returns None unless it is of one of these kinds."""
+def _note_request(load: SimLoad, process: Process, request: Request) -> tuple[Taken, Done] | None:
+    """Record that an operation is about to be submitted. Returns None unless it is of a kind that is recorded."""
     if request.op in (ops.freeze, ops.reconnect):
         session_id, version, *_ = request.fields
         record_event(process, "host_hands_on", session_id, state_version=version)
     kind = kind_of(request.op)
-    if kind not in kinds:
+    if kind not in RECORDED:
         return None
     asked = {field.name: value for field, value in zip(request.op.fields, request.fields, strict=True)}
     binding, value = asked.get("binding"), asked.get("value")
     asked |= {"binding": binding and binding[0], "value": value and value.decode()}
     asked.pop("token", None)
+    is_fencing = process.core.replica.machine.level >= ops.RELEASE_LEVEL
+    if is_fencing and dict(zip(request.op.additions, request.additions, strict=False)).get(ops.NEW_EPOCH):
+        asked["new_epoch"] = True
+    if request.binds and not is_fencing:
+        process.early_bindings.add((asked["session_id"], asked.get("expected_version", 0) + 1))
     asked |= {field.name: value for field, value in zip(request.op.additions, request.additions, strict=False)}
     return load.note_call(process, load.known_as(asked["session_id"]), kind, asked, process.rng)
 
@@ -124,7 +136,7 @@ def _note_request(load: SimLoad, process: Process, request: Request, kinds: Set[
 async def _recorded(
     load: SimLoad, process: Process, propose: Callable[..., Awaitable[Answer]], request: Request, **options: Any
 ) -> Answer:
-    if (noted := _note_request(load, process, request, RECORDED)) is None:
+    if (noted := _note_request(load, process, request)) is None:
         return await propose(request, **options)
     answers: list[Answer] = []
 
@@ -134,45 +146,6 @@ async def _recorded(
 
     await observe(process, kind_of(request.op), call, *noted)
     return answers[0]
-
-
-class _PairRecorder:
-    """Records the steps of a pair as two concurrent calls."""
-
-    def __init__(self, load: SimLoad, process: Process) -> None:
-        self._load = load
-        self._process = process
-        self._submitted: dict[Request, tuple[Ticket, Done]] = {}
-        pairs: Any = process.node._runtime.pairs
-        self._submit, pairs._submit = pairs._submit, self._recorded_submit
-        self._execute, pairs.execute = pairs.execute, self._recorded_execute
-
-    def _recorded_submit(self, ticket: Ticket) -> Any:
-        if noted := _note_request(self._load, self._process, ticket.request, RECORDED_IN_PAIRS):
-            self._process.op_taken[asyncio.current_task()], done = noted
-            self._submitted[ticket.request] = ticket, done
-        return self._submit(ticket)
-
-    async def _recorded_execute(self, *steps: Request) -> Any:
-        try:
-            answer = await self._execute(*steps)
-        except (RaftstoreError, asyncio.CancelledError):
-            self._complete(steps)
-            raise
-        self._complete(steps)
-        return answer
-
-    def _complete(self, steps: Sequence[Request]) -> None:
-        for ticket, done in (self._submitted.pop(step) for step in steps if step in self._submitted):
-            answer = ticket.answer
-            if answer is None or ticket.deliver is None:
-                done("info", "CALLER_LEFT", None)
-            elif not answer.decided:
-                done("info", str(answer.reason), None)
-            elif answer.reason is None:
-                done("ok", None, to_session(answer.record))
-            else:
-                done("fail", str(answer.reason), answer.record and to_session(answer.record))
 
 
 class Transitions:
@@ -197,5 +170,8 @@ class Transitions:
             if record is not None and record.state_version == line["state_version"]:  # The entry may change it again.
                 reported["value"] = None if record.value is None else record.value.decode()
                 reported["expires_at_ms"] = record.expires_at_ms
+            if (line["op"], line["reason"]) == ("take", "TRANSFER"):  # The event names the former owner instead.
+                result = machine.result_of(line["node"], int(line["incarnation"], 16), line["seq"])
+                reported["detail"] = to_session(result[1]).binding.transport_id
             value = {"cluster": cluster, **reported}
             self._world.record("observer", "info", "transition", key=line["session_id"], value=value, node=line["node"])

@@ -16,6 +16,9 @@ guarantee, whatever happens, so the simulator cannot detect it. These rules have
   gap, that empties the list anyway. `struck-off-after-answers` removes both.
 - **A vote is stored without its name, but with its term.** A second candidate almost never asks in that term.
   `vote-not-persisted` stores neither.
+- **An owner responds at its own protocol level, and so not at all during a rise.** The other node reminds it a second
+  later. `tests/store/node/host/test_open_releases.py` covers it.
+- **`keep` lacks the last value.** The owner then saves it like any other. The same file covers it.
 - **A leader notifies others of a commit while it still answers reads from memory.** No simulated time passes before it
   has applied the entry itself. `tests/store/core/test_core.py` covers it.
 """
@@ -25,6 +28,7 @@ from __future__ import annotations
 from jepsen_like.sim.mutants.attach import ATTACH_MUTANTS
 from jepsen_like.sim.mutants.clones import CLONE_MUTANTS
 from jepsen_like.sim.mutants.gateway import GATEWAY_MUTANTS
+from jepsen_like.sim.mutants.hand_overs import HAND_OVER_MUTANTS
 from jepsen_like.sim.mutants.health import HEALTH_MUTANTS, MODE_OF_HEALTH
 from jepsen_like.sim.mutants.host import CLAIM_MUTANTS, END_MUTANTS, HOST_MUTANTS
 from jepsen_like.sim.mutants.leadership import LEADERSHIP_MUTANTS
@@ -51,6 +55,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The ownership machine": OWNERSHIP_MUTANTS,
     "The rules of `attach`": ATTACH_MUTANTS,
     "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
+    "Hand-overs": HAND_OVER_MUTANTS,
     "How long a session lasts": LIFETIME_MUTANTS,
     "Handles beside `promise`": PROMISE_MUTANTS,
     "Workers": WORKER_MUTANTS,

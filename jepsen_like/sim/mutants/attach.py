@@ -35,7 +35,7 @@ def _forgets_the_life(original: Any) -> Any:
 
 
 def _any_policy(original: Any) -> Any:
-    return lambda self, session, binding: original(self, session._replace(policy="deny"), binding)
+    return lambda self, record: original(self, record._replace(policy="deny"))
 
 
 def _never_fresh(original: Any) -> Any:
@@ -49,8 +49,8 @@ def _never_fresh(original: Any) -> Any:
 
 
 def _loser_in_doubt(original: Any) -> Any:
-    async def may_refuse(self: Any, refusal: Any) -> bool:
-        return refusal.reason is not Reason.OWNERSHIP_CONFLICT and await original(self, refusal)
+    def may_refuse(self: Any, refusal: Any) -> bool:
+        return refusal.reason is not Reason.OWNERSHIP_CONFLICT and bool(original(self, refusal))
 
     return may_refuse
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.patching import Defect, attribute, edit, replaced, several
+from jepsen_like.sim.patching import Defect, attribute, edit, several
 from raftstore.errors import Rejected
-from raftstore.protocol import ops
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.node.host import arguments, binders
 from raftstore.store.node.host.arrivals import Arrivals
@@ -20,12 +19,10 @@ from raftstore.store.node.host.new_login import NewLogin
 from raftstore.store.node.host.patient_call import PatientCall
 from raftstore.store.node.host.review import Review
 from raftstore.store.node.host.unreleased import Unreleased
-from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.intake import listing
-from raftstore.store.node.intake.races import Races
 from raftstore.store.node.moves import hand_over
-from raftstore.store.node.serving.releases import Releases
 from raftstore.store.ownership import transitions
+from raftstore.store.ownership.records import spent_proofs
 
 _COMPARES_PROOFS = "asked.spent_proofs not in (None, spent_proofs(record))"
 
@@ -44,14 +41,9 @@ def _true_after_a_gap(self: Any) -> bool:
 
 
 def _reconnect_forgets(field: str) -> Any:
-    """Return a mutant whose `reconnect` commits as if the caller had omitted this field."""
-    row = transitions.TABLE[ops.reconnect.number]
-    position = ops.SESSION_ID_AT + [one.name for one in ops.reconnect.fields].index(field)
-
-    def effect(step: Any, actor: Any, op: Any, record: Any) -> Any:
-        return row.effect(step, actor, [*op[:position], None, *op[position + 1 :]], record)
-
-    return lambda: replaced(transitions.TABLE, ops.reconnect.number, row._replace(effect=effect))
+    """Return a mutant whose `reconnect` and `take` commit as if the caller had omitted this field."""
+    unpacked = "nonce, token, ttl_ms, value = op[:10]"
+    return edit(transitions._reconnect, unpacked, f"{unpacked}\n{field} = None")
 
 
 def _always_fresh(record: Any, nonce: int | None, token: bytes | None) -> None:
@@ -61,7 +53,8 @@ def _always_fresh(record: Any, nonce: int | None, token: bytes | None) -> None:
 def _any_life(original: Any) -> Any:
     def check(self: Any, record: Any) -> None:
         if record is not None:
-            self._created_at_ms = record.created_at_ms
+            self._verified = self._verified._replace(created_at_ms=record.created_at_ms)
+            self._seen = spent_proofs(record)
         original(self, record)
 
     return check
@@ -69,40 +62,11 @@ def _any_life(original: Any) -> Any:
 
 def _any_value(original: Any) -> Any:
     def check(self: Any, record: Any) -> None:
-        self._expected_value = None
+        self._verified = self._verified._replace(expected_value=None)
+        self._fetch.wanted = self._fetch.wanted._replace(expected_value=None)
         original(self, record)
 
     return check
-
-
-def _leaves_it_to_the_freeze(original: Any) -> Any:
-    async def save_last_value(self: Any, entry: Any, timeout_ms: int) -> None:
-        runtime, record = self._runtime, self._record_for_last_value(entry)
-        if record is None or entry.handle.reason != "MOVED" or entry.session_id not in runtime.releases._running:
-            await original(self, entry, timeout_ms)
-            return
-        write = runtime.requests.make(ops.set_value, (entry.session_id, record.state_version, entry.last_value))
-        vars(runtime).setdefault("last_writes", {})[entry.session_id] = write
-
-    return save_last_value
-
-
-def _pairs_it_with_the_freeze(original: Any) -> Any:
-    def give_up(self: Any, session_id: str, request: Any, propose: Any, stop_timer: Any) -> Any:
-        node = self._node
-
-        async def propose_both(freeze: Any) -> Any:
-            write = vars(node).get("last_writes", {}).pop(session_id, None)
-            if write is None:
-                return await (propose or node.execute)(freeze)
-            freeze.fields = (session_id, write.field("expected_version") + 1, *freeze.fields[2:])
-            answer = await node.pairs.execute(write, freeze)
-            is_only_written = answer.record.state_version == freeze.field("expected_version")
-            return await node.execute(freeze) if is_only_written else answer
-
-        return original(self, session_id, request, propose_both, stop_timer)
-
-    return give_up
 
 
 async def _releases_nothing(self: Any, request: Any) -> bool:
@@ -164,6 +128,7 @@ HOST_MUTANTS: dict[str, Defect] = {
         several(
             attribute(binders, "why_stale", lambda _: _always_fresh),
             attribute(hand_over, "why_stale", lambda _: _always_fresh),
+            edit(Reconnect._check_race, "is_stale or not may_continue", "False"),
         ),
     ),
     "reconnect-into-any-life": Defect(
@@ -196,18 +161,10 @@ HOST_MUTANTS: dict[str, Defect] = {
         "handle_writes",
         edit(Unreleased._call, "last_value_from(result, entry.session_id, log)", "None"),
     ),
-    "last-value-paired-with-the-freeze": Defect(
-        "A last value is proposed together with the freeze, so another write can take its place.",
-        "handle_writes",
-        several(
-            attribute(HandleWrites, "save_last_value", _leaves_it_to_the_freeze),
-            attribute(Releases, "_give_up", _pairs_it_with_the_freeze),
-        ),
-    ),
     "refused-after-the-release": Defect(
-        "A call is refused if no freeze can commit, although the owner may have ended its handle.",
+        "A call is refused because it has proposed nothing, although the owner may have ended its handle.",
         "host_rules",
-        edit(Binder._may_have_begun, " or self._fetch.is_in_doubt", ""),
+        edit(Binder._may_have_begun, " or self._fetch.may_have_released", ""),
     ),
     "release-skips-the-table": Defect(
         "A release runs without the transition to RELEASING.",
@@ -225,24 +182,24 @@ HOST_MUTANTS: dict[str, Defect] = {
         edit(HandleHolder.login, "if value is None:", "if True:"),
     ),
     "race-loser-binds": Defect(
-        "A reconnect goes on although another node's reconnect has bound the session since its first read.",
+        "A reconnect goes on although another node's reconnect has bound the session since its `get`.",
         "races",
-        edit(Reconnect._check, "self._rivals.reconnects != self._rivals_before", "False"),
+        edit(Reconnect._check_race, "is_stale or not may_continue", "is_stale"),
     ),
     "race-winner-trusts-a-counter": Defect(
         "A node that has just won a race hands the session over for a loser's higher counter.",
         "races",
-        edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is not None and {_COMPARES_PROOFS}"),
+        edit(hand_over._why_outdated, _COMPARES_PROOFS, f"asked.nonce is None and {_COMPARES_PROOFS}"),
     ),
     "race-winner-trusts-a-token": Defect(
         "A node that has just won a race hands the session over for a loser's token.",
         "races",
-        edit(hand_over._why_kept, _COMPARES_PROOFS, f"asked.token is None and {_COMPARES_PROOFS}"),
+        edit(hand_over._why_outdated, _COMPARES_PROOFS, f"asked.nonce is not None and {_COMPARES_PROOFS}"),
     ),
     "move-taken-for-a-rival": Defect(
-        "A reconnect gets OWNERSHIP_CONFLICT because another node has saved or moved the session.",
+        "A reconnect gets OWNERSHIP_CONFLICT because a takeover or an arrival has raised the epoch.",
         "races",
-        edit(Races.note, "event[_OP_AT] == ops.reconnect.number and event[_KIND_AT] == _REATTACHED", "True"),
+        edit(Reconnect._check_race, "may_continue = True", "may_continue = record.epoch == self._verified.epoch"),
     ),
     "takeover-forgotten": Defect(
         "A session that the node has taken over counts as a low-level caller's, and stays attached without a handle.",

@@ -26,7 +26,7 @@ LIFETIME_MUTANTS: dict[str, Defect] = {
     "reconnect-sets-no-deadline": Defect(
         "A session stays lasting after a reconnect with `ttl_ms`.",
         "lifetimes",
-        edit(Reconnect._reconnect_at, "if is_deadline else", "if False else"),
+        edit(Reconnect._binding_request, "if is_deadline else", "if False else"),
     ),
     "reconnect-extends-a-deadline": Defect(
         "A reconnect without `ttl_ms` renews a session of any kind.",

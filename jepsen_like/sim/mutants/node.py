@@ -21,7 +21,7 @@ from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.comeback import Comeback
 from raftstore.store.node.serving.promises import Promises
 from raftstore.store.node.serving.releases import Releases
-from raftstore.store.ownership import nodes
+from raftstore.store.ownership import nodes, to_session
 from raftstore.store.raft.election import Elections
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
@@ -109,9 +109,9 @@ def _refuses_large_entries(original: Any) -> Any:
     return append
 
 
-async def _skips_the_owner(self: Any, session: Any, _binding: Any) -> Any:
+async def _skips_the_owner(self: Any, record: Any) -> Any:
     """A node serves a newly arrived client without asking the owner of its session."""
-    return session._replace(state=SessionState.ATTACHED)
+    return to_session(record)._replace(state=SessionState.ATTACHED)
 
 
 def _remembers_the_lost(original: Any) -> Any:
@@ -171,7 +171,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         several(
             edit(
                 Releases._give_up,
-                "await self._release(session_id, is_patient)",
+                "await self._release(session_id, is_patient, lends=is_hand_over)",
                 "node.core.owned.end_release(session_id)",
             ),
             edit(Releases._give_up, "return await (propose or node.execute)(request)", _RELEASE_LAST),

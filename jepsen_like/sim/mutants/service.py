@@ -39,7 +39,7 @@ def _forgets_ended(original: Any) -> Any:
     return lambda machine, record: record.state != TERMINATED and original(machine, record)
 
 
-async def _silence_is_a_refusal(self: Any, refusal: Any) -> bool:
+def _silence_is_a_refusal(self: Any, refusal: Any) -> bool:
     """`attach` refuses its caller although the owner may still hand the session over."""
     return not self._has_begun
 

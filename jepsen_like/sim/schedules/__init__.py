@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from jepsen_like.sim.run import Options, Result, run_plan
 from jepsen_like.sim.schedules.gateways import GATEWAY_SCHEDULES
+from jepsen_like.sim.schedules.hand_overs import HAND_OVER_SCHEDULES
 from jepsen_like.sim.schedules.hosts import HOST_SCHEDULES
 from jepsen_like.sim.schedules.kept_values import KEPT_VALUE_SCHEDULES
 from jepsen_like.sim.schedules.leadership import LEADERSHIP_SCHEDULES
@@ -31,6 +32,7 @@ __all__ = ["SCHEDULES", "Schedule", "ScriptedRun", "quiet_plan", "run_schedule"]
 
 SCHEDULES: dict[str, Schedule] = {
     **GATEWAY_SCHEDULES,
+    **HAND_OVER_SCHEDULES,
     **HOST_SCHEDULES,
     **KEPT_VALUE_SCHEDULES,
     **LEADERSHIP_SCHEDULES,

@@ -42,7 +42,7 @@ from raftstore.store.node.serving import dispatch
 from raftstore.store.node.workers.wire import Message, encoded
 from raftstore.system.clock import Clock
 from raftstore.system.log_queue import LOG_QUEUE
-from raftstore.types import POLICIES, Binding, Reason, Session, listed
+from raftstore.types import POLICIES, Binding, Reason, Session, listed, with_value
 
 _MAYBE_SESSION_ID = ops.Word("session_id", optional=True)
 _POLICY = ops.Choice("policy", POLICIES, optional=True)
@@ -227,7 +227,8 @@ class WorkerClient:
     async def _read(self, session_id: str, timeout_ms: int | None, *, is_urgent: bool = False) -> Session:
         request = {"op": "get", "session_id": session_id, "timeout_ms": timeout_ms}
         answer = await self._call(Call(request, session_id, is_urgent=is_urgent))
-        return session_from(answer["session"])
+        session = session_from(answer["session"])
+        return with_value(session, session.value, answer.get("seen"))
 
     async def list_page(self, prefix: str | None, after: str | None, timeout_ms: int | None) -> Page:
         """Return the next sessions that have not ended."""
@@ -255,10 +256,10 @@ class WorkerClient:
         timeout_ms: int | None,
     ) -> Any:
         """Continue the life that the caller has verified, and return the new handle."""
-        session_id, created_at_ms, expected_value = verified
+        session_id, created_at_ms, expected_value, epoch, seen = verified
         ops.SESSION_ID.validate(session_id)
         checked_proof(counter, token)
-        of_life = {"session_id": session_id, "created_at_ms": created_at_ms}
+        of_life = {"session_id": session_id, "created_at_ms": created_at_ms, "epoch": epoch, "seen": seen}
         proof = {"counter": counter, "token": encoded(token), "expected_value": encoded(expected_value)}
         request = {"op": "reconnect", **of_life, **proof, **_shared_fields(binding, value, ttl_ms, timeout_ms)}
         self._enter()

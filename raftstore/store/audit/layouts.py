@@ -5,7 +5,8 @@
     LEVEL_1        2    It lacks `remote`. A node writes this when it replays entries of protocol level 1.
     LEVEL_2        3    Only stored files have this and the next one.
     LEVEL_3        4
-    LEVEL_4        5    Versions 3 to 5 have the same columns. Each allows the kinds and operations of one more level.
+    LEVEL_4        5    A node writes this until an event has an operation of protocol level 5.
+    LEVEL_5        6    Versions 3 to 6 have the same columns. Each allows the kinds and operations of one more level.
 
 The hash chain covers an event exactly as it was written. Older events therefore never change, and a single chain leads
 from them to the current ones. All events in a file have the same layout. An event with a different layout starts a new
@@ -18,11 +19,13 @@ from collections.abc import Mapping, Sequence
 from types import NoneType
 from typing import Any
 
-from raftstore.protocol.ops import OP_NAMES
+from raftstore.protocol.ops import BY_NUMBER, OP_NAMES
 from raftstore.store.ownership.events import EVENT_NAMES, FIELDS, REMOTE_AT, Event, time_of
 from raftstore.store.ownership.records import STATE_NAMES
 
 _STATE_CODES = {name: code for code, name in enumerate(STATE_NAMES)}
+_OP_AT = FIELDS.index("op")
+_OPS_OF_LEVEL_5 = frozenset(number for number, op in BY_NUMBER.items() if op.level == 5)
 
 
 class Layout:
@@ -67,6 +70,7 @@ class Layout:
         return event if all(type(value) in (int, str, NoneType) for value in event) else None
 
 
+LEVEL_5 = Layout(6, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_4 = Layout(5, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_3 = Layout(4, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_2 = Layout(3, FIELDS, EVENT_NAMES, OP_NAMES)
@@ -93,14 +97,17 @@ DATA_FORMAT_1 = Layout(
     },
 )  # fmt: skip
 
-LAYOUTS = (LEVEL_4, LEVEL_3, LEVEL_2, LEVEL_1, DATA_FORMAT_1)
+LAYOUTS = (LEVEL_5, LEVEL_4, LEVEL_3, LEVEL_2, LEVEL_1, DATA_FORMAT_1)
 VERSIONS = sorted({layout.version for layout in LAYOUTS})
 BY_FIELD_COUNT = {len(layout.fields): layout for layout in (LEVEL_4, LEVEL_1, DATA_FORMAT_1)}
 
 
 def layout_of_batch(events: Sequence[Event], current: Layout) -> Layout:
     """Return the layout of the file for a batch, given that the newest file has the layout `current`."""
-    return BY_FIELD_COUNT.get(len(events[0]), current)
+    layout = BY_FIELD_COUNT.get(len(events[0]), current)
+    if layout is LEVEL_4 and (current is LEVEL_5 or any(event[_OP_AT] in _OPS_OF_LEVEL_5 for event in events)):
+        return LEVEL_5
+    return layout
 
 
 def layout_of_shown(shown: Mapping[str, Any]) -> Layout:

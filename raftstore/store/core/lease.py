@@ -7,10 +7,12 @@ moment. If the caller has given up by then, the application must confirm the bin
 removes the session from the list. It is added back only while the state still shows that same binding, and the
 application is notified again (`Replica.end_giving_up`, and raftstore/store/node/serving/comeback.py).
 
-While the answer is yes, no one else can own the session. There are three ways for someone else to get it:
+While the answer is yes, no one else can own the session. There are four ways for someone else to get it:
 
 - **Another node gets it by a transfer.** Only the owner can freeze a session for a transfer. This node takes the
   session off its list before it proposes the freeze, so clocks play no role.
+- **Another node takes a version that this node has released.** The session leaves the list before this node responds,
+  and stays off it until this replica shows a later version (raftstore/store/node/serving/open_releases.py).
 - **Another node takes it over.** The machine allows that only after this node's lease has expired. This node has
   stopped by then, because the two measure the same lease differently. This node counts from before it sent the renewal,
   and subtracts the maximum clock drift. The machine counts from the timestamp of the log entry that holds the renewal,

@@ -8,9 +8,9 @@ because each node learns the outcome of its operations from its own replica.
 applied the log up to that index. Reads that arrive together share one request to the leader. A read changes nothing, so
 giving up on it is always safe.
 
-**Handover requests.** When a client arrives at a node, that node asks the owner of the client's session to hand it
-over. The owner both decides and performs the handover, so a late or duplicate message cannot create a second owner.
-The request has a deadline, after which it has no effect at all, and it applies to one epoch of the session.
+**Hand-overs.** When a client arrives at a node, that node asks the owner of the client's session for it
+(hand_over_messages.py). A late or duplicate message cannot create a second owner, because the machine accepts a release
+only for its version. Below RELEASE_LEVEL the owner migrates the session instead.
 
 **Checksums.** All nodes exchange checksums of their states, to detect a diverged replica (agreement.py).
 
@@ -22,13 +22,22 @@ from __future__ import annotations
 import heapq
 import logging
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from itertools import count
+from typing import TYPE_CHECKING, Any, Protocol
 
 from raftstore.config import Address
 from raftstore.members import SHORT_LEASE_LEVEL
-from raftstore.protocol.ops import HANDLES_LEVEL
+from raftstore.protocol.ops import HANDLES_LEVEL, RELEASE_LEVEL, Value
 from raftstore.store.codec import MessageCodec, Schemas, is_bytes
 from raftstore.store.core.agreement import StateSum
+from raftstore.store.core.hand_over_messages import (
+    HAND_OVER_AGAIN_MS,
+    Declined,
+    HandOverRequest,
+    HandOverResponse,
+    response_from,
+    response_message,
+)
 from raftstore.store.ownership.batches import pack_group
 from raftstore.types import Reason
 
@@ -36,8 +45,6 @@ if TYPE_CHECKING:
     from raftstore.store.core.core import Core
 
 log = logging.getLogger("raftstore.node")
-
-SPENT_PROOFS_MIN = 2  # Lower values of `is_certain` are a flag.
 
 _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/store/codec.py explains.
     "forward": (32, "group"),  # a packed group of operations for the leader
@@ -51,15 +58,20 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/sto
     "bootstrap": (37, "asked_by"),  # An operator wants to bootstrap the cluster.
     "map_request": (38, "number entry"),  # A node asks its leader for a new cluster map.
     "map_response": (39, "number refusal"),  # An empty refusal means that it was proposed.
-    # Hand this session over to me. The nonce is one greater than the client's, and 0 if there is none. The deadline is
-    # in cluster time, and the token is a digest, or empty. `is_certain` is 1 or 0. Beside a proof, it may instead be
-    # SPENT_PROOFS_MIN plus the spent proofs that the requester saw.
+    # See hand_over_messages.py.
+    ("release", RELEASE_LEVEL): (
+        49,
+        "number session_id owned_since deadline_ms nonce spent_proofs is_certain expected_value reason is_repeat",
+    ),
+    ("released", RELEASE_LEVEL): (50, "number version incarnation last_value"),
+    ("declined", RELEASE_LEVEL): (51, "number reason detail retry_after_ms has_released"),
+    ("release_withdrawn", RELEASE_LEVEL): (52, "number session_id"),
+    # Below that level: migrate this session to me.
     ("hand_over", HANDLES_LEVEL): (48, "number session_id nonce deadline_ms is_certain epoch token"),
     # Release 0.10.0 sends these forms until the level has risen to 4, and an unknown one would drop the connection.
     "hand_over": (40, "number session_id nonce"),
     ("hand_over", 2): (43, "number session_id nonce deadline_ms is_certain"),
     ("hand_over", 3): (44, "number session_id nonce deadline_ms is_certain epoch"),
-    # An empty reason means that the session was handed over.
     "hand_over_response": (41, "number reason detail retry_after_ms"),
     # See short_lease.py. The response echoes the heartbeat, and `is_promised` is 1 or 0.
     ("pulse", SHORT_LEASE_LEVEL): (45, "incarnation sent_ns lease"),
@@ -68,8 +80,11 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/sto
 }
 # All other fields are numbers.
 _BYTES = ("asked_by", "detail", "entry", "group", "node", "reason", "refusal", "session_id", "token")
+_VALUES = ("expected_value", "last_value")
 
-PROTOCOL = MessageCodec(_SCHEMAS, dict.fromkeys(_BYTES, is_bytes))
+PROTOCOL = MessageCodec(
+    _SCHEMAS, {**dict.fromkeys(_BYTES, is_bytes), **dict.fromkeys(_VALUES, Value(optional=True).allows)}
+)
 FIRST_KIND = 32  # Lower numbers belong to Raft's own messages.
 
 Waiter = Callable[[bool], None]  # gets True when the replica can be read, or False if no index could be confirmed
@@ -81,8 +96,6 @@ INCARNATION_MASK = (1 << (64 - COUNTER_BITS)) - 1
 # How many sessions this node fetches concurrently, and how many it hands over on request. Beyond that, `attach` retries
 # until it times out.
 HAND_OVERS_MAX = 1_024
-HAND_OVER_AGAIN_MS = 1_000  # when to retry for a session that its owner could not hand over yet
-DETAIL_BYTES_MAX = 1_024
 
 RESEND_AFTER_NS = 25_000_000  # how long a follower waits after the leader has refused a group
 
@@ -169,63 +182,8 @@ class ReadRequests:
             waiter(good)
 
 
-class HandOverRequest(NamedTuple):
-    """A node's request to the owner of a session whose client has arrived at that node."""
-
-    session_id: str
-    nonce: int | None
-    deadline_ms: int | None = None  # the cluster time after which the move must not start
-    is_certain: bool = False  # whether the client's packets are known to arrive only at the requesting node
-    epoch: int | None = None  # the epoch under which the requesting node saw the session
-    token: bytes | None = None  # the digest of the client's single-use token
-    spent_proofs: int | None = None  # `spent_proofs` of the session as a host's reconnect saw it
-
-
-class HandOverAnswer(NamedTuple):
-    """An owner's response to a handover request. An empty reason means that the session was handed over.
-
-    The message has no field for how far the owner got, so its form shows that: whether it has a detail, and whether it
-    has a retry time. Create answers only with the named constructors, which choose the form.
-    """
-
-    reason: str
-    detail: str = ""
-    retry_after_ms: int = 0  # when a retry makes sense, or 0 if it never does
-
-    @staticmethod
-    def handed_over() -> HandOverAnswer:
-        """The session has moved."""
-        return HandOverAnswer("")
-
-    @staticmethod
-    def kept(reason: str, detail: str = "", retry_after_ms: int = 0) -> HandOverAnswer:
-        """The owner has neither released nor frozen the session for this request."""
-        needs_detail = not detail and reason != Reason.REPLAY_DETECTED
-        return HandOverAnswer(reason, "the owner keeps the session" if needs_detail else detail, retry_after_ms)
-
-    @staticmethod
-    def failed(reason: str) -> HandOverAnswer:
-        """The session stays, but the owner may have released or frozen it."""
-        return HandOverAnswer(reason, "", HAND_OVER_AGAIN_MS)
-
-    @staticmethod
-    def undecided(reason: str) -> HandOverAnswer:
-        """The move may still happen."""
-        return HandOverAnswer(reason)
-
-    @property
-    def may_have_frozen(self) -> bool:
-        """Whether the owner may have released or frozen the session before it hit this refusal."""
-        return not self.detail and self.reason != Reason.REPLAY_DETECTED
-
-    @property
-    def is_undecided(self) -> bool:
-        """Whether the move may still happen."""
-        return self.may_have_frozen and not self.retry_after_ms
-
-
-HandOverWaiter = Callable[[HandOverAnswer | None], object]
-HandOver = Callable[[str, HandOverRequest, Callable[[HandOverAnswer], None]], None]  # peer, request, answer
+HandOverWaiter = Callable[[HandOverResponse | None], object]
+Respond = Callable[[HandOverResponse], None]
 
 
 class Links(Protocol):
@@ -268,9 +226,10 @@ class PeerExchange:
         self._peers: dict[str, tuple[int, int]] = {}  # for each connected peer: its incarnation, and `_generation` then
         self._generation = 0  # how many connections have been made or lost so far
         self._asked_of: tuple[str | None, int, int] | None = None  # leader, term and generation at the last check
-        self.on_hand_over: HandOver = lambda _peer, _request, answer: answer(HandOverAnswer.undecided("NODE_STOPPING"))
+        self.on_hand_over: Callable[[str, HandOverRequest, Respond], None] = _decline
+        self.on_withdrawal: Callable[[str, str, int], None] = lambda peer_id, session_id, number: None
+        self.hand_over_numbers = count(1)  # Any thread may draw from it.
         self._hand_overs: dict[int, tuple[str, HandOverWaiter]] = {}  # the owner that was asked, and the waiter
-        self._hand_over_number = 0
         self.on_take_over: Callable[[str, str], object] = lambda node_id, asked_by: None
         self.resend_at_ns: int | None = None  # when a refused group may be resent, or None if none was refused
 
@@ -378,67 +337,46 @@ class PeerExchange:
         """Return whether `ask_hand_over` would send its request now."""
         return owner in self._peers and len(self._hand_overs) < HAND_OVERS_MAX
 
-    @property
-    def unanswered_hand_overs(self) -> int:
-        """How many of this node's requests for a hand-over have no response yet."""
-        return len(self._hand_overs)
-
     def ask_hand_over(self, owner: str, request: HandOverRequest, deliver: HandOverWaiter) -> None:
-        """Ask the owner of a session to hand it over to this node.
+        """Ask the owner of a session to hand it over to this node. The request's number must be a new one.
 
         `deliver` gets None if the request was sent and no response can arrive.
         """
         if owner not in self._peers:
-            deliver(
-                HandOverAnswer.kept("OWNER_STILL_LIVE", f"{owner} cannot be reached, and its lease has not expired")
-            )
+            deliver(Declined(Reason.OWNER_STILL_LIVE, f"{owner} cannot be reached, and its lease has not expired"))
         elif len(self._hand_overs) >= HAND_OVERS_MAX:
-            deliver(HandOverAnswer.kept("OVERLOADED", "too many sessions are being fetched", HAND_OVER_AGAIN_MS))
+            deliver(Declined(Reason.OVERLOADED, "too many sessions are being fetched", HAND_OVER_AGAIN_MS))
         else:
-            self._hand_over_number += 1
-            number = self._hand_over_number
-            self._hand_overs[number] = owner, deliver
-            spent = request.spent_proofs
-            message = {
-                "type": "hand_over",
-                "number": number,
-                "session_id": request.session_id.encode(),
-                "nonce": 0 if request.nonce is None else request.nonce + 1,
-                "deadline_ms": request.deadline_ms or 0,
-                "is_certain": int(request.is_certain) if spent is None else SPENT_PROOFS_MIN + spent,
-                "epoch": request.epoch or 0,
-                "token": request.token or b"",
-            }
-            self.send(owner, message)
+            self._hand_overs[request.number] = owner, deliver
+            self.send(owner, request.as_message())
+
+    def repeat_hand_over(self, owner: str, request: HandOverRequest) -> None:
+        """Remind the owner of a request that it has not answered."""
+        if request.number in self._hand_overs and request.wants_release:
+            self.send(owner, request._replace(is_repeat=True).as_message())
+
+    def withdraw_hand_over(self, owner: str, request: HandOverRequest) -> None:
+        """Stop waiting for the response, and tell the owner that this node will not take its release."""
+        self._hand_overs.pop(request.number, None)
+        if request.wants_release:
+            self.send(owner, request.as_withdrawal())
 
     def _on_hand_over(self, peer_id: str, message: Mapping[str, Any]) -> None:
         link = self._peers.get(peer_id)
+        request = HandOverRequest.from_message(message)
 
-        def answer(refusal: HandOverAnswer) -> None:
+        def respond(response: HandOverResponse) -> None:
             if link == self._peers.get(peer_id):  # Otherwise the peer may be a new process, with its own requests.
-                reason = refusal.reason.encode()
-                detail = refusal.detail.encode()[:DETAIL_BYTES_MAX]
-                reported = {"reason": reason, "detail": detail, "retry_after_ms": refusal.retry_after_ms}
-                self.send(peer_id, {"type": "hand_over_response", "number": message["number"], **reported})
+                # The peer may have applied a rise of the level that has not reached this node yet.
+                self.send(peer_id, response_message(request, response), level=RELEASE_LEVEL)
 
-        is_certain = message.get("is_certain", 0)
-        request = HandOverRequest(
-            session_id=bytes(message["session_id"]).decode("ascii", "replace"),
-            nonce=message["nonce"] - 1 if message["nonce"] else None,
-            deadline_ms=message.get("deadline_ms") or None,
-            is_certain=is_certain == 1,
-            epoch=message.get("epoch") or None,
-            token=message.get("token") or None,
-            spent_proofs=is_certain - SPENT_PROOFS_MIN if is_certain >= SPENT_PROOFS_MIN else None,
-        )
-        self.on_hand_over(peer_id, request, answer)
+        self.on_hand_over(peer_id, request, respond)
 
     def _on_hand_over_response(self, peer_id: str, message: Mapping[str, Any]) -> None:
         owner, deliver = self._hand_overs.get(message["number"], (None, None))
         if deliver is not None and owner == peer_id:
             del self._hand_overs[message["number"]]
-            reason, detail = (bytes(message[name]).decode("utf-8", "replace") for name in ("reason", "detail"))
-            deliver(HandOverAnswer(reason, detail, message["retry_after_ms"]))
+            deliver(response_from(message))
 
     # --- checksums -------------------------------------------------------------------------------------------
     def broadcast_sum(self, state_sum: StateSum) -> None:
@@ -470,10 +408,12 @@ class PeerExchange:
         elif kind == "state_sum":
             state_sum = StateSum(message["index"], message["total"], message["origin"])
             self._agreement.note(peer_id, self._raft.peers[peer_id].store_id, state_sum)
-        elif kind == "hand_over":
+        elif kind in ("release", "hand_over"):
             self._on_hand_over(peer_id, message)
-        elif kind == "hand_over_response":
+        elif kind in ("released", "declined", "hand_over_response"):
             self._on_hand_over_response(peer_id, message)
+        elif kind == "release_withdrawn":
+            self.on_withdrawal(peer_id, message["session_id"].decode("ascii", "replace"), message["number"])
         elif kind == "take_over":
             self.on_take_over(message["node"].decode(errors="replace"), message["asked_by"].decode(errors="replace"))
         elif kind in ("pulse", "pulse_response", "withdrawal"):
@@ -488,8 +428,12 @@ class PeerExchange:
         if not self._core.leader.accept_forwarded(message["group"], peer_id, incarnation):
             self.send(peer_id, {"type": "forward_refused"})
 
-    def send(self, peer_id: str, message: Mapping[str, object]) -> None:
+    def send(self, peer_id: str, message: Mapping[str, object], level: int | None = None) -> None:
         """Send one of this module's messages to another node. It goes out at the end of the current step."""
-        data = PROTOCOL.encode(message, self._raft.journal.level)
+        data = PROTOCOL.encode(message, level or self._raft.journal.level)
         if data:
             self._links.send(peer_id, data)
+
+
+def _decline(_peer_id: str, _request: HandOverRequest, respond: Respond) -> None:
+    respond(Declined(Reason.NODE_STOPPING, "the owner is not running"))

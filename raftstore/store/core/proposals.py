@@ -123,9 +123,11 @@ class Request:
         "is_callers",
         "is_in_release",
         "is_own_version",
+        "is_released",
         "is_upkeep",
         "op",
         "passes_stop",
+        "seen_proofs",
         "session_id",
         "timeout_ms",
     )
@@ -147,6 +149,8 @@ class Request:
         self.session_id: str | None = fields[0] if op.is_of_session else None
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
+        self.is_released = op.released_at > 0 and self.fields[op.released_at] is not None  # by the session's owner
+        self.seen_proofs: int | None = None  # for a host's reconnect: `spent_proofs` at the expected version
         self.is_upkeep = False  # whether it is for a gateway, drain or takeover (raftstore/store/node/intake/upkeep.py)
         self.is_callers = False  # whether it comes from the low-level or HTTP API, whose caller serves the binding
         self.passes_stop = op is ops.renew  # whether a stopping node accepts it while its releases last

@@ -144,7 +144,7 @@ class Replica:
         assigned: list[SessionRecord] = []
         if self._core.raft.is_leader_ready:
             # An owner must learn promptly what others have done to its sessions.
-            for owner in {changed.owner for changed in applied.changed}:
+            for owner in applied.former_owners.union([changed.owner for changed in applied.changed]):
                 self._core.raft.want_commit(owner, index)
         # Whatever the entry takes away must leave the list before any caller gets an answer. One of the answers may
         # renew this node's lease, and `owns` would then return True for a session that this same entry gave to another
@@ -229,8 +229,9 @@ class Replica:
             self._grant(record, now_ns)
         else:
             self._report_lost()  # now, because the application may want this binding, and an earlier loss comes first
+            epoch = self._owned.carried_epoch(record.session_id) or record.epoch
             if self._owned.revoke(record.session_id, LATE_COMMIT):  # This binding has replaced a valid one.
-                self._observer.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
+                self._observer.fenced([(record.session_id, epoch)], LATE_COMMIT)
             self._observer.committed_late(ticket.seq, record)
 
     def taken_by(self, request: Request) -> list[SessionRecord]:
@@ -352,12 +353,22 @@ class Replica:
             return  # Most changes concern sessions of other nodes.
         if mine and record.fence_until_ms > self.last_fence_ms:
             self.last_fence_ms = record.fence_until_ms
-        if epoch is not None and self._is_taken_away(session_id, epoch):
+        if epoch is not None and self._is_taken_away(session_id, epoch) and not self._is_bound_again(session_id):
             self._owned.revoke(session_id, self._why_lost(session_id))
             self._lose(session_id, epoch)
         # A later operation of the same entry may have changed the session again. Only its last state is reported.
         if mine and self.waits_here(record) and self.machine.sessions.get(session_id) == record:
             assigned.append(record)
+
+    def _is_bound_again(self, session_id: str) -> bool:
+        """Return whether this entry has only raised the epoch, for this process's next handle.
+
+        The session then stays on the list until `_take_binding` replaces or revokes it, later in the same entry.
+        """
+        record = self.machine.sessions.get(session_id)
+        if record is None or record.owned_since == self.machine.index or session_id not in self._owned:
+            return False
+        return not self._is_taken_away(session_id, record.epoch)
 
     def waits_here(self, record: SessionRecord) -> bool:
         """Return whether this node's session is waiting to be picked up, because its client has not left."""
@@ -388,7 +399,8 @@ class Replica:
 
     def _why_lost(self, session_id: str) -> str:
         record = self.machine.sessions.get(session_id)
-        return (None if record is None else as_swept(self.machine, record).reason) or "OWNER_CHANGED"
+        reason = None if record is None else as_swept(self.machine, record).reason
+        return reason or ("MIGRATION" if self._owned.is_giving_up(session_id) else "OWNER_CHANGED")
 
     def _report_lost(self) -> None:
         """Notify the application of what this node has lost, now that the callers have their answers.

@@ -145,11 +145,10 @@ class SessionHost(Host):
           with NOT_RELEASED. A session that stays attached gets a new handle if you have `on_arrival`. Otherwise the
           node repeats the callback, and detaches the session once it has succeeded.
 
-        If `on_release` returns up to 512 bytes, or such a `bytearray`, the node saves them as the session's last value
-        before it hands the session over, and the session stays here until they are saved. A `str` or a longer value is
-        logged as an error, and the session continues with its previous value. Other results are ignored. Use
-        `SessionHandle.save` for anything that must survive, because a last value is dropped in these cases, and logged
-        unless its process has died:
+        If `on_release` returns up to 512 bytes, or such a `bytearray`, they become the session's last value. The next
+        handle begins with it, at whichever node that is. A `str` or a longer value is logged as an error, and the
+        session continues with its previous value. Other results are ignored. Use `SessionHandle.save` for anything that
+        must survive, because a last value is dropped in these cases, and logged unless its process has died:
 
         - The process crashes, or a worker loses its connection to the node.
         - The session's life, owner, binding or value changes first, for example by a takeover after a lost lease.

@@ -28,7 +28,6 @@ from raftstore.store.converted import LegacyMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
 from raftstore.store.core.lease import LOOP_STALLED
 from raftstore.store.core.levels import read_hold
-from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
 from raftstore.store.node import cluster_changes
 from raftstore.store.node.disk.first_start import begin_if_marked
 from raftstore.store.node.disk.persistence import POLLS_PER_S, Persistence
@@ -39,7 +38,7 @@ from raftstore.store.node.host.server import HandleServer
 from raftstore.store.node.intake import waiting
 from raftstore.store.node.intake.listing import EventStream
 from raftstore.store.node.moves.drain import Drain, StickyDrain
-from raftstore.store.node.moves.hand_over import hand_over
+from raftstore.store.node.moves.hand_over import HandOvers
 from raftstore.store.node.moves.takeover import Takeovers
 from raftstore.store.node.serving.dispatch import STOP_RELEASES_MAX_MS
 from raftstore.store.node.serving.last_releases import LastReleases
@@ -49,7 +48,7 @@ from raftstore.store.ownership.events import Event
 from raftstore.store.storage.worker import CLOSE_MAX_S
 from raftstore.store.transport.links import PeerLinks
 from raftstore.system.clock import Clock
-from raftstore.system.tasks import TaskSet, shielded
+from raftstore.system.tasks import shielded
 from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
@@ -74,13 +73,13 @@ class Runtime(ServingNode):
         self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They persist, so a stop starts none.
         self.is_stop_wanted = False
         self._release_timeout_ms = STOP_RELEASES_MAX_MS  # for all releases of the stop
-        self._handing_over = TaskSet()
         self._insecure = insecure
         self._level_hold = read_hold(os.environ)
         self.bindings = Bindings(self)
         self.server.handles = HandleServer(self.bindings)
         self.promises.has_handle = self.bindings.index.live.__contains__
         self.promises.is_unreleased = self.bindings.unreleased.must_release
+        self.hand_overs = HandOvers(self)
         self.takeovers = Takeovers(self)
         self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
         self.releases.check_still_wanted = self.drain.check_still_wanted
@@ -159,7 +158,8 @@ class Runtime(ServingNode):
                 persistence.journal.level,
             )
         self.core.membership.certificate_start = self.links.certificate_start
-        self.core.exchange.on_hand_over = self._hand_over
+        self.core.exchange.on_hand_over = self.hand_overs.on_request
+        self.core.exchange.on_withdrawal = self.open_releases.withdraw
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
         self.core.replica.on_binding = self.bindings.note_binding
         self.owned = self.core.owned
@@ -298,6 +298,7 @@ class Runtime(ServingNode):
         has_released = await releases.run()
         if releases.has_given_up:
             self.bindings.unreleased.skip_the_rest()
+        await self.open_releases.wait_for_all()  # With the policy "terminate", `leave` would end a roaming session.
         self.fenced(self.core.owned.give_up_all(), "NODE_STOPPING")
         has_released &= await self.bindings.stop(STOP_STEP_MS, releases.until_ns)
         releases.log_summary(self.bindings.unreleased.skipped)
@@ -358,18 +359,6 @@ class Runtime(ServingNode):
             log.warning(message, self.node_id, ", ".join(unknown), ", ".join(members))
         self.links.isolate(isolated)
 
-    def _hand_over(self, to: str, request: HandOverRequest, answer: Callable[[HandOverAnswer], None]) -> None:
-        """Hand a session over to another node at its request."""
-
-        async def work() -> None:
-            refusal = await hand_over(self, to, request)
-            self.core.run_and_send_soon(lambda: answer(refusal))
-
-        if len(self._handing_over) >= HAND_OVERS_MAX:
-            answer(HandOverAnswer.kept(Reason.OVERLOADED, f"{self.node_id} is handing over too many sessions"))
-            return
-        self._handing_over.add(self._loop.create_task(work()))
-
     # --- events from the core (Observer) -------------------------------------------------------------------------
     def _stalled(self, stalled_ms: int) -> None:
         """Fence all sessions and notify the application, because the event loop is stalled.
@@ -399,8 +388,8 @@ class Runtime(ServingNode):
         self.answers_ready()  # This comes first, because the callers' threads take a while to wake up.
         self.audit.append(index, first_number, events, head)
         self.events_stream.wake()
-        self.freezes.note(events)
         self.bindings.note_events(events)
+        self.open_releases.note(events)
         self._follow_lease()
         if self.core.replica.is_joined:  # Until then, this node is replaying old entries with old tables.
             self.dispatcher.table_changed(self.machine.table)

@@ -149,6 +149,7 @@ class Step:
         self.events_packed = b""  # the bytes that the hash chain covers; empty when there are no events
         self.head = machine.head  # the head of the hash chain after this entry
         self.changed: list[SessionRecord] = []  # the record after each change; a session may occur more than once
+        self.former_owners: set[str] = set()  # the nodes that have lost a session to another one
         self.due_earlier: list[SessionRecord] = []  # those that ended, or may be overdue earlier than before
         self.forgotten: list[str] = []  # the ids of the tombstones that were removed
         self.node_changed = False  # whether nodes or parameters changed; a renewed lease does not count
@@ -169,6 +170,7 @@ class Step:
         """
         if old is not None and old.owner != new.owner:
             new = new._replace(owned_since=self.index)
+            self.former_owners.add(old.owner)
         machine = self.machine
         row: Row = new
         sid = new.session_id

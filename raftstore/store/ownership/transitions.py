@@ -3,12 +3,14 @@
 `TABLE`, near the end, has one row for each operation that changes an existing session. Each operation's conditions, and
 the record that it produces, are defined above it.
 
-**Why a session never has two owners.** A session names one owner. Only `transfer`, `failover` and `revive` replace that
-owner, and the old one has stopped acting by then. Before a transfer, the owner stopped before it asked for the freeze.
-Before a failover, the owner's lease has expired, or its process has left. The same must be true before a session that
-has ended is revived or forgotten, because others can end the session of a node that is partitioned and unaware of it.
-Every replacement increments `epoch`, so that others can reject whatever a previous owner still sends. The VPN of a
-gateway without a gate outlives its lease, so `failover`, `revive` and `create` also obey `ungated.py`.
+**Why a session never has two owners.** A session names one owner. Only `transfer`, `failover`, `take`, `replace` and
+`revive` replace that owner, and the old one has stopped acting by then. Before a transfer, the owner stopped before it
+asked for the freeze. Before a failover, the owner's lease has expired, or its process has left. Before a `take`, a
+`replace` or an `end` the same is true, or the owner has released that very version, and will never act for it again.
+The owner must also have stopped before a session that has ended is revived or forgotten, because others can end the
+session of a node that is partitioned and unaware of it. Every replacement increments `epoch`, so that others can reject
+whatever a previous owner still sends, and so does every binding for a new handle. The VPN of a gateway without a gate
+outlives its lease, so whatever takes a session without its owner's consent also obeys `ungated.py`.
 
 Every change increments `state_version`, and an operation names the version that it expects. If two nodes ask to change
 the same session concurrently, the first one in the log succeeds and the other is refused. All replicas decide
@@ -49,9 +51,14 @@ SESSION_TERMINATED, SESSION_EXPIRED or SESSION_EXISTS. `revive` requires the opp
                   OWNER_STILL_LIVE, or OWNERSHIP_CONFLICT if the version is wrong too, because then another node was
                   faster. After that, a wrong version gets VERSION_MISMATCH. If the owner has no gate, the answer is
                   OWNERSHIP_CONFLICT until an operator has ordered the takeover.
+    `_taker`      Without a release, a `_successor`. With one, any node but the owner. A wrong version gets
+                  VERSION_MISMATCH, or OWNERSHIP_CONFLICT if another node was faster. The answer is OWNER_STILL_LIVE
+                  unless the owner's current process has released the session, and no older one may still act for it.
+                  The owner itself may `take` a session that was transferred to it, as `_owner`.
 
-A move consists of `freeze`, `transfer` and `resume`, and each of them increments the version. `Step.commit` is the only
-way to change a session, so no change lacks its audit event.
+A migration consists of `freeze`, `transfer` and `resume`, and each of them increments the version. `take` does all
+three at once, because the owner's release has been the freeze. `Step.commit` is the only way to change a session, so no
+change lacks its audit event.
 
 Node operations are in `nodes.py`. What happens when time runs out, or an owner is lost, is in `sweep.py`.
 """
@@ -86,6 +93,9 @@ if TYPE_CHECKING:
     from raftstore.store.ownership.machine import StateMachine, Step
 
 _new: Final = tuple.__new__
+
+NEW_LOGIN: Final = "NEW_LOGIN"  # the termination reason of a life that a login replaced
+NOT_TAKEN: Final = "NOT_TAKEN"  # the reason of the event in which an owner keeps a session that it had released
 
 
 # -- checks 9 to 11: has the session ended, and who may ask ---------------------------------------------------------
@@ -146,6 +156,31 @@ def _successor(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> 
     return _still_served(step, actor, record) if lost else Reason.OWNER_STILL_LIVE
 
 
+def _taker(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
+    released_by = _released_by(op)
+    if record.owner == actor.node_id:
+        return _owner(step, actor, op, record) or _why_not_arrived(op, record)
+    if released_by is None:
+        return _successor(step, actor, op, record)
+    owner = step.nodes.get(record.owner)
+    is_from_owner = owner is not None and owner.incarnation == released_by
+    if record.state_version != op[EXPECTED_VERSION_AT]:
+        return Reason.VERSION_MISMATCH if is_from_owner else Reason.OWNERSHIP_CONFLICT
+    # A process that has not joined yet cannot speak for its predecessor, whose gate or workers may still be serving.
+    if owner is None or not is_from_owner:
+        return Reason.OWNER_STILL_LIVE
+    return succession(owner, record, step.now_ms)
+
+
+def _why_not_arrived(op: Op, record: SessionRecord) -> Reason | None:
+    """An owner may `take` only a session that was moved to it. It acts for any other, and has not given that up."""
+    return None if op[NUMBER_AT] == ops.take.number and record.transferred else Reason.INVALID_TRANSITION
+
+
+def _released_by(op: Op) -> Any:
+    return op[ops.FIELDS_AT + ops.BY_NUMBER[op[NUMBER_AT]].released_at]
+
+
 def _still_served(step: Step, actor: NodeRecord, record: SessionRecord | None) -> Reason | None:
     """Refuse a session whose client a gateway without a gate may still serve. None means a new session."""
     if step.machine.level < UNGATED_LEVEL:
@@ -181,32 +216,69 @@ def _bind(
 
 
 def _reattach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
-    _, _, _, _session_id, _version, binding, nonce = op
+    _, _, _, _session_id, _version, binding, nonce = op[:7]
     # Each nonce must be greater than all earlier ones, so that a recorded client request cannot be replayed.
     if nonce is None:
         nonce = record.nonce
     elif nonce <= record.nonce:
         return step.refuse(op, Reason.REPLAY_DETECTED, record)
-    new = attached(record, record.owner, record.epoch, actor.incarnation, "\n".join(binding), nonce)
+    epoch = record.epoch + 1 if ops.has_flag(op, ops.NEW_EPOCH) else record.epoch
+    new = attached(record, record.owner, epoch, actor.incarnation, "\n".join(binding), nonce)
     return step.commit(op, record, new, "Reattached", None, binding[0])
 
 
 def _reconnect(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
-    """Bind the session as `_reattach` does. The same transition spends the proof, so it can never bind twice."""
+    """Bind the session to the actor. The same transition spends the proof, so it can never bind twice.
+
+    The epoch fences the previous handle, even if that was at the same node.
+    """
     _, _, _, _session_id, _version, binding, nonce, token, ttl_ms, value = op[:10]
-    refusal = why_stale(record, nonce, token)
+    is_move = record.owner != actor.node_id
+    refusal = Reason.NODE_DRAINING if is_move and actor.draining else why_stale(record, nonce, token)
     if refusal:
         return step.refuse(op, refusal, record)
     if ttl_ms is not None and ttl_ms > step.machine.params["ttl_max_ms"]:
         return step.refuse(op, Reason.LIMIT_EXCEEDED, record)
-    new = attached(record, record.owner, record.epoch, actor.incarnation, "\n".join(binding), nonce or record.nonce)
+    raises_epoch = op[NUMBER_AT] == ops.take.number or ops.has_flag(op, ops.NEW_EPOCH)
+    epoch = record.epoch + 1 if raises_epoch else record.epoch
+    new = attached(record, actor.node_id, epoch, actor.incarnation, "\n".join(binding), nonce or record.nonce)
     new = new._replace(
         expires_at_ms=record.expires_at_ms if ttl_ms is None else step.now_ms + ttl_ms,
         value=record.value if value is None else value,
         tokens=record.tokens if token is None else (record.tokens or b"") + token,
         is_lasting=_stays_lasting(op, record),
     )
-    return step.commit(op, record, new, "Reattached", None, binding[0])
+    if not is_move:
+        return step.commit(op, record, new, "Reattached", None, binding[0])
+    if _released_by(op) is None:
+        return step.commit(op, record, new, "OwnerChanged", "FAILOVER", binding[0])
+    return step.commit(op, record, new, "OwnerChanged", "TRANSFER", record.owner)
+
+
+def _replace(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    """End a life and begin the next, in two transitions. Whatever could refuse the second is checked first."""
+    _, _, _, _session_id, _version, binding, ttl_ms, policy = op[:8]
+    refusal = _why_no_life(step, actor, ttl_ms)
+    if refusal is None and step.now_ms <= record.created_at_ms:  # as in `revive`
+        refusal = Reason.INVALID_TRANSITION
+    if refusal:
+        return step.refuse(op, refusal, record)
+    ended = terminated(step, record, NEW_LOGIN, owner_has_stopped=True)
+    step.commit(op, record, ended, "Terminated", NEW_LOGIN, None)
+    return _begin_life(step, actor, op, ended, ended.epoch + 1, ended.state_version + 1, binding, ttl_ms, policy)
+
+
+def _end(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    """End another node's session. Its tombstone needs no fence, because `_taker` has proved that the owner stopped."""
+    _, _, _, _session_id, _version, reason, _ = op
+    return step.commit(op, record, terminated(step, record, reason, owner_has_stopped=True), "Terminated", reason, None)
+
+
+def _keep(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    """Raise the version, so that no node can take the one that the owner has released."""
+    _, _, _, _session_id, _version, value = op
+    new = record._replace(state_version=record.state_version + 1, value=record.value if value is None else value)
+    return step.commit(op, record, new, "Thawed", NOT_TAKEN, None)
 
 
 def _stays_lasting(op: Op, record: SessionRecord) -> bool | None:
@@ -373,6 +445,10 @@ TABLE: Final[dict[int, Transition]] = {
     ops.thaw.number:      _row(_owner,      (FROZEN,),   (RECOVERING,),   _thaw),       # only before the transfer
     ops.failover.number:  _row(_successor,  _ANY,        _LIVE,           _failover),   # to a new owner
     ops.terminate.number: _row(_operator,   _ANY,        (r.TERMINATED,), _terminate),
+    ops.take.number:      _row(_taker,      _ANY,        (ATTACHED,),     _reconnect),  # usually to a new owner
+    ops.replace.number:   _row(_taker,      _ANY,        (ATTACHED,),     _replace),    # to a new life
+    ops.end.number:       _row(_taker,      _ANY,        (r.TERMINATED,), _end),
+    ops.keep.number:      _row(_owner,      _ANY,        _SAME,           _keep),
 }  # fmt: skip
 
 
@@ -468,20 +544,40 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 
 def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | None, epoch: Any, version: Any) -> Result:
-    """Make the actor the owner of a new session. It is ATTACHED with a binding, and RECOVERING without one."""
     _, _, _, sid, binding, ttl_ms, policy = op[:7]  # `revive` has its expected version after these.
-    value_at = ops.BY_NUMBER[op[NUMBER_AT]].value_at
-    value = op[ops.FIELDS_AT + value_at] if value_at else None
+    refusal = _why_no_life(step, actor, ttl_ms)
+    if refusal:
+        return step.refuse(op, refusal, old, sid)
+    return _begin_life(step, actor, op, old, epoch, version, binding, ttl_ms, policy)
+
+
+def _why_no_life(step: Step, actor: NodeRecord, ttl_ms: Any) -> Reason | None:
     if actor.draining:
-        return step.refuse(op, Reason.NODE_DRAINING, old, sid)
+        return Reason.NODE_DRAINING
+    return Reason.LIMIT_EXCEEDED if ttl_ms > step.machine.params["ttl_max_ms"] else None
+
+
+def _begin_life(
+    step: Step,
+    actor: NodeRecord,
+    op: Op,
+    old: SessionRecord | None,
+    epoch: Any,
+    version: Any,
+    binding: list[str] | None,
+    ttl_ms: Any,
+    policy: str | None,
+) -> Result:
+    """Make the actor the owner of a new session. It is ATTACHED with a binding, and RECOVERING without one."""
+    sid = op[SESSION_ID_AT]
+    kind = ops.BY_NUMBER[op[NUMBER_AT]]
+    value = op[ops.FIELDS_AT + kind.value_at] if kind.value_at else None
     params = step.machine.params
-    if ttl_ms > params["ttl_max_ms"]:
-        return step.refuse(op, Reason.LIMIT_EXCEEDED, old, sid)
     now_ms = step.now_ms
     stored = r.join_binding(binding)
     state = ATTACHED if stored is not None else RECOVERING
     by_ms = None if stored is not None else step.soon_ms("reattach_window_ms")
-    nonce = 0 if old is None or op[NUMBER_AT] == ops.login.number else old.nonce
+    nonce = 0 if old is None or kind.connects else old.nonce  # A host's login forgets it.
     policy = str(params["partition_policy"]) if policy is None else POLICIES[policy == "terminate"]
     new = _new(
         SessionRecord,

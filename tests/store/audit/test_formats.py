@@ -43,12 +43,13 @@ def write_format_1(rig, log):
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"audit": 6}, "format version 6, but this raftstore reads versions 2 to 5"),
+        ({"audit": 7}, "format version 7, but this raftstore reads versions 2 to 6"),
+        ({"audit": 6}, "format version 6 with columns that this release does not support"),
         ({"audit": 5}, "format version 5 with columns that this release does not support"),
         ({"audit": 4}, "format version 4 with columns that this release does not support"),
         ({"audit": 3}, "format version 3 with columns that this release does not support"),
         ({"audit": 1}, "format version 1"),
-        ({"audit": 6, "seal": False, "crc": "another kind"}, "format version 6"),
+        ({"audit": 7, "seal": False, "crc": "another kind"}, "format version 7"),
         ({"columns": ["remote", *LEVEL_1.columns]}, "columns that this release does not support"),
     ],
 )
@@ -66,7 +67,7 @@ def test_an_unknown_format_is_refused_by_name_and_stays(changes, said, which):
     assert everything(rig) == before
 
 
-@pytest.mark.parametrize("version", [3, 4, 5])
+@pytest.mark.parametrize("version", [3, 4, 5, 6])
 def test_a_flipped_version_is_damage(version):
     rig = Rig()
     rig.write(history(3))

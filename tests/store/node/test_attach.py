@@ -10,13 +10,13 @@ import pytest
 
 from raftstore import Binding, Node, OpId, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster
 from raftstore.client.reading import raise_outcome
+from raftstore.members import HOLD_VARIABLE
 from raftstore.protocol import ops
 from raftstore.service.resumer import Resumer
 from raftstore.store.core import core
-from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.moves.hand_over import hand_over
 from raftstore.testing.waiting import until
 from tests.hook import rig as hook_rig
+from tests.store.node.asking import ask_owner
 from tests.support import data_path
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
@@ -105,8 +105,7 @@ async def test_obstacles_to_a_move_are_found_before_the_release() -> None:
         assert (recent.reason, recent.owner) == (Reason.OWNERSHIP_CONFLICT, "vpn-1")
         assert recent.retry_after_ms is not None and 0 < recent.retry_after_ms <= core.STAYS_MS
         assert (await refusal(nodes["vpn-2"], nonce=5)).reason is Reason.REPLAY_DETECTED
-        runtime = nodes["vpn-1"]._runtime
-        asked = await nodes["vpn-1"]._bridge.run(hand_over(runtime, "vpn-2", HandOverRequest("s", 5)))
+        asked = await ask_owner(nodes["vpn-1"], "vpn-2", "s", nonce=5)
         assert asked.reason == Reason.REPLAY_DETECTED  # The requesting node may not know the newest nonce yet.
         await nodes["vpn-2"].drain()
         assert (await refusal(nodes["vpn-2"], nonce=6)).reason is Reason.NODE_NOT_LIVE
@@ -119,7 +118,7 @@ async def test_a_removed_node_gets_no_session_although_its_lease_has_not_expired
         removed = next(node_id for node_id in nodes if node_id != owner.node_id)
         await owner.attach("s", binding=HOME, create=True)
         await owner.change_map(owner.cluster_map().without_member(removed))
-        answer = await owner._bridge.run(hand_over(owner._runtime, removed, HandOverRequest("s", 5)))
+        answer = await ask_owner(owner, removed, "s", nonce=5)
         assert answer.reason == Reason.NODE_NOT_LIVE and owner.owns("s")
 
 
@@ -261,10 +260,10 @@ async def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused() -
         owner.on_release(lambda session: may_release.wait())
         with pytest.raises(Rejected):
             await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500, create=True)
-        assert owner._runtime._handing_over
+        assert owner._runtime.open_releases
         may_release.set()
-        await until(lambda: not owner._runtime._handing_over)
-        assert await other.get("s") == before and owner.owns("s")
+        await until(lambda: not owner._runtime.open_releases)
+        assert await other.get("s") == before._replace(state_version=before.state_version + 1) and owner.owns("s")
 
 
 @pytest.mark.parametrize("failure", [OutcomeUnknown(OpId("vpn-1", 1, 1), Reason.NO_QUORUM), None])
@@ -272,6 +271,7 @@ async def test_a_move_that_stops_after_the_freeze_is_not_a_refusal(
     failure: Exception | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The owner does not learn what became of the transfer, or the cluster refuses it."""
+    monkeypatch.setenv(HOLD_VARIABLE, "4")
     async with local_cluster(3) as nodes:
         owner, other, _ = nodes.values()
         await owner.attach("s", binding=HOME, create=True)
@@ -282,7 +282,6 @@ async def test_a_move_that_stops_after_the_freeze_is_not_a_refusal(
                 raise failure or Rejected(Reason.NODE_DRAINING)
             return await execute(request, **options)
 
-        monkeypatch.setattr(owner._runtime.pairs, "execute", lambda freeze, transfer: execute(freeze))
         monkeypatch.setattr(owner._runtime, "execute", without_transfer)
         with pytest.raises(OutcomeUnknown):
             await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500, create=True)
@@ -293,6 +292,7 @@ async def test_no_error_counts_as_a_refusal_after_the_session_has_arrived(monkey
     async def expire(*arguments: Any, **more: Any) -> Session:
         raise Rejected(Reason.REQUEST_EXPIRED)
 
+    monkeypatch.setenv(HOLD_VARIABLE, "4")
     async with local_cluster(3) as nodes:
         await nodes["vpn-1"].attach("s", binding=HOME, create=True)
         monkeypatch.setattr(nodes["vpn-2"], "resume", expire)

@@ -6,10 +6,9 @@ import pytest
 
 from raftstore import Binding, OutcomeUnknown, Reason, Rejected, Session, local_cluster
 from raftstore.client.reading import raise_outcome
-from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.moves.fetch import Fetch
-from raftstore.store.node.moves.hand_over import hand_over
+from raftstore.members import HOLD_VARIABLE
 from raftstore.testing.waiting import until
+from tests.store.node.asking import ask_owner
 
 PATIENCE_MS = 20_000
 ROUNDS = 10
@@ -134,65 +133,36 @@ async def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
         assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, owner.node_id)
 
 
-@pytest.mark.parametrize(("is_overtaken", "error"), [(True, Rejected), (False, OutcomeUnknown)])
-async def test_a_call_that_cannot_outwait_its_request_is_refused_if_that_becomes_void(is_overtaken, error, monkeypatch):
-    """The owner is silent, and the log does not pass the request's deadline in time."""
-    is_waiting = asyncio.Event()
-
-    async def wait_forever(self, time_ms):
-        is_waiting.set()
-        await asyncio.Event().wait()
-
-    monkeypatch.setattr(Fetch, "_let_log_pass", wait_forever)
+@pytest.mark.parametrize(("level", "error"), [(5, Rejected), (4, OutcomeUnknown)])
+async def test_a_silent_owner_leaves_doubt_only_where_it_could_migrate_the_session(level, error, monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, str(level))
     async with local_cluster(3, timing=CALM) as nodes:
         owner, other, _ = nodes.values()
         await owner.create("s", binding=address(1))
         owner._runtime.core.exchange.on_hand_over = lambda *request: None
-        call = asyncio.create_task(other.attach("s", binding=address(7), nonce=7, timeout_ms=1_000, create=True))
-        await until(is_waiting.is_set)
-        if is_overtaken:
-            await attach(owner, "s", 8)
         with pytest.raises(error):
-            await call
+            await other.attach("s", binding=address(7), nonce=7, timeout_ms=1_000)
 
 
-async def test_a_node_that_has_missed_events_does_not_claim_that_a_silent_owner_did_nothing():
-    """A snapshot does not show whether the session was frozen in between."""
-    async with local_cluster(3, timing=CALM) as nodes:
-        owner, other, _ = nodes.values()
-        await owner.create("s", binding=address(1))
-        asked = []
-        owner._runtime.core.exchange.on_hand_over = lambda *request: asked.append(request)
-        loser = asyncio.create_task(attach(other, "s", 7))
-        await until(lambda: asked)
-        await attach(owner, "s", 7)
-        other._runtime.core.raft.snapshots_installed += 1
-        other._call(lambda runtime: runtime.core.exchange.link_down(owner.node_id))
-        with pytest.raises(OutcomeUnknown):
-            await loser
-
-
-async def test_an_owner_does_not_obey_a_request_for_another_epoch():
+@pytest.mark.parametrize("field", ["epoch", "owned_since"])
+async def test_an_owner_does_not_obey_a_request_for_another_life(field):
     async with local_cluster(3) as nodes:
         owner = nodes["vpn-1"]
         await owner.create("s", binding=address(1))
+        seen = getattr(owner._runtime.machine.sessions["s"], field)
         await owner.terminate("s", expected_version=1)
         again = await owner.create("s", binding=address(1), expected_version=2)
-        answer = await owner._bridge.run(hand_over(owner._runtime, "vpn-2", HandOverRequest("s", 5, epoch=1)))
+        answer = await ask_owner(owner, "vpn-2", "s", wants_release=field == "owned_since", **{field: seen})
         assert answer.reason == Reason.SESSION_FROZEN and await owner.get("s") == again
 
 
 async def test_an_owner_releases_nothing_for_an_expired_request():
-    async def ask_late(runtime):
-        sent_ms = runtime.core.cluster_clock.now_ms() - 2_000
-        return await hand_over(runtime, "vpn-2", HandOverRequest("s", 5, deadline_ms=sent_ms + 1_000))
-
     async with local_cluster(3, timing=CALM) as nodes:
         owner, released = nodes["vpn-1"], []
         owner.on_release(released.append)
         await owner.create("s", binding=address(1))
         await until(lambda: owner.status()["cluster_time_ms"] > 2_000)
-        answer = await owner._bridge.run(ask_late(owner._runtime))
+        answer = await ask_owner(owner, "vpn-2", "s", deadline_ms=owner.status()["cluster_time_ms"] - 1_000)
         assert answer.reason == Reason.REQUEST_EXPIRED
         assert not released
 

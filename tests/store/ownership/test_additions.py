@@ -84,7 +84,7 @@ def test_the_kind_travels_with_the_session(driver):
 )
 def test_a_deadline_never_becomes_lasting_again(driver, op, fields):
     create(driver, True)
-    assert send(driver, "a", op, "s", 1, *fields, True)[1].is_lasting is None
+    assert send(driver, "a", op, "s", 1, *fields, *op.adding(ops.AS_DEADLINE))[1].is_lasting is None
     assert send(driver, "a", ops.renew, "s", 2, TTL_MS, False)[1].is_lasting is None
 
 

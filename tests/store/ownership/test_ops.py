@@ -165,18 +165,20 @@ def test_a_group_that_passed_the_check_never_spoils_its_batch():
 
 
 TRAITS = {
-    "gives_up": "detach terminate freeze transfer",
+    "gives_up": "detach terminate freeze transfer release",
     "creates": "create create_with_value",
     "revives": "revive revive_with_value login",
-    "takes_over": "failover",
-    "connects": "create create_with_value login reconnect",
+    "takes_over": "failover take replace end",
+    "connects": "create create_with_value login reconnect take replace",
     "rebinds": "attach reattach",
-    "despite_the_disk": "renew set_value reattach reconnect detach terminate freeze resume drain undrain",
+    "despite_the_disk": (
+        "renew set_value reattach reconnect detach terminate freeze resume drain undrain take keep release"
+    ),
     "is_bulk": "change_table_in_bulk failover_in_bulk move_in_bulk",
     "asks_for_lease": "join renew_lease",
-    "is_write": "renew set_value",
-    "takes": "create create_with_value revive revive_with_value login failover",
-    "moves": "migrate freeze failover",
+    "is_write": "renew set_value keep",
+    "takes": "create create_with_value revive revive_with_value login failover take replace end",
+    "moves": "migrate freeze failover take replace end",
     "changes_table": "change_table change_table_in_bulk",
 }
 

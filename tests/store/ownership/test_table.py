@@ -29,7 +29,12 @@ OPS = {
     "thaw": lambda v: (ops.thaw, "s", v),
     "failover": lambda v: (ops.failover, "s", v, B2),
     "terminate": lambda v: (ops.terminate, "s", v, "POLICY"),
+    "take": lambda v: (ops.take, "s", v, B2, None, b"8 bytes."),
+    "replace": lambda v: (ops.replace, "s", v, B2, 600_000),
+    "end": lambda v: (ops.end, "s", v, "POLICY"),
+    "keep": lambda v: (ops.keep, "s", v),
 }
+FROM_A_LOST_OWNER = ("failover", "take", "replace", "end")  # test_takes.py has those with a release.
 
 INVALID = "INVALID_TRANSITION"
 # The answer that the owner gets with the right version, for the first four of STATES.
@@ -46,6 +51,10 @@ BY_OWNER = {
     "thaw": (INVALID, INVALID, "OK", INVALID),
     "failover": (INVALID, INVALID, INVALID, INVALID),
     "terminate": ("OK", "OK", "OK", "OK"),
+    "take": (INVALID, INVALID, INVALID, "OK"),
+    "replace": (INVALID, INVALID, INVALID, INVALID),
+    "end": (INVALID, INVALID, INVALID, INVALID),
+    "keep": ("OK", "OK", "OK", "OK"),
 }
 
 
@@ -68,7 +77,7 @@ def expected(op: str, state: str, version: str, actor: str, owner_lives: bool) -
         if op == "failover":
             return INVALID
         return "VERSION_MISMATCH" if version != "right" else BY_OWNER[op][STATES.index(state)]
-    if op != "failover":
+    if op not in FROM_A_LOST_OWNER:
         return "OWNERSHIP_CONFLICT"
     if version != "right":
         return "OWNERSHIP_CONFLICT" if owner_lives else "VERSION_MISMATCH"
@@ -108,8 +117,8 @@ def test_every_op_from_every_state_is_answered_by_the_table(op, state, version, 
 
 @pytest.mark.parametrize("version", ["right", "stale", "future"])
 @pytest.mark.parametrize("state", ["attached", "recovering", "frozen", "transferred"])
-def test_a_session_of_a_lost_owner_can_be_failed_over_and_nothing_else(state, version, new_driver):
-    """Once the owner's lease has lapsed, the machine grants other nodes a failover at the right version only."""
+def test_a_session_of_a_lost_owner_can_only_be_taken_from_it(state, version, new_driver):
+    """Once the owner's lease has lapsed, the machine lets other nodes take the session at the right version only."""
     for op in OPS:
         driver = new_driver()
         owner, other, stored = prepare(driver, state, op)
@@ -117,7 +126,7 @@ def test_a_session_of_a_lost_owner_can_be_failed_over_and_nothing_else(state, ve
         named = stored + {"right": 0, "stale": -1, "future": 1}[version]
         answer, record = driver.do(other, *OPS[op](named))
         assert answer == expected(op, state, version, "other", owner_lives=False), op
-        if answer == "OK":
+        if answer == "OK" and op != "end":
             assert (record.owner, record.epoch) == (other, 3 if state == "transferred" else 2)
         assert driver.do(owner, *OPS["reattach"](named))[0] == "NODE_NOT_LIVE"
 

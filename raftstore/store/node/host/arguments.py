@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument
 from raftstore.protocol import ops
-from raftstore.types import Session
+from raftstore.types import Session, seen_proofs
 
 TOKEN_BYTES_MAX = 1_024  # A longer token is refused. Pass its hash instead.
 ANSWER_GRACE_MS = 500  # How long a call waits beyond its timeout for the node's own, more precise answer.
@@ -29,6 +29,8 @@ class Verified(NamedTuple):
     session_id: str
     created_at_ms: int
     expected_value: bytes | None  # None if any value will do. Empty bytes also match a session without a value.
+    epoch: int | None = None
+    seen: int | None = None  # the `spent_proofs` that its `get` has found, if it comes from one
 
 
 def checked_session(session: Session, new_value: bytes | None, if_unchanged: bool) -> Verified:
@@ -37,7 +39,8 @@ def checked_session(session: Session, new_value: bytes | None, if_unchanged: boo
         raise InvalidArgument("session", "must be the Session whose value you verified; `get` returns it")
     _IF_UNCHANGED.validate(if_unchanged)
     must_match = if_unchanged or new_value is not None
-    return Verified(session.session_id, session.created_at_ms, (session.value or b"") if must_match else None)
+    expected_value = (session.value or b"") if must_match else None
+    return Verified(session.session_id, session.created_at_ms, expected_value, session.epoch, seen_proofs(session))
 
 
 def checked_proof(counter: int | None, token: bytes | None) -> bytes | None:

@@ -15,6 +15,7 @@ from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.entries import HandleEntry, HandleIndex, Holder
 from raftstore.store.node.host.handles import REPLACED, WORKER_LOST
 from raftstore.store.node.host.origins import Origins
+from raftstore.store.node.host.own_reconnects import OwnReconnects
 from raftstore.store.node.host.recent_connects import RecentConnects
 from raftstore.store.node.host.refusals import RefusalLog
 from raftstore.store.node.host.review import Review
@@ -64,6 +65,7 @@ class Bindings:
         self.calls_by_session: Counter[str] = Counter()  # logins and reconnects in progress
         self.claims_by_session: Counter[str] = Counter()  # Those with `replace=False` must not crowd out the owner's.
         self.ends = 0  # calls of `end` in progress. A client's own calls must not crowd them out.
+        self.own_reconnects = OwnReconnects()
         self.recent_connects = RecentConnects(runtime.clock)
         self.workers: dict[Holder, None] = {}  # those that are connected, or whose deadline may not have passed
         self.workers_connected = 0
@@ -104,6 +106,10 @@ class Bindings:
     def note_binding(self, request: Request, record: SessionRecord, is_awaited: bool) -> None:
         """Record whose binding this process has just committed. `is_awaited` is false if its caller has given up."""
         session_id = record.session_id
+        if request.seen_proofs is not None:
+            self.own_reconnects.note(record, request.seen_proofs)
+        if is_awaited and self.origins.is_callers(session_id):
+            self._fence_caller(record)
         is_callers = request.is_callers or self._is_claimed(request, is_awaited)
         self.origins.note(session_id, is_callers=is_callers)
         if not is_callers and request.is_upkeep and request.op in (ops.failover, ops.failover_in_bulk):
@@ -115,6 +121,13 @@ class Bindings:
             if not request.is_upkeep:  # A login's client was told to retry. Nobody retries the node's own work.
                 self.index.close(record, LATE_COMMIT)
             self.review.look(session_id)
+
+    def _fence_caller(self, record: SessionRecord) -> None:
+        """Tell a low-level caller that its epoch is over, if a binding for a handle has raised it."""
+        epoch = self.runtime.owned.epoch_held(record.session_id)
+        if epoch is not None and epoch != record.epoch:
+            self.runtime.owned.revoke(record.session_id, REPLACED)
+            self.runtime.fenced([(record.session_id, epoch)], REPLACED)
 
     def _is_claimed(self, request: Request, is_awaited: bool) -> bool:
         """Return whether a low-level callback gets this binding, although the node or the host has made it."""
@@ -233,7 +246,6 @@ class Bindings:
         """Take the events of an entry that was just applied."""
         self.sleepers.note(events)
         if self.origins.has_host:
-            self.runtime.races.note(events)
             self.review.note_events(events)
         for notes in (self.origins.notes, self.index.closed):
             for event in events if notes else ():

@@ -1,12 +1,14 @@
 """`end`: terminates a session, and returns only when nobody can serve it any more. Hosts and `Node` share this.
 
-It takes a login's steps, and so adds no way to own a session. It fetches the session, keeps its turn so that no roaming
-client takes it away again, and terminates it as the owner. Each step names the version or the epoch that was checked
-against one life, which is the caller's or else that of the first read. A later life is therefore never touched.
+It takes a login's steps, and so adds no way to own a session. The owner releases the session, with the reason of the
+call, and one operation ends it there. Each step names a version that was checked against one life, which is the
+caller's or else that of the first read. A later life is therefore never touched. Below RELEASE_LEVEL the call fetches
+the session, keeps its turn so that no roaming client takes it away again, and terminates it as the owner.
 
 **Why no handle of that life is live when the call returns, and none can become live.** The call returns only for what
 the committed log shows, and never because time has run out. It has seen one of these:
 
+- **Its own `end`.** The machine accepts that only if the owner has released that version, or has lost its lease.
 - **Its own `terminate` as the owner.** Each earlier owner has stopped, because it has released the session before a
   hand-over, or its lease had expired before a failover. The machine refuses the operation while a previous process of
   this node may act. This process proposes it after its own release, or its worker's (`../workers/deadline.py`).
@@ -25,12 +27,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.protocol.ending import CREATED_AT_MS, FORCE, REASON
 from raftstore.protocol.gateway_names import ADDRESS, CLIENTS
-from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.core.hand_over_messages import HandOverRequest, Released
 from raftstore.store.core.proposals import Request
 from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.callbacks import refuse_inside_release
@@ -39,7 +42,8 @@ from raftstore.store.node.host.slots import Rank, Slot
 from raftstore.store.node.host.timeouts import CallTime
 from raftstore.store.node.intake.holds import advice
 from raftstore.store.node.moves.caller import Caller
-from raftstore.store.node.moves.fetch import SETTLE_MS, lease_left_ms
+from raftstore.store.node.moves.claim import Ask
+from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.node.serving.releases import is_inside_release
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.gateway_reports import GATEWAYS
@@ -48,7 +52,11 @@ from raftstore.store.ownership.transitions import standing, succession
 from raftstore.store.ownership.ungated import Hold, hold_of, is_held
 from raftstore.system.shell import quoted
 from raftstore.system.wording import is_a_witness
-from raftstore.types import Reason, Session
+from raftstore.types import Reason
+
+R = TypeVar("R")
+
+SWEEP_TIMEOUT_MS = 500  # for the empty sweep that makes the log pass a tombstone's fence
 
 
 async def end_session(
@@ -107,16 +115,16 @@ class End(PatientCall[bool]):
         reason: str,
         force: bool,
     ) -> None:
-        super().__init__(node, bindings, HandOverRequest(session_id, None, is_certain=True), queue_for)
+        super().__init__(node, bindings, HandOverRequest(session_id, is_certain=True, end_reason=reason), queue_for)
         self._created_at_ms = created_at_ms  # of the life to end; the first read fills it in if the caller names none
         self._reason = reason
         self._force = force
         self._has_read = False
         self._found: SessionRecord | None = None  # by the first read
         self._was_living = False
-        self._tried_epoch: int | None = None  # the one under which it has last asked an owner
+        self._tried_epoch: int | None = None  # the one under which it has last tried to take the session
         self._fetched_epoch: int | None = None
-        self._is_released = False  # whether this call has terminated the session as its owner
+        self._is_released = False  # whether this call has ended the session after its owner had stopped
 
     async def run(self, timeout_ms: int) -> bool:
         """A timeout raises the last obstacle, which must not read as if the client were gone."""
@@ -195,17 +203,22 @@ class End(PatientCall[bool]):
         self._check_can_fetch(record)
         self._tried_epoch = record.epoch
         try:
-            await self._bring_here(record)
+            if self._can_take:
+                self._is_released = await self._take(record, self._end_request) is not None
+            else:
+                await self._bring_here(record)
+                self._fetched_epoch = record.epoch + 1
         except Unavailable as refusal:
             if refusal.reason is not Reason.NOT_RELEASED or not self._force:
                 raise
             await self._override()
-        else:
-            self._fetched_epoch = record.epoch + 1
 
-    async def _ask_owner(self, session: Session) -> None:
-        async with self._room_at(session.owner):
-            await super()._ask_owner(session)
+    def _end_request(self, release: Released) -> Request:
+        return self._request(ops.end, release.version, self._reason, release.incarnation)
+
+    async def _ask_owner(self, record: SessionRecord, ask: Ask[R]) -> R:
+        async with self._room_at(record.owner):
+            return await super()._ask_owner(record, ask)
 
     @asynccontextmanager
     async def _room_at(self, owner: str) -> AsyncIterator[None]:
@@ -285,7 +298,7 @@ class End(PatientCall[bool]):
         if not self._fence_left_ms(tombstone) and not self._is_behind_fence(tombstone):
             # An empty sweep changes nothing, but its entry carries the leader's time. So does the next lease renewal.
             with suppress(Rejected, Unavailable, OutcomeUnknown):
-                await runtime.execute(Request(ops.sweep, ([],), SETTLE_MS))
+                await runtime.execute(Request(ops.sweep, ([],), SWEEP_TIMEOUT_MS))
         return self._is_behind_fence(tombstone)
 
     def _is_behind_fence(self, tombstone: SessionRecord) -> bool:
@@ -321,7 +334,7 @@ class End(PatientCall[bool]):
         own = self._runtime.machine.nodes.get(me)
         if core.is_witness:
             reason, why = Reason.OWNERSHIP_CONFLICT, is_a_witness(me)
-        elif own is not None and own.draining:
+        elif own is not None and own.draining and not self._can_take:
             reason, why = Reason.NODE_DRAINING, f"{me} is being drained"
         elif (problem := core.why_storage_refuses()) and not lease_left_ms(self._runtime, record.owner):
             reason, why = Reason.OVERLOADED, f"{me}: {problem}"

@@ -79,7 +79,8 @@ class HandleEntry:
     value_at_end: bytes | None = None  # the session's value when the handle was retired
     last_value: bytes | None = None  # what its `on_release` returned
     saving: asyncio.Lock | None = None  # created with the last value
-    may_be_saved: bool = False  # whether a write of the last value has had an unknown outcome
+    may_be_saved: bool = False  # whether a write of the last value has had an unknown outcome, or it has been lent
+    is_lent: bool = False  # whether the last value belongs to an open release
 
     @property
     def keep_alive(self) -> bool | None:
@@ -159,8 +160,9 @@ class HandleIndex:
     def own_record_of(self, entry: HandleEntry) -> SessionRecord | None:
         """Return the session if it still has the handle's life and owner."""
         record, bound = living(self._runtime, entry.session_id, self._runtime.node_id), entry.bound
-        is_same = record is not None and (record.created_at_ms, record.epoch) == (bound.created_at_ms, bound.epoch)
-        return record if is_same else None
+        if record is None or record.created_at_ms != bound.created_at_ms:
+            return None
+        return record if record.owned_since == bound.owned_since else None
 
     def can_log_out(self, entry: HandleEntry) -> bool:
         """Return whether this handle's logout was called in time, and the session has not been bound or moved since."""

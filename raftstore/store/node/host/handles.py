@@ -51,8 +51,7 @@ class BaseHandle:
     """The non-blocking part of a handle. Any thread may use it."""
 
     session_id: str  #: The id of the session.
-    #: The session's epoch, a fencing token against previous owners. Successive handles on one node can share it, so it
-    #: does not identify a binding, and is not enough to derive new traffic keys.
+    #: The session's epoch, a fencing token. It is higher than that of each earlier handle, wherever that was.
     epoch: int
     binding: Binding  #: The connection to the client.
     session: Session  #: The session as it was bound, or as this handle last saved or renewed it.

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.protocol.prefixes import check_page
-from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.core.hand_over_messages import HandOverRequest
 from raftstore.store.node.host import backlog
 from raftstore.store.node.host.arguments import (
     BINDING,
@@ -234,7 +234,7 @@ class HandleHolder(ABC):
         digest = checked_proof(counter, token)
         time = self._time(timeout_ms)
         self.requests.make(ops.reconnect, (session_id, 0, binding, counter, digest, ttl_ms, value))
-        request = HandOverRequest(session_id, counter, token=digest)
+        request = HandOverRequest(session_id, counter, digest, expected_value=verified.expected_value)
         binder = Reconnect(self, request, verified, binding, ttl_ms, value)
         with self._statistics.timed("reconnect"):
             return await self._bind(binder, session_id, binding, time)

@@ -214,9 +214,9 @@ class Host:
         later counter voids it. A request with a token must expire, or be tied to its connection. A client that asks
         several nodes at once must send them the same proof.
 
-        If another node reconnects the session during this call, you get OWNERSHIP_CONFLICT with that node's address,
-        and the proof is not spent. That may be the client's own earlier request, so let it send one more. Calls at one
-        node take turns instead.
+        If another request has reconnected the session since your `get`, you get OWNERSHIP_CONFLICT with its node's
+        address, and the proof is not spent. That may be the client's own earlier request, so let it send one more, and
+        get the session again. Only calls with counters at one node take turns instead.
 
         If you pass `value` or `ttl_ms`, they are set atomically with the new binding. **A value is written only over
         the one that you have read,** so the call binds only if the stored value still equals `session.value`. Otherwise
@@ -242,12 +242,12 @@ class Host:
         Pass a `Session` from `get` or `sessions` in place of the id to end only that life, wherever it has moved since.
         If a later login has taken the id, that client stays connected, and the result is false.
 
-        `reason` is one word for the audit trail. A handle at this node gets it as its reason. One at another node may
-        show MOVED, because the session is fetched first.
+        `reason` is one word for the audit trail, and the handle gets it as its reason at any node. If the call fails,
+        the session may live on although its handle has heard that.
 
         An error never means that the client is gone, so call again. If `on_release` fails, the owner keeps the session,
-        and this raises Unavailable with NOT_RELEASED. A node that cannot fetch the session, for example because it is
-        being drained, raises Rejected with another node in `ask_instead`. The timeout is that of `login`.
+        and this raises Unavailable with NOT_RELEASED. A node that cannot end the session, for example because it is
+        a witness, raises Rejected with another node in `ask_instead`. The timeout is that of `login`.
         """
         return await self._host.end(*life_of(session_id), reason, timeout_ms)
 

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftstore.errors import Rejected, Unavailable
 from raftstore.protocol import ops
-from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.core.hand_over_messages import HandOverRequest, Released
 from raftstore.store.core.proposals import Request
 from raftstore.store.node.host.slots import Rank, Slot, may_queue_ms
 from raftstore.store.node.host.writes import is_transient
 from raftstore.store.node.moves.caller import Caller
-from raftstore.store.node.moves.claim import Claim
+from raftstore.store.node.moves.claim import Ask, Claim
 from raftstore.store.node.moves.fetch import lease_left_ms
 from raftstore.store.ownership import SessionRecord, to_session
-from raftstore.types import Reason, Session
+from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
@@ -33,7 +33,6 @@ class PatientCall(Claim[T]):
 
     def __init__(self, node: Caller, bindings: Bindings, request: HandOverRequest, queue_for: QueueFor) -> None:
         super().__init__(node, request)
-        self._fetch.watches_arrival = True  # It has the session's turn, and a far longer timeout than `attach`.
         self._bindings = bindings
         self._queue_for = queue_for
         self._nonce = request.nonce
@@ -79,7 +78,8 @@ class PatientCall(Claim[T]):
             self._slot.give_back()
 
     def _may_have_begun(self) -> bool:
-        return self._has_begun or self._fetch.is_in_doubt
+        """A refusal also promises that no handle has ended, and the log cannot show whether an owner has ended one."""
+        return self._has_begun or self._fetch.may_have_released
 
     async def _take_slot(self) -> None:
         await self._queue_for(self._slot, self._left_ms(), Rank.BIND)
@@ -88,22 +88,23 @@ class PatientCall(Claim[T]):
         """Return the context for a wait that another node or program can prolong."""
         return self._slot.lent(self._left_ms)
 
-    async def _ask_owner(self, session: Session) -> None:
+    async def _ask_owner(self, record: SessionRecord, ask: Ask[R]) -> R:
         """Ask the owner for a hand-over, within the limit for that owner.
 
         A hand-over is work for the owner, whose lease must not wait behind thousands of them.
 
         A veto gives the same error as at the owner, because a client that is sent there would be refused again.
         """
-        at_owner = Slot(self._bindings.slots_by_owner[session.owner])
+        at_owner = Slot(self._bindings.slots_by_owner[record.owner])
         async with self._long_wait():
             try:
                 await self._queue_for(at_owner, self._left_ms(), Rank.BIND)
-                if not lease_left_ms(self._runtime, session.owner):
-                    raise Rejected(Reason.OWNER_STILL_LIVE, session, detail="its owner was lost while the call waited")
+                if not lease_left_ms(self._runtime, record.owner):
+                    detail = "its owner was lost while the call waited"
+                    raise Rejected(Reason.OWNER_STILL_LIVE, to_session(record), detail=detail)
                 if self._owners_refusal is not None and self._left_ms() < self._reserve_ms:
                     raise self._owners_refusal
-                await super()._ask_owner(session)
+                return await super()._ask_owner(record, ask)
             except Rejected as refusal:
                 if self._fetch.was_vetoed:
                     raise Unavailable(Reason.NOT_RELEASED, refusal.detail) from None
@@ -160,11 +161,22 @@ class PatientCall(Claim[T]):
                     raise
                 self._obstacle = _taken_first(refusal) if was_slower else refusal
                 self._obstacle.retry_after_ms = self._retry_after_ms(record)
+                self._fetch.must_read_again |= was_slower
                 return None
 
+    async def _take(self, record: SessionRecord, request_for: Callable[[Released], Request]) -> SessionRecord | None:
+        """Commit one operation that takes the session from another node. Returns None if the call must look again."""
+        release = await self._release_of(record)
+        if release is None:
+            await self._read(self._left_ms())
+            return None
+        taken = await self._commit(request_for(release))
+        self._fetch.note_taken()
+        return taken
+
     async def _bring_here(self, record: SessionRecord) -> None:
-        """Get the session from another node without binding it, and wait until this replica shows that."""
-        await self._take(to_session(record), None)
+        """Get the session without binding it, below RELEASE_LEVEL, and wait until this replica shows that."""
+        await self._fetch_slowly(record, None)
         self._has_begun = True
         taken = self._record()
         if taken is None or taken.epoch == record.epoch:  # This replica may not have applied the owner's hand-over yet.
@@ -180,5 +192,5 @@ class PatientCall(Claim[T]):
 
 
 def _taken_first(conflict: Rejected) -> Rejected:
-    """Return the obstacle for a call whose failover came second. That alone does not lose a race."""
-    return Rejected(Reason.OWNER_STILL_LIVE, conflict.session, detail="another node has just taken the session over")
+    """Return the obstacle for a call that came second. That alone does not lose a race."""
+    return Rejected(Reason.OWNER_STILL_LIVE, conflict.session, detail="another node has just taken the session")

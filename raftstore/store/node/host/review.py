@@ -20,6 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raftstore.errors import RaftstoreError
+from raftstore.protocol import ops
 from raftstore.store.core.lease import LEASE_LAPSED
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.backlog import Backlog, run_in_slices
@@ -47,13 +48,16 @@ DETACHES_AT_ONCE_MAX = 64  # How many sessions it detaches concurrently. More wo
 # Most clients reconnect meanwhile, and detaching their sessions first would only slow them down.
 TAKEOVER_GRACE_MS = 10_000
 
+# How long a session gets no handle from `on_arrival` after its last value has failed a reconnect with `value=`.
+RETRY_GRACE_MS = 2_000
+
 # A session this close to its end gets no handle. The local clock may end its TTL a moment before the cluster's does.
 _LAST_MOMENT_MS = 250
 
 # For these reasons, a session has lost its binding even though its client may still be connected.
 _CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER", WORKER_LOST, LEASE_LAPSED}
 
-_KIND_AT, _SESSION_AT, _OWNER_AT = map(FIELDS.index, ("event", "session_id", "owner"))
+_KIND_AT, _SESSION_AT, _OWNER_AT, _EPOCH_AT, _OP_AT = map(FIELDS.index, ("event", "session_id", "owner", "epoch", "op"))
 _KEEP_THE_BINDING = frozenset(EVENT_CODES[kind] for kind in ("Renewed", "ValueChanged", "Refused"))
 
 
@@ -107,6 +111,7 @@ class _Note:
     rests_until_ns: int = 0
     rests_for_veto: bool = False  # If so, a release ends the rest early.
     vetoes: int = 0
+    unused_epoch: int = 0  # the epoch with which the session has arrived. Opening a handle removes the note.
 
 
 class Review:
@@ -165,12 +170,19 @@ class Review:
         node_id, live = self._runtime.node_id, self._index.live
         for event in events:
             session_id = event[_SESSION_AT]
-            if event[_KIND_AT] not in _KEEP_THE_BINDING:
+            if event[_KIND_AT] not in _KEEP_THE_BINDING and event[_OP_AT] != ops.keep.number:
                 self._notes.pop(session_id, None)
             if event[_OWNER_AT] == node_id and session_id is not None and session_id not in live:
                 note = self._note(session_id)
                 if event[_KIND_AT] == EVENT_CODES["OwnerChanged"]:
                     note.grace_until_ns = self._end_of_grace_ns()
+                    note.unused_epoch = event[_EPOCH_AT]
+
+    def needs_new_epoch(self, record: SessionRecord) -> bool:
+        """Return whether the session may have had a handle under its epoch, and a binding can raise that."""
+        note = self._notes.get(record.session_id)
+        is_unused = record.state == FROZEN or (note is not None and note.unused_epoch == record.epoch)
+        return not is_unused and self._runtime.machine.level >= ops.RELEASE_LEVEL
 
     def _end_of_grace_ns(self) -> int:
         grace_ms = min(TAKEOVER_GRACE_MS, int(self._runtime.machine.params["reattach_window_ms"]) // 4)
@@ -184,6 +196,11 @@ class Review:
         note.rests_until_ns = self._runtime.clock.now_ns() + rest_ms * 1_000_000
         if note.rests_for_veto and rest_ms < REVIEW_BACK_OFF_MAX_MS:
             note.vetoes += 1
+
+    def expect_retry(self, session_id: str) -> None:
+        """Leave a session alone for a moment. The last value of another handle would fail the retry too."""
+        if self._origins.has_host:
+            self._note(session_id).rests_until_ns = self._runtime.clock.now_ns() + RETRY_GRACE_MS * 1_000_000
 
     def forget(self, session_id: str) -> None:
         """Stop looking at a session."""
@@ -319,7 +336,7 @@ class Review:
                 self._origins.note(session_id, is_callers=False)
             facts = self._facts(record, self._is_busy(record, note))
             step = next_step(facts)
-            needs_no_commit = step is Step.OFFER and facts.is_owned  # So a lost worker's clients wait for no election.
+            needs_no_commit = step is Step.OFFER and facts.is_owned and not self.needs_new_epoch(record)
             if needs_no_commit or self._can_act():
                 self._take(step, record, note)
 

@@ -67,9 +67,18 @@ class HandleServer(Server):
         for ticket in self._bindings.undecided.in_flight(session_id):
             self._bindings.runtime.releases.note_write(ticket)
 
-    async def release(self, session_id: str, *, is_patient: bool) -> bool:
-        await self._unreleased.release(session_id, is_patient=is_patient)
+    async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
+        await self._unreleased.release(session_id, is_patient=is_patient, lends=lends)
         return False
+
+    def lend_last_value(self, session_id: str) -> bytes | None:
+        return self._unreleased.lend(session_id)
+
+    def end_loan(self, session_id: str) -> None:
+        self._unreleased.end_loan(session_id)
+
+    def expect_retry(self, session_id: str) -> None:
+        self._bindings.review.expect_retry(session_id)
 
     def logs_own_failures(self) -> bool:
         return self._bindings.has_workers

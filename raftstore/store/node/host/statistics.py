@@ -18,10 +18,10 @@ from raftstore.status import HistogramStatus
 from raftstore.store.core.lease import GIVEN_UP, LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.replica import BUCKETS_S, LATE_COMMIT, SNAPSHOT_INSTALLED, Histogram
 from raftstore.store.event_kinds import FATAL_KINDS
-from raftstore.store.node.host.binders import NEW_LOGIN
 from raftstore.store.node.host.handles import DETACHED, LOGOUT, REPLACED, WORKER_LOST
 from raftstore.store.node.serving.releases import MOVED
 from raftstore.store.ownership.sweep import OWNER_LOST, TTL_EXPIRED
+from raftstore.store.ownership.transitions import NEW_LOGIN
 from raftstore.system.clock import Clock
 from raftstore.types import Reason
 

@@ -7,7 +7,7 @@ which none can commit at the current version. From that step on, no earlier hand
 
 A write that is in flight is simply awaited. One whose outcome is unknown may stay so until its deadline, so the next
 handle gets a binding of its own. That raises the version, and the write has then either committed, or never will. The
-same goes for a reconnect that carries a value. As the second step of a pair, it expects a version yet to come.
+same goes for a reconnect that carries a value.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ A handle ends immediately, and its `on_release` runs afterwards. The node waits 
 session up voluntarily, and before the session gets another handle here. A program therefore never sets up a binding
 while it is still tearing down the previous one. A failed callback is called again on the next such occasion.
 
-A last value is saved as soon as the node can: by the call that waits for the release, or else in the background. It is
+A hand-over lends the last value to the next owner, whose `take` stores it (../serving/open_releases.py). Any other is
+saved as soon as the node can: by the call that waits for the release, or else in the background. A last value is
 dropped, and that is logged, if the session's life, owner, binding or value changes first. One that is still unsaved at
 the end of the node's stop goes to the disk (../serving/kept_values.py).
 
@@ -254,12 +255,16 @@ class Unreleased:
                 self._advance(entry, Event.KEPT)
 
     # --- requesting a release --------------------------------------------------------------------------------------
-    async def release(self, session_id: str, left_ms: int = 0, *, is_patient: bool = False) -> None:
+    async def release(
+        self, session_id: str, left_ms: int = 0, *, is_patient: bool = False, lends: bool = False
+    ) -> None:
         """Return when the program has released the session's ended handle, and its last value is saved.
 
         The callback keeps its place behind others for as long as they make progress. Unless `is_patient`, this waits
         for only as long as one other callback and its own may take. The write may take `left_ms`, and at least
         `timing.op_timeout_ms`. Raises what the callback raises, TimeoutError, or LastValueNotSavedError.
+
+        A hand-over `lends` the value to the next owner instead of saving it.
         """
         entry = self._entries.get(session_id)
         if entry is None:
@@ -270,7 +275,7 @@ class Unreleased:
                 async with asyncio.timeout(None if is_patient else CALL_WAITS_FOR_RELEASES * dispatch.RELEASE_MAX_S):
                     with entry.holder.release_window.measuring(session_id):
                         await self._run_callback(entry)
-            if entry.state is State.UNSAVED:
+            if entry.state is State.UNSAVED and not lends:
                 await self._save_last_value(entry, left_ms)
         finally:
             entry.waiters -= 1
@@ -358,12 +363,33 @@ class Unreleased:
         self.confirm(entry, last_value_from(result, entry.session_id, log))
 
     # --- the last value --------------------------------------------------------------------------------------------
+    def lend(self, session_id: str) -> bytes | None:
+        """Return the last value for a `take` or a `keep` of the session's current version, if it has one."""
+        entry = self._entries.get(session_id)
+        if entry is None or entry.state is not State.UNSAVED or not self._writes.may_save_last_value(entry):
+            return None
+        entry.is_lent = entry.may_be_saved = True
+        return entry.last_value
+
+    def end_loan(self, session_id: str) -> None:
+        """Save the session's last value after all, unless the operation that has ended the loan has stored it."""
+        entry, record = self._entries.get(session_id), self._runtime.machine.sessions.get(session_id)
+        if entry is None or entry.state is not State.UNSAVED:
+            return
+        was_lent, entry.is_lent = entry.is_lent, False
+        if was_lent and record is not None and record.value == entry.last_value:
+            self._advance(entry, Event.SAVED)
+        elif self._has_left(entry):
+            self._drop(entry, "the session has left this node")
+        else:
+            self._save_soon(entry)
+
     def _save_soon(self, entry: HandleEntry) -> None:
         if self._needs_background_save(entry):
             self._unsaved.add(entry.session_id)
 
     def _needs_background_save(self, entry: HandleEntry) -> bool:
-        if entry.state is not State.UNSAVED or entry.waiters:
+        if entry.state is not State.UNSAVED or entry.waiters or entry.is_lent:
             return False
         return why_not_taken(self._runtime.core) is None or self._runtime.saves_while_stopping()
 

@@ -49,7 +49,9 @@ WINDOW_MARGIN_MS = 10_000
 
 _VALUE = ops.Value()
 _CHANGED_BY_WRITES = ("state_version", "expires_at_ms", "value", "is_lasting")
-_fields_of_binding = attrgetter(*(name for name in SessionRecord._fields if name not in _CHANGED_BY_WRITES))
+# The epoch rises before the next handle opens. Until then, the previous one may still save or log out.
+_NOT_OF_BINDING = (*_CHANGED_BY_WRITES, "epoch")
+_fields_of_binding = attrgetter(*(name for name in SessionRecord._fields if name not in _NOT_OF_BINDING))
 
 Find = Callable[[HandleEntry], SessionRecord | None]  # returns the session if the handle may still write to it
 
@@ -68,7 +70,7 @@ def may_succeed_later(runtime: ServingNode, refusal: Rejected | Unavailable) -> 
 
 
 def is_same_binding(record: SessionRecord, bound: SessionRecord) -> bool:
-    """Return whether the session is still bound as `bound` shows. Its value and its TTL may have changed."""
+    """Return whether the session is still bound as `bound` shows. Its value, TTL and epoch may have changed."""
     return record.state == ATTACHED and _fields_of_binding(record) == _fields_of_binding(bound)
 
 
@@ -266,6 +268,10 @@ class HandleWrites:
         time = self._time(timeout_ms)
         async with _queue_of(entry).turns.take(time):
             await self._write(entry, ops.set_value, (entry.last_value,), time, self._record_for_last_value)
+
+    def may_save_last_value(self, entry: HandleEntry) -> bool:
+        """Return whether the handle's last value would overwrite nothing newer at the session's current version."""
+        return self._record_for_last_value(entry) is not None
 
     def value_to_keep(self, entry: HandleEntry) -> KeptValue | None:
         """Return the handle's last value as the node's next process needs it, or None if it can no longer be saved."""

@@ -11,8 +11,9 @@ from raftstore.errors import Rejected, Unavailable
 from raftstore.store.node.intake.admission import Admission
 from raftstore.store.node.intake.throttle import Throttle
 from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
+from raftstore.store.ownership.records import spent_proofs
 from raftstore.store.ownership.sweep import as_swept, ended_with_owner
-from raftstore.types import Reason, Session, SessionState
+from raftstore.types import Reason, Session, SessionState, with_value
 
 SESSIONS_AT_ONCE = 1_024  # how many sessions one procedure handles concurrently, leaving room for callers
 SCAN_BATCH = 512  # how many sessions are scanned before yielding to callers' operations
@@ -89,7 +90,7 @@ def peek_session(node: Admission, session_id: str) -> Session | None:
     record = machine.sessions.get(session_id)
     if record is None:
         raise _missing(node, session_id)
-    return None if ended_with_owner(machine, record, machine.clock_ms) else to_session(record)
+    return None if ended_with_owner(machine, record, machine.clock_ms) else _as_read(record)
 
 
 async def get_session(node: Admission, session_id: str) -> Session:
@@ -100,7 +101,12 @@ async def get_session(node: Admission, session_id: str) -> Session:
     record = swept(node, session_id)
     if record is None:
         raise _missing(node, session_id)
-    return to_session(record)
+    return _as_read(record)
+
+
+def _as_read(record: SessionRecord) -> Session:
+    """Return the session with what a later `reconnect` needs to recognize a race."""
+    return with_value(to_session(record), record.value, spent_proofs(record))
 
 
 def _missing(node: Admission, session_id: str) -> Rejected | Unavailable:

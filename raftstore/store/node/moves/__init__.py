@@ -4,7 +4,7 @@
 |---|---|---|
 | a caller says so | `migration.py` | |
 | its node is drained | `drain.py`, `bulk_moves.py` | |
-| its client has arrived elsewhere | `hand_over.py` | `attach.py`, on `claim.py` and `fetch.py` |
+| its client has arrived elsewhere | `hand_over.py`, `slow_hand_over.py` | `attach.py`, on `claim.py` and `fetch.py` |
 | its node is lost | | `takeover.py`, which waits as `outages.py` says |
 
 `successors.py` chooses the nodes that receive sessions.

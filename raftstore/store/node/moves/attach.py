@@ -6,7 +6,7 @@ step, acts too early or asks twice is rejected, and never gets another node's se
 `Node.attach` reads the session, requests the one ordinary operation that makes progress, and reads again, until the
 session is bound here or the call times out. Another node may change the session between a read and the operation. The
 operation then expects an old version, and the cluster rejects it, so two nodes that want the same session at the same
-time cannot both get it. If the session has a live owner, only that owner can move it (`fetch.py`).
+time cannot both get it. If the session has a live owner, that owner must release it first (`fetch.py`).
 
 **The first read** decides whether the request is valid, and happens before any waiting. A nonce that is already spent
 at that point is a replay, while one that is spent later has lost a race. Once a call has seen a session alive, it may
@@ -21,7 +21,8 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 from raftstore.errors import RaftstoreError, Rejected, Unavailable
-from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.protocol import ops
+from raftstore.store.core.hand_over_messages import HandOverRequest
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.moves.claim import AGAIN_S, Claim
 from raftstore.store.node.moves.fetch import TRANSIENT
@@ -123,6 +124,8 @@ class Attachment(Claim[Session]):
             if has_changed:
                 return None
         else:
+            if session is None:
+                return None
             self._has_begun = True
             self._life = session.created_at_ms
             if session.state is not SessionState.ATTACHED:
@@ -203,8 +206,8 @@ class Attachment(Claim[Session]):
         return Unavailable(Reason.OVERLOADED, detail)
 
     # --- steps --------------------------------------------------------------------------------------------------------
-    async def _next_step(self, record: SessionRecord | None) -> Session:
-        """Take the next step from this state of the session, and return the resulting session."""
+    async def _next_step(self, record: SessionRecord | None) -> Session | None:
+        """Take the next step from this state of the session. Returns the result, or None if nothing has changed."""
         node = self._node
         session_id = self._session_id
         self._check_gate_report()
@@ -221,7 +224,7 @@ class Attachment(Claim[Session]):
         if session.state is SessionState.TERMINATED:
             return await self._create(record)
         if record.owner != node.node_id:
-            return await self._take(session, self._early_binding)
+            return await (self._take(record) if self._can_take else self._fetch_slowly(record, self._early_binding))
         version = record.state_version
         left_ms = self._left_ms()
         if session.state is SessionState.FROZEN:
@@ -232,9 +235,22 @@ class Attachment(Claim[Session]):
             )
         return await self._propose(step)
 
+    async def _take(self, record: SessionRecord) -> Session | None:
+        release = await self._release_of(record)
+        if release is None:
+            return None
+        version, released_by, last_value = release
+        token = ttl_ms = None
+        fields = (self._session_id, version, self._binding, self._nonce, token, ttl_ms, last_value, released_by)
+        session = await self._propose(self._node._do(ops.take, fields, self._left_ms()))
+        if released_by is not None:
+            self._fetch.note_taken()
+            self._runtime.assign_after_turn(session.session_id, session.epoch)
+        return session
+
     @property
     def _early_binding(self) -> Binding | None:
-        """Only a reattach accepts a nonce, so with a nonce all other operations bring the session here unbound.
+        """Only `reattach` and `take` accept a nonce, so with one all other operations bring the session here unbound.
 
         A session starts with nonce 0, so that nonce needs no reattach.
         """

@@ -1,19 +1,21 @@
 """Shared logic of the calls that bring a session to this node in several steps: `attach`, `login` and `reconnect`.
 
-**A refusal means that nothing has happened, and that nothing will.** The caller therefore gets OutcomeUnknown instead
-if a step has taken effect, or if the owner may have started to move the session. The one exception is a session that
-has ended. Nothing remains of the steps taken before it ended, and OutcomeUnknown would invite a retry, which would
+**A refusal means that nothing has happened, and that nothing will.** Only the call's own operations can move the
+session or spend its proof, and the machine remembers each refusal. The caller gets OutcomeUnknown instead if a step has
+taken effect, or if an owner below RELEASE_LEVEL may have begun to migrate the session. The one exception is a session
+that has ended. Nothing remains of the steps taken before it ended, and OutcomeUnknown would invite a retry, which would
 revive it.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.protocol import ops
+from raftstore.store.core.hand_over_messages import HandOverRequest, Released
 from raftstore.store.node.intake.holds import advice
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.moves.fetch import Fetch, lease_left_ms, lease_recheck_ms
@@ -27,6 +29,7 @@ from raftstore.types import Binding, Reason, Session, SessionState
 
 T = TypeVar("T")
 R = TypeVar("R")
+Ask = Callable[[SessionRecord, int], Awaitable[R]]  # a method of `Fetch`
 
 AGAIN_S = 0.05  # how long a call waits between checks, for example of whether the owner's lease has expired
 TIMER_SLACK_MS = 3  # how long before the deadline a read can time out, because timeouts and timers are rounded
@@ -43,6 +46,7 @@ class Claim(ABC, Generic[T]):
         self._until_ns = 0
         self._has_begun = False  # whether a step has taken effect
         self._obstacle: Rejected | Unavailable | None = None  # why the last step was not possible yet
+        self._unused: Released | None = None  # a release for a version that this replica did not show yet
         self._on_record: Exception | None = None  # the last refusal that an operation has audited or counted
 
     @abstractmethod
@@ -60,31 +64,29 @@ class Claim(ABC, Generic[T]):
         try:
             return await self._claim()
         except OutcomeUnknown as unknown:
-            if not self._has_begun and not self._fetch.is_in_doubt:
+            if not self._has_begun and not self._fetch.may_have_moved:
                 raise
             reason = unknown.reason
         except (Rejected, Unavailable) as refusal:
-            if await self._may_refuse(refusal):
+            if self._may_refuse(refusal):
                 if refusal is not self._on_record:
                     self._runtime.count_refusal(refusal.reason)
                 self._runtime.add_owner_address(refusal)
                 raise
             is_timeout = refusal is self._obstacle and self._is_late()
             reason = Reason.DEADLINE_PASSED if is_timeout else refusal.reason
+        finally:
+            self._fetch.finish()
         record = self._record()
         session = None if record is None else to_session(record)
         raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=session)
 
-    async def _may_refuse(self, refusal: Rejected | Unavailable) -> bool:
+    def _may_refuse(self, refusal: Rejected | Unavailable) -> bool:
         """Return whether this call is guaranteed to have left no effect, and to have none later."""
-        if isinstance(refusal, Rejected) and _reports_termination(refusal):
-            return await self._fetch.is_over(self._read)
-        if self._may_have_begun():
-            return False
-        return await self._fetch.is_over(self._read) and not await self._fetch.may_have_frozen()
+        return _reports_termination(refusal) or not self._may_have_begun()
 
     def _may_have_begun(self) -> bool:
-        return self._has_begun
+        return self._has_begun or self._fetch.may_have_moved
 
     def _retry_after_ms(self, record: SessionRecord | None) -> int:
         lease_ms = 0 if record is None else lease_recheck_ms(self._runtime, record.owner)
@@ -116,21 +118,39 @@ class Claim(ABC, Generic[T]):
         return self._left_ms() <= TIMER_SLACK_MS
 
     # --- steps --------------------------------------------------------------------------------------------------------
-    async def _take(self, session: Session, binding: Binding | None) -> Session:
-        """Get the session from another node. Only a takeover binds it in the same step."""
-        if lease_left_ms(self._runtime, session.owner):
-            await self._ask_owner(session)
-            return session._replace(state=SessionState.FROZEN)
+    @property
+    def _can_take(self) -> bool:
+        """Whether the cluster's protocol level lets one operation take a session from another node."""
+        return self._runtime.machine.level >= ops.RELEASE_LEVEL
+
+    async def _release_of(self, record: SessionRecord) -> Released | None:
+        """Return the right to take exactly this version from another node, or None if the call must read again.
+
+        The owner's last writes may have made a later version. That release is used once the call has checked it too.
+        """
+        release, self._unused = self._unused, None
+        if release is not None and release.version == record.state_version:
+            return release
+        if not lease_left_ms(self._runtime, record.owner):
+            return self._fetch.of_lost_owner(record)
+        release = await self._ask_owner(record, self._fetch.ask_for_release)
+        if release.version == record.state_version:
+            return release
+        self._unused = release
+        return None
+
+    async def _fetch_slowly(self, record: SessionRecord, binding: Binding | None) -> Session:
+        """Get the session from another node below RELEASE_LEVEL. Only a takeover binds it in the same step."""
+        if lease_left_ms(self._runtime, record.owner):
+            await self._ask_owner(record, self._fetch.ask_for_migration)
+            return to_session(record)._replace(state=SessionState.FROZEN)
         step = self._node.failover(
-            self._session_id,
-            expected_version=session.state_version,
-            binding=binding,
-            timeout_ms=self._left_ms(),
+            self._session_id, expected_version=record.state_version, binding=binding, timeout_ms=self._left_ms()
         )
         return await self._propose(step)
 
-    async def _ask_owner(self, session: Session) -> None:
-        await self._fetch.ask(session, self._left_ms())
+    async def _ask_owner(self, record: SessionRecord, ask: Ask[R]) -> R:
+        return await ask(record, self._left_ms())
 
     async def _propose(self, step: Awaitable[R]) -> R:
         try:
@@ -175,7 +195,9 @@ class Claim(ABC, Generic[T]):
         return None if reason is None else Rejected(reason, to_session(record))
 
 
-def _reports_termination(refusal: Rejected) -> bool:
+def _reports_termination(refusal: Rejected | Unavailable) -> bool:
     """Return whether the session has ended and has not been revived."""
+    if not isinstance(refusal, Rejected):
+        return False
     is_gone = refusal.session is None or refusal.session.state is SessionState.TERMINATED
     return refusal.reason is Reason.SESSION_TERMINATED and is_gone

@@ -59,7 +59,8 @@ def unclaimed_session(node: ServingNode, session_id: str) -> SessionRecord | Non
     return record if record is not None and record.transferred and not node.server.resumes_every_arrival() else None
 
 
-async def resume_unclaimed(node: ServingNode, requests: Requests, session_id: str) -> None:
-    """Resume an unclaimed session without a binding, so that it can move again. No node acts for it."""
+async def resume_unclaimed(node: ServingNode, requests: Requests, session_id: str) -> bool:
+    """Resume a session without a binding if it is unclaimed, so that it can move again. Returns whether it was."""
     if record := unclaimed_session(node, session_id):
         await node.execute(requests.make(ops.resume, (session_id, record.state_version, None)))
+    return record is not None

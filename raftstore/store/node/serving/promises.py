@@ -9,12 +9,12 @@ waiting.
 
 - A takeover, a new process of this node, and a revival after another node has ended the session all wait until this
   node's lease expires. No promise extends beyond that, so a crash, a pause or a partition cannot break it.
-- This process may freeze the session for a transfer, or end it. `Releases.give_up` first takes the session off the
+- This process may release the session, freeze it, or end it. `Releases.give_up` first takes the session off the
   list, so that no further promise is made, and then waits for the last one. `ServingNode.submit` refuses any operation
   that has not waited. `Releases.give_up_at_once` skips every session with an unexpired promise.
 - This process may leave, which ends its lease immediately. Before that it empties the list, and waits for all promises.
 
-**Why no handle of this node is live meanwhile.** A handle under the same epoch would be a second server for the
+**Why no handle of this node is live meanwhile.** A handle would be a second server for the
 session, and the promised program could not tell. So a handle is opened only when the session's promises have expired,
 and the session gets no promise from the moment that a call waits for this until the handle is released. A previous
 process's promises end with its lease, which every binding by this process waits for.

@@ -7,7 +7,8 @@ takes these steps in order:
 1. It waits for its turn, if the application limits concurrent releases.
 2. `owns()` becomes false, so that the data path is not set up again.
 3. The application's `on_release` callbacks run to completion.
-4. The operation is proposed. Only its commit can give the session to another node.
+4. The operation is proposed. Only its commit can give the session to another node. For a hand-over, the session is
+   offered to that node instead (open_releases.py), and all later releases wait until it is taken or kept.
 
 If step 3 fails, nothing is proposed, and the session stays. It also stays if the cluster rejects the operation. In both
 cases this node acts for it again, and notifies the application through `on_assigned` (`Replica.end_giving_up`).
@@ -31,7 +32,7 @@ from contextvars import ContextVar
 from functools import partial
 from weakref import WeakValueDictionary
 
-from raftstore.errors import Unavailable
+from raftstore.errors import Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.status import UnreleasedSession
 from raftstore.store.core.proposals import Answer, Request, Ticket
@@ -40,6 +41,7 @@ from raftstore.store.node.intake.bridge import settle
 from raftstore.store.node.intake.session_lists import living
 from raftstore.store.node.intake.upkeep import why_not_taken
 from raftstore.store.node.serving import dispatch
+from raftstore.store.node.serving.open_releases import OpenReleases
 from raftstore.store.node.serving.promises import Promises
 from raftstore.store.node.serving.server import LastValueNotSavedError, Server
 from raftstore.types import Reason
@@ -95,10 +97,11 @@ def is_inside_release(node: Admission, session_id: str | None) -> bool:
 class Releases:
     """Tracks releases that are in progress or have failed. Only the node's event loop uses it."""
 
-    def __init__(self, node: Admission, server: Server, promises: Promises) -> None:
+    def __init__(self, node: Admission, server: Server, promises: Promises, open_releases: OpenReleases) -> None:
         self._node = node
         self._server = server
         self._promises = promises
+        self._open_releases = open_releases
         self.check_still_wanted: Callable[[Request], None] = lambda request: None  # raises if it has waited in vain
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._problems: dict[str, str] = {}
@@ -139,15 +142,19 @@ class Releases:
         session_id = request.session_id
         assert session_id is not None
         lock = self._lock(session_id)  # A second proposal must wait for the release, too.
-        if self._turns is None and not lock.locked():  # There is no queue, and so no wait to limit.
+        is_busy = lock.locked() or self._open_releases.is_offered(session_id)
+        if self._turns is None and not is_busy:  # There is no queue, and so no wait to limit.
             async with lock:
                 return await self._give_up(session_id, request, propose, lambda: None)
         async with self._turn(request):
             # For a caller, waiting for earlier releases counts toward its own timeout. Otherwise the waits would add
             # up.
-            timeout = asyncio.timeout(dispatch.RELEASE_MAX_S if lock.locked() and not request.is_upkeep else None)
+            is_busy = lock.locked() or self._open_releases.is_offered(session_id)
+            timeout = asyncio.timeout(dispatch.RELEASE_MAX_S if is_busy and not request.is_upkeep else None)
             try:
                 async with timeout, lock:
+                    if not await self._open_releases.wait_until_decided(session_id):
+                        raise why_not_taken(self._node.core, request) or TimeoutError
                     return await self._give_up(session_id, request, propose, partial(_stop, timeout))
             except TimeoutError:
                 self._node.count_refusal(Reason.NOT_RELEASED)
@@ -162,9 +169,14 @@ class Releases:
             node.count_refusal(refusal.reason)
             raise refusal
         self.check_still_wanted(request)
+        is_hand_over = request.op is ops.release
         if node.core.replica.will_refuse(request):
             stop_timer()
+            if is_hand_over:
+                raise Rejected(Reason.VERSION_MISMATCH, detail="the session has changed, or the request is late")
             return await node.execute(request)  # The session stays, so the application need not notice.
+        if is_hand_over:
+            self._open_releases.begin_releasing(session_id)
         reason = MOVED if request.op is ops.freeze else request.field("reason")
         reason = self._server.why_lapsed(session_id) or reason
         is_patient = request.op is ops.freeze and request.field("reason") == "DRAIN"
@@ -172,7 +184,7 @@ class Releases:
         try:
             with self._writes_noted(session_id, request.is_own_version) as release:
                 self._server.end(session_id, reason)
-                await self._release(session_id, is_patient)
+                await self._release(session_id, is_patient, lends=is_hand_over)
                 stop_timer()
                 await self._promises.wait_for(request)
                 version = await release.version_after_writes(request.field("expected_version"))
@@ -220,7 +232,7 @@ class Releases:
     def _lock(self, session_id: str) -> asyncio.Lock:
         return self._locks.setdefault(session_id, asyncio.Lock())
 
-    async def _release(self, session_id: str, is_patient: bool) -> bool:
+    async def _release(self, session_id: str, is_patient: bool, lends: bool = False) -> bool:
         """Return when the application has released the session, and whether that stands in for `on_fenced`.
 
         The application is asked even if this node is not currently acting for the session. The node may have briefly
@@ -229,7 +241,7 @@ class Releases:
         if session_id in self._released_for_good:
             return False
         try:
-            is_notified = await self._server.release(session_id, is_patient=is_patient)
+            is_notified = await self._server.release(session_id, is_patient=is_patient, lends=lends)
         except Exception as problem:
             raise self.failure(session_id, problem) from None
         if is_notified:  # Otherwise `on_fenced` reports the loss, unless the cluster rejects the operation.
@@ -277,6 +289,7 @@ class Releases:
         """Have the application release a session, because the node is stopping. Raises Unavailable if it does not."""
         owned = self._node.core.owned
         async with self._lock(session_id):
+            await self._open_releases.wait_until_decided(session_id)
             if self._was_handed_over(session_id):
                 return
             reason = self._server.why_lapsed(session_id) or Reason.NODE_STOPPING

@@ -89,13 +89,23 @@ class Server:
     def end(self, session_id: str, reason: str) -> None:
         """Do the part of a release that needs no waiting."""
 
-    async def release(self, session_id: str, *, is_patient: bool) -> bool:
+    async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
         """Return when the program has released the session. Raises an exception if it has not.
 
         If `is_patient`, no caller is waiting, so it may wait for its turn while other releases make progress. The
-        result is whether the release stands in for `on_fenced`.
+        result is whether the release stands in for `on_fenced`. If it `lends`, it leaves the last value unsaved.
         """
         return False
+
+    def lend_last_value(self, session_id: str) -> bytes | None:
+        """Return the last value that a released session does not have yet, and do not save it until `end_loan`."""
+        return None
+
+    def end_loan(self, session_id: str) -> None:
+        """Look after the session's last value again, unless the session has it by now."""
+
+    def expect_retry(self, session_id: str) -> None:
+        """Give the session no handle for a moment, because its last value has failed a call that will be repeated."""
 
     def logs_own_failures(self) -> bool:
         """Return whether the traceback of a failed release is in another process's log."""
@@ -151,7 +161,7 @@ class CallbackServer(Server):
         async with self._window.room(session_id, within_s) as has_room:
             yield has_room and (within_s is not None or await self._pacer.wait())
 
-    async def release(self, session_id: str, *, is_patient: bool) -> bool:
+    async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
         if not self._dispatcher.on_release:
             return False
         record = self._node.machine.sessions.get(session_id)
@@ -241,9 +251,18 @@ class Servers(Server):
     def end(self, session_id: str, reason: str) -> None:
         self.handles.end(session_id, reason)
 
-    async def release(self, session_id: str, *, is_patient: bool) -> bool:
-        await self.handles.release(session_id, is_patient=is_patient)
+    async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
+        await self.handles.release(session_id, is_patient=is_patient, lends=lends)
         return await self._callbacks.release(session_id, is_patient=is_patient)
+
+    def lend_last_value(self, session_id: str) -> bytes | None:
+        return self.handles.lend_last_value(session_id)
+
+    def end_loan(self, session_id: str) -> None:
+        self.handles.end_loan(session_id)
+
+    def expect_retry(self, session_id: str) -> None:
+        self.handles.expect_retry(session_id)
 
     def logs_own_failures(self) -> bool:
         return self.handles.logs_own_failures()

@@ -27,7 +27,7 @@ from raftstore.store.node.workers.wire import (
 )
 from raftstore.store.node.workers.worker import RemoteWorker, shown
 from raftstore.system.tasks import TaskSet
-from raftstore.types import Binding, Reason
+from raftstore.types import Binding, Reason, seen_proofs
 
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
@@ -59,6 +59,8 @@ _BINDING_FIELDS = frozenset(Binding._fields)
 _ID = ops.Number("id")
 _HANDLE = ops.Number("handle", 1)
 _CREATED_AT_MS = ops.Number("created_at_ms")
+_EPOCH = ops.Number("epoch", 1, optional=True)
+_SEEN = ops.Number("seen", high=ops.SEQ_MAX, optional=True)
 _ARRIVALS = ops.Flag("arrivals")
 
 Call = Callable[[Message], Coroutine[object, None, Message]]
@@ -202,7 +204,7 @@ class WorkerLink(Lines):
             self._node, self.send, self._pid, request.get("ttl_ms"), request.get("keep_alive"), arrivals
         )
         self.has_greeted = True
-        return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}"}
+        return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}", "takes_seen": True}
 
     def _one_by_one(self, _request: Message) -> Message:
         self._worker.is_one_by_one = True
@@ -264,7 +266,7 @@ class WorkerLink(Lines):
     async def _get(self, request: Message) -> Message:
         session = await self._worker.get(_required(request, "session_id"), request.get("timeout_ms"))
         age_ms = self._worker.bindings.recent_connects.age_ms(session.session_id)
-        return {"session": shown(session), "connected_ms_ago": age_ms}
+        return {"session": shown(session), "connected_ms_ago": age_ms, "seen": seen_proofs(session)}
 
     async def _sessions(self, request: Message) -> Message:
         page = await self._worker.list_page(request.get("prefix"), request.get("after"), request.get("timeout_ms"))
@@ -274,9 +276,10 @@ class WorkerLink(Lines):
     async def _reconnect(self, request: Message) -> Message:
         get = request.get
         _CREATED_AT_MS.validate(_required(request, "created_at_ms"))
-        verified = Verified(
-            _required(request, "session_id"), request["created_at_ms"], decoded(request, "expected_value")
-        )
+        _EPOCH.validate(get("epoch"))
+        _SEEN.validate(get("seen"))
+        life = (_required(request, "session_id"), request["created_at_ms"])
+        verified = Verified(*life, decoded(request, "expected_value"), get("epoch"), get("seen"))
         counter, token = get("counter"), decoded(request, "token")
         options = (decoded(request, "value"), get("ttl_ms"), get("timeout_ms"))
         handle = await self._worker.reconnect(verified, _binding_of(request), counter, token, *options)

@@ -18,6 +18,7 @@ from raftstore import (
     Unavailable,
     local_cluster,
 )
+from raftstore.members import HOLD_VARIABLE
 from raftstore.protocol import ops
 from raftstore.store.node.host.ending import End
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
@@ -68,8 +69,8 @@ async def lose_gate(server):
 
 # --- a healthy owner --------------------------------------------------------------------------------------------------
 @both_hosts
-@pytest.mark.parametrize(("at", "shown"), [(0, "UNPAID"), (1, "MOVED")], ids=["at the owner", "elsewhere"])
-async def test_the_handle_is_released_when_the_call_returns(is_worker, at, shown):
+@pytest.mark.parametrize("at", [0, 1], ids=["at the owner", "elsewhere"])
+async def test_the_handle_is_released_when_the_call_returns(is_worker, at):
     released = []
 
     async def release(handle):
@@ -80,7 +81,7 @@ async def test_the_handle_is_released_when_the_call_returns(is_worker, at, shown
         handle = await made[0].login()
         assert await end(made[at]) is True
         assert released == [handle]
-        assert (handle.is_live, handle.reason) == (False, shown)
+        assert (handle.is_live, handle.reason) == (False, "UNPAID")
         session = await made[2].node.get("alice")
         assert (session.state, session.reason) == (SessionState.TERMINATED, "UNPAID")
 
@@ -127,7 +128,7 @@ async def test_the_trail_has_the_reason_and_who_asked_but_no_login():
         await first.login()
         await second.node.asked_by("carol").end("alice", reason="UNPAID")
         trail = await trail_of(second.node)
-        assert [event["event"] for event in trail] == ["SessionCreated", "Frozen", "OwnerChanged", "Terminated"]
+        assert [event["event"] for event in trail] == ["SessionCreated", "Terminated"]
         assert (trail[-1]["reason"], trail[-1]["asked_by"]) == ("UNPAID", "carol")
 
 
@@ -359,7 +360,8 @@ async def test_on_release_cannot_end_its_own_session(is_worker):
 
 # --- nodes that cannot fetch ------------------------------------------------------------------------------------------
 @both_hosts
-async def test_a_drained_node_names_the_owner(is_worker):
+async def test_a_drained_node_names_the_owner_below_level_5(is_worker, monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, "4")
     async with servers(is_worker=is_worker) as (first, second, _):
         await second.node.drain()
         handle = await first.login()
@@ -369,7 +371,8 @@ async def test_a_drained_node_names_the_owner(is_worker):
         assert handle.is_live
 
 
-async def test_a_drained_node_names_a_third_one_if_the_owner_is_lost():
+async def test_a_drained_node_names_a_third_one_below_level_5_if_the_owner_is_lost(monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, "4")
     async with servers(settings=WITH_SHORT_LEASE) as (first, second, third):
         await second.node.drain()
         await first.login()

@@ -14,6 +14,7 @@ from raftstore import (
     blocking_local_cluster,
     local_cluster,
 )
+from raftstore.members import HOLD_VARIABLE
 from raftstore.protocol import ops
 from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until, wait_until
@@ -47,7 +48,7 @@ async def test_a_handle_stays_false_when_the_lease_comes_back_and_the_session_ge
         async with cut_off(first, second):
             assert await old.wait_ended() == "LEASE_LAPSED"
         new = await first.arrival()
-        assert (new.binding, new.epoch) == (old.binding, old.epoch) and not old.is_live
+        assert (new.binding, new.epoch) == (old.binding, old.epoch + 1) and not old.is_live
         assert await refusal_of(old.save(b"stale")) is Reason.OWNERSHIP_CONFLICT
         assert await refusal_of(old.logout()) is Reason.OWNERSHIP_CONFLICT
         await old.close()
@@ -207,7 +208,9 @@ def before_first_save(server, hook):
 
 
 @pytest.mark.parametrize("where", ["here", "elsewhere", "arrival"])
-async def test_a_last_value_is_kept_if_its_write_times_out(where):
+async def test_a_last_value_is_kept_if_its_write_times_out(where, monkeypatch):
+    if where == "elsewhere":  # A take carries the value, so only the slow path writes it.
+        monkeypatch.setenv(HOLD_VARIABLE, "4")
     options = {"on_release": lambda handle: b"quota used", "reaches_clients": where == "arrival"}
     async with servers(**options) as (first, second, _):
         await first.login(value=b"quota")

@@ -303,7 +303,7 @@ async def test_a_loser_whose_request_is_in_doubt_does_not_follow_a_later_call_at
         await winner.reconnect(token=b"winner")
         later = await server.node.attach("alice", binding=address(), nonce=1, timeout_ms=PATIENCE_MS, create=True)
         waiting_after_read.nodes = frozenset()
-        with pytest.raises(OutcomeUnknown, match="OWNERSHIP_CONFLICT"):
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
             await loser
         assert (await server.node.get("alice")).binding == later.binding
 
@@ -315,7 +315,7 @@ async def test_a_loser_that_has_missed_the_events_in_a_snapshot_still_sees_its_r
         call = asyncio.create_task(loser.reconnect(token=b"second"))
         await waiting_after_read.have_read(loser)
         runtime = loser.node._runtime
-        runtime.races.note = lambda events: None
+        runtime.bindings.note_events = lambda events: None
         handle = await winner.reconnect(token=b"first")
         await loser.host.get("alice")
         runtime.core.raft.snapshots_installed += 1
@@ -332,7 +332,7 @@ async def test_the_request_of_a_canceled_call_does_not_let_its_twin_pass():
         ask = exchange.ask_hand_over
 
         def ask_twice(owner, request, deliver):
-            ask(owner, request, lambda _answer: None)
+            ask(owner, request._replace(number=next(exchange.hand_over_numbers)), lambda _answer: None)
             ask(owner, request, deliver)
 
         exchange.ask_hand_over = ask_twice
@@ -340,7 +340,7 @@ async def test_the_request_of_a_canceled_call_does_not_let_its_twin_pass():
             winning = asyncio.create_task(winner.reconnect(token=b"first"))
             await bindings.wait()
             losing = asyncio.create_task(loser.reconnect(counter=1))
-            await until(lambda: len(winner.node._runtime._handing_over) == 2)
+            await until(lambda: winner.node._runtime.open_releases)
         with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
             await losing
         assert (await winning).is_live

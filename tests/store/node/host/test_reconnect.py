@@ -7,9 +7,8 @@ import pytest
 
 from raftstore import Reason, Rejected, SessionHandle
 from raftstore.protocol import ops
-from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.host.arguments import checked_proof
-from raftstore.store.node.moves.hand_over import hand_over
+from tests.store.node.asking import ask_owner
 from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
@@ -61,8 +60,7 @@ async def test_a_replay_evicts_no_client(proof, is_worker):
         assert await refusal_of(second.reconnect(**proof)) is Reason.REPLAY_DETECTED
         # The owner checks it too, because the requesting node may have checked before it was spent.
         digest = checked_proof(proof.get("counter"), proof.get("token"))
-        asked = HandOverRequest("alice", proof.get("counter"), token=digest)
-        answer = await first.node._bridge.run(hand_over(first.node._runtime, second.id, asked))
+        answer = await ask_owner(first.node, second.id, "alice", nonce=proof.get("counter"), token=digest)
         assert answer.reason == "REPLAY_DETECTED"
         assert handle and not released
         assert second.node.status()["counters"]["refused:REPLAY_DETECTED"] == 1

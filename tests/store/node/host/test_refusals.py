@@ -6,7 +6,7 @@ import pytest
 
 from raftstore import OutcomeUnknown, Reason
 from raftstore.protocol import ops
-from raftstore.store.core.peer_exchange import HandOverAnswer
+from raftstore.store.core.hand_over_messages import Declined
 from raftstore.store.node.host.slots import SLOT_RESERVE_MS
 from raftstore.system.clock import SystemClock
 from tests.store.node.host.held_commits import held
@@ -31,15 +31,14 @@ async def test_a_release_that_outlasts_the_call(way, is_worker):
 
 
 @both_calls
-async def test_an_owner_that_loses_its_leader_during_the_release(way):
+async def test_an_owner_needs_no_leader_to_finish_its_release(way):
     async def on_release(_):
         owner.node.isolate({leader.id})
         await asyncio.sleep(2)
 
     async with servers(on_release=on_release, settings=LONG_DEADLINE) as (owner, other, leader):
         handle = await owner.login()
-        with pytest.raises(OutcomeUnknown):
-            await connect(other, way, timeout_ms=4_000)
+        assert await connect(other, way, timeout_ms=4_000)
         assert handle.reason == "MOVED"
 
 
@@ -59,11 +58,11 @@ async def test_a_login_at_the_owner_that_cannot_end_the_previous_life(on_release
 async def test_an_owner_that_declines_is_not_asked_again_with_little_time_left(way, monkeypatch):
     left_ms = []
 
-    async def decline(node, to, asked):
-        left_ms.append(asked.deadline_ms - node.core.cluster_clock.now_ms())
-        return HandOverAnswer(Reason.SESSION_FROZEN, "it is busy")
+    def decline(node, asker):
+        left_ms.append(asker.request.deadline_ms - node.core.cluster_clock.now_ms())
+        return Declined(Reason.SESSION_FROZEN, "it is busy")
 
-    monkeypatch.setattr("raftstore.store.node.runtime.hand_over", decline)
+    monkeypatch.setattr("raftstore.store.node.moves.hand_over._why_kept", decline)
     async with servers() as (owner, other, _):
         handle = await owner.login()
         assert await refusal_of(connect(other, way, timeout_ms=5_000)) is Reason.OWNER_STILL_LIVE

@@ -6,13 +6,14 @@ import pytest
 
 from raftstore import OutcomeUnknown, Reason, Rejected, Unavailable
 from raftstore.client.worker import application, calls
+from raftstore.members import HOLD_VARIABLE
 from raftstore.protocol import ops
 from raftstore.store.node.host.binders import Binder
 from raftstore.store.node.workers import wire
 from raftstore.store.node.workers.link import WorkerLink
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.held_commits import held
-from tests.store.node.host.rig import PATIENCE_MS, address, servers
+from tests.store.node.host.rig import PATIENCE_MS, address, both_hosts, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -197,7 +198,8 @@ async def test_a_waiting_login_evicts_nobody_for_an_application_that_is_stuck(se
     assert names(sent) == ["login first"]
 
 
-async def test_a_call_binds_a_session_that_has_arrived_although_the_owners_answer_is_lost():
+async def test_a_call_binds_a_session_that_was_migrated_although_the_owners_answer_is_lost(monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, "4")
     async with servers() as (owner, server, _):
         await owner.login()
         exchange = server.node._runtime.core.exchange
@@ -206,14 +208,12 @@ async def test_a_call_binds_a_session_that_has_arrived_although_the_owners_answe
         assert (await server.reconnect(counter=1, timeout_ms=5_000)).is_live
 
 
-async def test_a_session_that_arrives_before_the_owners_answer_costs_no_further_read(monkeypatch):
+@both_hosts
+async def test_a_reconnect_needs_no_read_besides_its_get(is_worker, monkeypatch):
     reads = []
     read = Binder._read
     monkeypatch.setattr(Binder, "_read", lambda self, left_ms: reads.append(self) or read(self, left_ms))
-    async with servers() as (owner, server, _):
+    async with servers(is_worker=is_worker) as (owner, server, _):
         await owner.login()
-        exchange = server.node._runtime.core.exchange
-        ask = exchange.ask_hand_over
-        exchange.ask_hand_over = lambda node_id, request, _deliver: ask(node_id, request, lambda _answer: None)
         await server.reconnect(counter=1)
-    assert len(reads) == 1
+    assert not reads

@@ -1,0 +1,78 @@
+"""Watches the sessions that a process has released for other nodes, and records each such offer.
+
+An offer is open for as long as the process's replica shows its version. That is tracked here, and not read from the
+node's own table. The history gets this event, which also names the `cluster` and the owner's `incarnation`:
+
+    offered   an owner responds that other nodes may take this `state_version`. It has told its program that the
+              session ends if the offer `is_for_end`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftstore.protocol import ops
+from raftstore.store.core.proposals import Ticket
+from raftstore.store.node.serving.open_releases import OpenRelease
+
+if TYPE_CHECKING:
+    from jepsen_like.sim.cluster.process import Process
+
+
+OPEN_MAX_NS = 10_000_000_000  # No schedule keeps an owner from its leader for this long.
+
+
+class Offers:
+    """Those of one process, whose node has just opened."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._world: Any = process.world
+        self._versions: dict[str, int] = {}
+        core, releases = process.core, process.runtime.open_releases
+        self._offer, releases.offer = releases.offer, self._record_offer
+        self._join, releases.join = releases.join, self._count_join
+        self._submit, core.submit = core.submit, self._check_proposal
+
+    def _record_offer(self, release: OpenRelease, version: int) -> None:
+        self._offer(release, version)
+        process, session_id = self._process, release.session_id
+        self._versions[session_id] = version
+        self._world.later(OPEN_MAX_NS, self._check_closed, session_id, version)
+        self._world.reached["session offered"] += 1
+        value = {
+            "cluster": process.core.raft.cluster_id,
+            "incarnation": f"{process.runtime.incarnation:016x}",
+            "state_version": version,
+            "is_for_end": release.end_reason is not None,
+        }
+        self._world.record("observer", "info", "offered", key=session_id, value=value, node=process.node_id)
+
+    def _count_join(self, *arguments: Any) -> None:
+        self._world.reached["release shared"] += 1
+        self._join(*arguments)
+
+    def _is_open(self, session_id: str | None) -> bool:
+        record = self._process.core.replica.machine.sessions.get(session_id or "")
+        return record is not None and record.state_version == self._versions.get(record.session_id)
+
+    def _check_proposal(self, ticket: Ticket) -> Any:
+        request, name = ticket.request, self._process.name
+        if request.op is ops.keep:
+            self._world.reached["release kept"] += 1
+        elif request.binds and self._is_open(request.session_id):
+            self._world.violation("open_release", f"{name} voids its release of {request.session_id} with a binding")
+        elif request.op is ops.leave and self._is_undisturbed:
+            for session_id in filter(self._is_open, self._versions):
+                self._world.violation("open_release", f"{name} leaves while another node may be taking {session_id}")
+        return self._submit(ticket)
+
+    def _check_closed(self, session_id: str, version: int) -> None:
+        is_same = self._versions[session_id] == version
+        if is_same and self._is_undisturbed and not self._process.life.is_dead and self._is_open(session_id):
+            self._world.violation("open_release", f"{self._process.name} has still not kept {session_id}")
+
+    @property
+    def _is_undisturbed(self) -> bool:
+        """Whether the run has no random faults, which could keep a release open for any time."""
+        return not self._world.plan.faults and not self._world.is_ending

@@ -1,0 +1,133 @@
+"""Defects in the way from a release to its `take`, and in the epochs and tokens that go with it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jepsen_like.sim.patching import Defect, attribute, edit, several
+from raftstore.store.core.hand_over_messages import Released
+from raftstore.store.node.host.binders import Reconnect
+from raftstore.store.node.host.review import Review
+from raftstore.store.node.moves import hand_over
+from raftstore.store.node.moves.claim import Claim
+from raftstore.store.node.moves.fetch import Fetch
+from raftstore.store.node.moves.hand_over import HandOvers
+from raftstore.store.node.serving.open_releases import OpenReleases
+from raftstore.store.node.serving.releases import Releases
+from raftstore.store.ownership import transitions
+
+_RAISES_EPOCH = "op[NUMBER_AT] == ops.take.number or ops.has_flag(op, ops.NEW_EPOCH)"
+
+
+def _responds_first(original: Any) -> Any:
+    def release_in_turn(self: Any, release: Any) -> Any:
+        version = self._node.machine.sessions[release.session_id].state_version
+        for asker in release.askers.values():
+            asker.respond(Released(version, self._node.incarnation))
+        return original(self, release)
+
+    return release_in_turn
+
+
+def _reuses_its_release(original: Any) -> Any:
+    async def release_of(self: Any, record: Any) -> Any:
+        if self._fetch._release is not None:
+            return self._fetch._release._replace(version=record.state_version)
+        return await original(self, record)
+
+    return release_of
+
+
+async def _does_not_wait(self: Any, is_done: Any) -> None:
+    """Every wait for an open release ends at once."""
+
+
+HAND_OVER_MUTANTS: dict[str, Defect] = {
+    "owner-responds-before-it-stops": Defect(
+        "An owner lets another node take the session before its `on_release` has ended.",
+        "two_gateways or handles",
+        attribute(HandOvers, "_release_in_turn", _responds_first),
+    ),
+    "release-closes-early": Defect(
+        "An owner acts again when its release has timed out, without raising the version first.",
+        "dual_owner",
+        attribute(OpenReleases, "_begin_keeping", lambda _: OpenReleases._close),
+    ),
+    "take-accepted-late": Defect(
+        "The machine accepts a `take` although the owner has kept the session since.",
+        "versions",
+        edit(transitions._taker, "record.state_version != op[EXPECTED_VERSION_AT]", "not is_from_owner"),
+    ),
+    "take-for-another-version": Defect(
+        "A node whose `take` came too late uses the same release for the session's current version.",
+        "dual_owner or two_gateways or handles",
+        attribute(Claim, "_release_of", _reuses_its_release),
+    ),
+    "unjoined-process-releases": Defect(
+        "A process that has not joined yet releases its predecessor's session, and the machine believes it.",
+        "dual_owner",
+        several(
+            edit(transitions._taker, "owner is None or not is_from_owner", "owner is None"),
+            edit(Releases._give_up, "refusal := why_not_taken(node.core, request)", "refusal := None"),
+        ),
+    ),
+    "owner-voids-its-release": Defect(
+        "An owner binds a session that it has offered to another node.",
+        "open_release",
+        attribute(OpenReleases, "why_refused", lambda _: lambda self, request: None),
+    ),
+    "stop-overtakes-the-take": Defect(
+        "A node leaves while another one is taking its session.",
+        "open_release",
+        attribute(OpenReleases, "_wait", lambda _: _does_not_wait),
+    ),
+    "release-never-kept": Defect(
+        "A session whose taker has died stays unserved at its owner.",
+        "open_release",
+        attribute(OpenReleases, "_set_timer", lambda _: lambda self, release, expires_at_ms: None),
+    ),
+    "take-drops-the-last-value": Defect(
+        "A reconnect does not store the last value that the owner has sent.",
+        "handle_writes",
+        edit(Reconnect._taking, "release.last_value if self._value is None else self._value", "self._value"),
+    ),
+    "value-in-hand-forgotten": Defect(
+        "A reconnect drops the last value that it holds when it loses the owner.",
+        "handle_writes",
+        attribute(Fetch, "_last_value_of", lambda _: lambda self, version: None),
+    ),
+    "value-lost-in-a-take": Defect(
+        "A session loses its value when another node takes it.",
+        "linearizable",
+        edit(
+            transitions._reconnect,
+            "value=record.value if value is None",
+            "value=record.value if not (value or is_move)",
+        ),
+    ),
+    "kicked-session-roams": Defect(
+        "A reconnect takes a session whose handle has been told that it ends.",
+        "ends",
+        edit(hand_over._why_not_shared, "release.end_reason is not None and", "False and"),
+    ),
+    "tokens-take-turns": Defect(
+        "An older token evicts a newer one if both reach the same node.",
+        "races",
+        edit(Reconnect._check_race, "self._token is None and self._bindings", "self._bindings"),
+    ),
+    "take-keeps-epoch": Defect(
+        "The epoch is not incremented when another node takes a session.",
+        "dual_owner",
+        edit(transitions._reconnect, _RAISES_EPOCH, "ops.has_flag(op, ops.NEW_EPOCH)"),
+    ),
+    "reconnect-keeps-epoch": Defect(
+        "A reconnect at the owner gives the new handle the epoch of the previous one.",
+        "handles",
+        edit(transitions._reconnect, _RAISES_EPOCH, "op[NUMBER_AT] == ops.take.number"),
+    ),
+    "arrival-keeps-epoch": Defect(
+        "`on_arrival` gets a handle with the epoch of the previous one.",
+        "handles",
+        attribute(Review, "needs_new_epoch", lambda _: lambda self, record: False),
+    ),
+}
