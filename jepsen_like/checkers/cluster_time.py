@@ -33,10 +33,10 @@ MILLION = 1_000_000
 JUMP = "ClockResumed"
 STAMP_SLACK_MS = 1_000  # a history may begin after the cluster's first entry
 RESUME_MAX_MS = 86_400_000  # the default of `clock_resume_max_ms`
-SETS_TTL = ("create", "revive", "login", "renew", "reconnect")
-KEEPS_TTL = -1  # what a `reconnect` without `ttl_ms` asks for
+SETS_TTL = ("create", "revive", "login", "renew", "reconnect", "take", "replace")
+KEEPS_TTL = -1  # what a `reconnect` or a `take` without `ttl_ms` asks for
 EXTENDS_TTL = -2  # what a `renew` without `ttl_ms` asks for
-WITHOUT_TTL = {"reconnect": KEEPS_TTL, "renew": EXTENDS_TTL}
+WITHOUT_TTL = {"reconnect": KEEPS_TTL, "take": KEEPS_TTL, "renew": EXTENDS_TTL}
 ENDS_BY_TTL = "TTL_EXPIRED"
 ENDS_A_FREEZE = ("FREEZE_TIMEOUT", "RESUME_TIMEOUT")
 

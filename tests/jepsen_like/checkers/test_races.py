@@ -16,18 +16,21 @@ def event(ms, f, node, **value):
     return at(ms, "info", f, key="s", node=node, value={"cluster": "c", **value})
 
 
-def reconnect(binding, node, outcome, *, read=1, counter=None, token=None, reason=None):
+def reconnect(binding, node, outcome, *, read=1, counter=None, token=None, reason=None, incarnation=1):
     proof = {"counter": counter, "token": token}
     result = {"outcome": outcome, "reason": reason, "until": 5_000 * MS}
-    return event(5, "host_reconnect", node, binding=binding, read=read, asked=[["n1", DEADLINE]], **proof, **result)
+    seen = {"read": read, "first_read": read, "incarnation": incarnation, "has_snapshots": False}
+    return event(5, "host_reconnect", node, binding=binding, asked=[["n1", DEADLINE]], **seen, **proof, **result)
 
 
-def conflict(node="n2", *, read=1, counter=2):
-    return reconnect("loser", node, "fail", read=read, counter=counter, reason="OWNERSHIP_CONFLICT")
+def conflict(node="n2", *, counter=2, **options):
+    return reconnect("loser", node, "fail", counter=counter, reason="OWNERSHIP_CONFLICT", **options)
 
 
 def transition(version, node, op, name="Reattached", detail=None):
-    return event(10 * version, "transition", node, state_version=version, op=op, event=name, detail=detail)
+    return event(
+        10 * version, "transition", node, state_version=version, op=op, event=name, detail=detail, incarnation=1
+    )
 
 
 def bound(version, binding, node):
@@ -66,6 +69,12 @@ AFTER_A_WINNER = {
     "a conflict with a migration": ([conflict(read=2), transition(3, "n3", "transfer")], {NO_RIVAL}),
     "a conflict with a veto": ([conflict(read=2), event(30, "host_vetoed", "n1")], {NO_RIVAL}),
     "a conflict at the same node": ([conflict("n1")], {NO_RIVAL}),
+    "a conflict at the same node after a restart": ([conflict("n1", incarnation=2)], set()),
+    "a conflict of a token at the same node": ([conflict("n1", counter=None, token="t")], set()),
+    "a second handle for a token at the same node": (
+        [reconnect("loser", "n1", "ok", token="t"), bound(3, "loser", "n1")],
+        {BOTH_WON},
+    ),
     "a stale proof at the same node": ([conflict("n1", counter=1)], set()),
 }
 

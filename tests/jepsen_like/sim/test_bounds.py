@@ -28,7 +28,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("snapshot.PACKED_SESSIONS", "leader.GROUP_HEADER_BYTES", "core.FIRST_MAP_VERSION_MAX"),
         *("records.ATTACHED", "records.RECOVERING", "records.FROZEN", "records.TERMINATED", "nodes.FORMER_CLUSTER"),
         *("sessions._FIELD_COUNT", "snapshot.NODE_FIELDS", "election.BOOTSTRAP_*"),
-        *("races._REATTACHED", "peer_exchange.SPENT_PROOFS_MIN", "losses.EMPTY_BYTES_MAX"),
+        *("hand_over_messages._SPENT_PROOFS_MIN", "losses.EMPTY_BYTES_MAX"),
         *("references._ONLY_KEPT", "last_values.FORMAT", "last_values._DIGEST_BYTES", "last_values._FRAME_BYTES_MAX"),
     ),
     "It limits the size of one value, and no queue or batch.": (
@@ -44,7 +44,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "leader.EXTRA_SWEEPS_MAX",
         "raft.pacing.*",
         "unreferenced.CHECKS_MAX",
-        *("WINDOW_IN_TURN_MIN", "window.GROWTH_MAX", "window.FEW_MAX", "SLOW_RELEASES_KEPT", "UNANSWERED_EARLY_MAX"),
+        *("WINDOW_IN_TURN_MIN", "window.GROWTH_MAX", "window.FEW_MAX", "SLOW_RELEASES_KEPT"),
     ),
     "The simulator does not run this code.": (
         *("admin.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),
@@ -63,6 +63,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "REMEMBERED_OPS_MAX",  # more than the operations that a node may have pending
         "FORMER_INCARNATIONS_MAX",  # more than the processes of a node that may still be running
         "KEPT_SNAPSHOTS",  # one to fall back on
+        "RECONNECTS_KEPT",  # more than the sessions that a node reconnects during one call
         "NODES_MAX",  # more than the members
         "ASIDE_JOBS_MAX",  # A node stops when it is reached.
         "last_values.KEPT_BYTES_MAX",  # more than the last values of all sessions

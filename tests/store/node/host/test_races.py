@@ -7,14 +7,14 @@ from itertools import cycle, permutations
 
 import pytest
 
-from raftstore import OutcomeUnknown, Reason, Rejected, SessionState
+from raftstore import OutcomeUnknown, Reason, Rejected
 from raftstore.config.timings import TIMINGS
 from raftstore.protocol import ops
 from raftstore.store.node.host.binders import Reconnect
 from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
-from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, is_in_state, servers
+from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -197,26 +197,34 @@ async def test_a_client_that_loses_to_its_own_earlier_request_needs_one_more(wai
 
 
 @all_proofs
-async def test_a_call_that_begins_after_the_binding_is_a_move_even_with_an_old_session(proofs):
+async def test_a_call_that_begins_after_the_binding_with_an_old_session_is_a_move_only_with_a_counter(proofs):
     async with servers() as (first, second, owner):
         old = (await owner.login()).session
-        handles = [
-            await server.host.reconnect(old, binding=address(), timeout_ms=PATIENCE_MS, **proof)
-            for server, proof in zip((first, second), proofs, strict=True)
-        ]
-        assert [handle.is_live for handle in handles] == [False, True]
+        earlier = await first.host.reconnect(old, binding=address(), timeout_ms=PATIENCE_MS, **proofs[0])
+        later = second.host.reconnect(old, binding=address(), timeout_ms=PATIENCE_MS, **proofs[1])
+        if "counter" in proofs[1]:
+            assert await later and not earlier
+        else:
+            with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+                await later
+            assert earlier.is_live
 
 
 @all_proofs
-async def test_two_requests_at_one_node_take_turns(waiting_after_read, proofs):
+async def test_a_second_request_at_one_node_takes_its_turn_only_with_a_counter(waiting_after_read, proofs):
     async with servers() as (server, owner, _):
         await owner.login()
-        with held(server, ops.reconnect) as bindings:
+        with held(server, ops.take) as bindings:
             first = asyncio.create_task(server.reconnect(**proofs[0]))
             await bindings.wait()
             second = asyncio.create_task(server.reconnect(**proofs[1]))
             await until(lambda: len(waiting_after_read.readers) == 2)
-        assert (await second).is_live and (await first).reason == "REPLACED"
+        if "counter" in proofs[1]:
+            assert (await second).is_live and (await first).reason == "REPLACED"
+        else:
+            with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+                await second
+            assert (await first).is_live
 
 
 @pytest.mark.parametrize("proof", PROOFS["a token, then a counter"], ids=["token", "counter"])
@@ -263,16 +271,13 @@ async def test_a_call_that_times_out_behind_a_takeover_reports_no_conflict():
 async def test_a_winner_that_fails_before_it_binds_does_not_lock_the_client_out(proofs):
     async with servers() as (winner, other, owner):
         await owner.login()
-        with held(winner, ops.resume, ops.reconnect) as steps:
+        with held(winner, ops.take) as takes:
             call = asyncio.create_task(winner.reconnect(**proofs[0]))
-            await steps.wait()
-            await is_in_state(other, SessionState.FROZEN)
-            rival = asyncio.create_task(other.reconnect(**proofs[1]))
-            await steps.refuse()
-            await steps.refuse()
-        with pytest.raises(OutcomeUnknown):
+            await takes.wait()
+            rival = await other.reconnect(**proofs[1])
+        with pytest.raises((Rejected, OutcomeUnknown)):
             await call
-        assert (await rival).is_live
+        assert rival.is_live
 
 
 async def test_a_call_that_waits_behind_a_slow_migration_meets_no_conflict():
