@@ -137,7 +137,7 @@ def _seizure(event: Event, before: Event, holder: Process | None) -> Seizure | N
     if event["op"] == "sweep":
         return Seizure(NOT_LOST, event, owner, before["number"]) if event["reason"] == OWNER_LOST else None
     # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "The old owner stops acting before it
-    # asks the cluster to hand the session over."
+    # asks the cluster to freeze and transfer it."
     if event["owner"] != owner and event["node"] != owner:
         return Seizure(TAKEN_OVER, event, owner, event["number"])
     if holder is not None and _is_by_owner(event) and _process(event) != holder:

@@ -108,7 +108,7 @@ def test_the_failover_of_a_reconnect_that_fails_halfway_is_left_to_its_client():
             run.until("the call has failed", lambda: run.world.reached["reconnect OVERLOADED"] > 0)
         run.wait(WAIT_MS)
 
-    assert found_by(half_a_reconnect) == ()
+    assert found_by(half_a_reconnect, plan=replace(PLAN, starts_held=True)) == ()  # A take has no halves.
 
 
 def move(run, owner, taker, client):

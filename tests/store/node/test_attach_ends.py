@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from raftstore import Binding, InvalidArgument, Reason, Rejected, SessionState, local_cluster
+from raftstore.members import HOLD_VARIABLE
 from raftstore.store.ownership.sweep import DueIndex
 from raftstore.testing.waiting import until
 
@@ -122,6 +123,7 @@ async def test_a_session_that_ends_while_the_call_waits_for_its_turn_is_refused(
 
 async def test_a_session_that_ends_halfway_is_refused_too(monkeypatch):
     """After OutcomeUnknown the caller would retry, and that call would revive it."""
+    monkeypatch.setenv(HOLD_VARIABLE, "4")  # A take has no halves.
     async with local_cluster(3) as nodes:
         first, second, _ = nodes.values()
         await first.create("s", binding=HOME)

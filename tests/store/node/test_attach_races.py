@@ -7,6 +7,7 @@ import pytest
 from raftstore import Binding, OutcomeUnknown, Reason, Rejected, Session, local_cluster
 from raftstore.client.reading import raise_outcome
 from raftstore.members import HOLD_VARIABLE
+from raftstore.protocol import ops
 from raftstore.testing.waiting import until
 from tests.store.node.asking import ask_owner
 
@@ -83,23 +84,28 @@ async def test_of_the_calls_that_wait_for_a_lost_owner_only_the_newest_moves_the
         leader.isolate({lost.node_id})
         calls = (attach(leader, "s", nonce) for nonce in (2, 3, 5, 4))
         *older, newest, late = await asyncio.gather(*calls, return_exceptions=True)
-        assert (newest.binding, newest.state_version) == (address(5), before.state_version + 2)
+        assert (newest.binding, newest.state_version) == (address(5), before.state_version + 1)
         assert [(type(one), one.reason) for one in (*older, late)] == [(Rejected, Reason.OWNERSHIP_CONFLICT)] * 3
 
 
-async def test_the_higher_nonce_continues_when_it_has_lost_the_race_for_a_failover(monkeypatch):
+@pytest.mark.parametrize("level", [4, 5])
+async def test_the_higher_nonce_continues_when_it_has_lost_the_race_for_a_failover(level, monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, str(level))
     async with local_cluster(3, timing=CALM) as nodes:
         gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
         faster, slower = (node for node in nodes.values() if node is not gone)
         await gone.create("s", binding=address(1))
         await gone.stop()
-        failover = slower.failover
+        execute = slower._runtime.execute
 
-        async def after_the_other(*arguments, **more):
-            await attach(faster, "s", 7)
-            return await failover(*arguments, **more)
+        async def after_the_other(request):
+            if request.op in (ops.failover, ops.take):
+                monkeypatch.setattr(slower._runtime, "execute", execute)
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(attach(faster, "s", 7), loop))
+            return await execute(request)
 
-        monkeypatch.setattr(slower, "failover", after_the_other)
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(slower._runtime, "execute", after_the_other)
         won = await attach(slower, "s", 8)
         assert (won.owner, won.epoch, won.binding) == (slower.node_id, 3, address(8))
 
