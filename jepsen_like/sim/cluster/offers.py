@@ -9,15 +9,11 @@ node's own table. The history gets this event, which also names the `cluster` an
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Ticket
 from raftstore.store.node.serving.open_releases import OpenRelease
-
-if TYPE_CHECKING:
-    from jepsen_like.sim.cluster.process import Process
-
 
 OPEN_MAX_NS = 10_000_000_000  # No schedule keeps an owner from its leader for this long.
 
@@ -25,9 +21,9 @@ OPEN_MAX_NS = 10_000_000_000  # No schedule keeps an owner from its leader for t
 class Offers:
     """Those of one process, whose node has just opened."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Any) -> None:
         self._process = process
-        self._world: Any = process.world
+        self._world = process.world
         self._versions: dict[str, int] = {}
         core, releases = process.core, process.runtime.open_releases
         self._offer, releases.offer = releases.offer, self._record_offer
