@@ -7,11 +7,12 @@ import logging
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, Session, SessionState
+from raftstore.local import LocalNode
 from raftstore.protocol import ops
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
-from tests.store.node.host.rig import address, both_hosts, cut_off, is_in_state, refusal_of, servers
+from tests.store.node.host.rig import Server, address, both_hosts, cut_off, is_in_state, refusal_of, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -204,6 +205,16 @@ async def test_the_first_handle_after_a_takeover_needs_no_further_binding():
             await until(lambda: new.arrived or leader.arrived)
             [arrived] = new.arrived + leader.arrived
             assert (arrived.epoch, arrived.session.state_version) == (previous.epoch + 1, 2)
+
+
+async def test_an_arrival_after_a_restart_has_a_higher_epoch_than_the_handle_of_a_take():
+    async with servers() as (old, new, _):
+        await first_login(old)
+        previous = await new.reconnect(counter=1)
+        await new.node.stop()
+        restarted = Server(LocalNode(new.node.config, new.id, insecure=True), reaches_clients=True)
+        async with restarted.node:
+            assert (await restarted.arrival()).epoch > previous.epoch
 
 
 async def test_a_low_level_reattach_keeps_its_epoch():
