@@ -122,21 +122,16 @@ async def test_a_save_that_has_lost_to_a_reconnect_does_not_delay_the_new_handle
             await save
 
 
-@pytest.mark.parametrize("has_moved", [False, True], ids=["alone", "with a resume"])
+@pytest.mark.parametrize("has_moved", [False, True], ids=["at the owner", "elsewhere"])
 async def test_an_undecided_reconnect_cannot_change_the_value_of_the_next_arrival(has_moved):
     async with servers(on_release=lambda _: None, reaches_clients=True) as (server, other, _):
-        await (other if has_moved else server).login(value=b"first")
-        with held(server, ops.reconnect, ops.resume) as commits:
+        owner = other if has_moved else server
+        await owner.login(value=b"first")
+        with held(server, ops.reconnect, ops.take) as commits:
             call = asyncio.create_task(server.reconnect(counter=1, value=b"late"))
             await commits.time_out()
-            if has_moved:
-                await commits.refuse()
             with pytest.raises(OutcomeUnknown):
                 await call
-            if has_moved:
-                await until(lambda: len(commits.tickets) == 2)
-                commits.tickets.reverse()  # The arrival's own resume produces the version that the reconnect expects.
-                await commits.let_through()
-            arrival = await server.arrival()
+            arrival = await owner.arrival()
             await commits.let_through()
         assert arrival and (await server.node.get("alice")).value == b"first"

@@ -166,6 +166,7 @@ async def test_only_a_reconnect_says_which_spent_proofs_it_saw():
             exchange = server.node._runtime.core.exchange
             exchange.on_hand_over = partial(note_request, seen, exchange.on_hand_over)
         await first.login()
+        await asyncio.sleep(0.01)  # A login in the same millisecond would be refused once, and ask again.
         await second.login()
         await first.reconnect(token=b"first")
         await second.reconnect(counter=ops.NUMBER_MAX - 1)
@@ -258,9 +259,9 @@ async def test_a_call_that_times_out_behind_a_takeover_reports_no_conflict():
     async with servers(settings={"timing": SHORT_LEASE}) as (owner, caller, heir):
         version = (await owner.login()).session.state_version
         async with cut_off(owner, caller):
-            with held(caller, ops.failover) as failovers:
+            with held(caller, ops.take) as takes:
                 call = asyncio.create_task(caller.reconnect(counter=1, timeout_ms=2_000))
-                await failovers.wait()
+                await takes.wait()
                 await heir.node.failover("alice", expected_version=version)
                 await asyncio.sleep(2.1)
             with pytest.raises(Rejected, match="OWNER_STILL_LIVE"):

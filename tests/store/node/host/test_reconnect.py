@@ -19,7 +19,7 @@ async def test_a_reconnect_at_the_same_node_ends_the_previous_handle(is_worker):
     async with servers(1, is_worker=is_worker) as (server,):
         old = await server.login()
         new = await server.reconnect(counter=1)
-        assert new and not old and new.epoch == old.epoch
+        assert new and not old and new.epoch > old.epoch
         assert await old.wait_ended() == "REPLACED"
         if not is_worker:  # A node refuses this for a worker's session.
             await server.node.attach("alice", binding=address(), create=True)
