@@ -387,7 +387,8 @@ def _step(op: Op, f: str, expected: int | None, session: Mapping[str, Any] | Non
     args = op.args
     binding = binding_of(args.get("binding"))
     is_for_any_owner = bool(args.get("operator") or args.get("if_abandoned"))
-    asked = Arguments(op.node, binding, args.get("to"), is_for_any_owner, args.get("value"), "new_epoch" in args)
+    new_epoch = bool(args.get("new_epoch"))
+    asked = Arguments(op.node, binding, args.get("to"), is_for_any_owner, args.get("value"), new_epoch)
     seen = None if session is None or op.type != "ok" else seen_of(session)
     if expected is None and seen is not None:
         expected = seen[0] - 1

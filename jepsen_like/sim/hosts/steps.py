@@ -41,6 +41,7 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime.bindings.writes.renew = partial(_renewed, process, runtime.bindings.writes.renew)
     runtime.bindings.writes.save_last_value = partial(_saved_last, process, runtime.bindings.writes.save_last_value)
     runtime.open_releases.offer = partial(_offered, process, runtime.open_releases.offer)
+    runtime.open_releases._close = partial(_closed, process, runtime.open_releases._close)
     runtime.releases.failure = partial(_vetoed, process, runtime.releases.failure)
     runtime.bindings.open = partial(_made, process, runtime.bindings.open)
 
@@ -88,6 +89,13 @@ def _offered(process: Process, offer: Callable[..., None], release: OpenRelease,
     offer(release, version)
 
 
+def _closed(process: Process, close: Callable[[OpenRelease], None], release: OpenRelease) -> None:
+    """Record that the owner declines a request, because it expects another value than the last one."""
+    if any(asker.request.expected_value is not None and not asker.has_release for asker in release.askers.values()):
+        record_event(process, "host_value_differs", release.session_id)
+    close(release)
+
+
 def _vetoed(process: Process, failure: Callable[..., Exception], session_id: str, problem: Exception) -> Exception:
     record_event(process, "host_vetoed", session_id)
     return failure(session_id, problem)
@@ -124,12 +132,10 @@ def _note_request(load: SimLoad, process: Process, request: Request) -> tuple[Ta
     binding, value = asked.get("binding"), asked.get("value")
     asked |= {"binding": binding and binding[0], "value": value and value.decode()}
     asked.pop("token", None)
-    is_fencing = process.core.replica.machine.level >= ops.RELEASE_LEVEL
-    if is_fencing and dict(zip(request.op.additions, request.additions, strict=False)).get(ops.NEW_EPOCH):
-        asked["new_epoch"] = True
-    if request.binds and not is_fencing:
-        process.early_bindings.add((asked["session_id"], asked.get("expected_version", 0) + 1))
     asked |= {field.name: value for field, value in zip(request.op.additions, request.additions, strict=False)}
+    if request.binds and process.core.replica.machine.level < ops.RELEASE_LEVEL:
+        asked.pop(ops.NEW_EPOCH.name, None)  # The node leaves it out.
+        process.early_bindings.add((asked["session_id"], asked.get("expected_version", 0) + 1))
     return load.note_call(process, load.known_as(asked["session_id"]), kind, asked, process.rng)
 
 
