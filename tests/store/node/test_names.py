@@ -8,7 +8,7 @@ from tests.support.virtual_cluster import BINDING
 
 
 async def test_every_step_names_the_requester() -> None:
-    """Without a name, the node's own program made the request. A handover names the node that wants the session."""
+    """Without a name, the node's own program made the request. The new owner proposes its own take."""
 
     async def main() -> list[tuple[str, str, str | None]]:
         async with local_cluster(3) as nodes:
@@ -34,10 +34,7 @@ async def test_every_step_names_the_requester() -> None:
         ("Frozen", "vpn-1", "alice"),
         ("OwnerChanged", "vpn-1", "alice"),
         ("Resumed", "vpn-2", None),
-        ("Frozen", "vpn-2", "node:vpn-1"),
-        ("OwnerChanged", "vpn-2", "node:vpn-1"),
-        ("Resumed", "vpn-1", None),
-        ("Reattached", "vpn-1", None),
+        ("OwnerChanged", "vpn-1", None),
         ("TableChanged", "vpn-1", "bob"),
         ("NodeDraining", "vpn-1", "carol"),
         ("Frozen", "vpn-1", "carol"),
