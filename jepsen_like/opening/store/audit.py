@@ -89,7 +89,8 @@ def _is_explained(take: Take, change: Change, line: Line) -> None:
 
 
 def _has_whole_moves(take: Take, line: Line) -> None:
-    for transfer in [event for events in line.values() for event in events if event["reason"] == "TRANSFER"]:
+    """A `take` has no such steps, because its freeze is the owner's release, which the log does not record."""
+    for transfer in [event for events in line.values() for event in events if _is_transfer(event)]:
         version = transfer["state_version"]
         before = [event["event"] for event in line.get(version - 1, ())]
         after = [event["event"] for event in line.get(version + 1, ())]
@@ -97,6 +98,10 @@ def _has_whole_moves(take: Take, line: Line) -> None:
         steps = ", ".join([*before, transfer["event"], *after])
         about = transfer["session_id"]
         take.judge(rules.MOVE, is_in_order, f"the audit trail has these steps for {about}: {steps}", about)
+
+
+def _is_transfer(event: Event) -> bool:
+    return bool(event["reason"] == "TRANSFER" and event["op"] != "take")
 
 
 def _are_explained(take: Take, refusals: Sequence[Refusal], events: Sequence[Event]) -> None:
