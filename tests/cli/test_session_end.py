@@ -11,6 +11,7 @@ from raftstore import Reason, Rejected, SessionState, Unavailable
 from raftstore.cli.exits import ERROR, REJECTED, USAGE
 from raftstore.cli.main import main
 from raftstore.client import Client
+from raftstore.members import HOLD_VARIABLE
 from raftstore.testing.files import CONFIG_NAME
 from tests.store.node.host.rig import SHORT_LEASE, servers, socket_of
 
@@ -36,7 +37,8 @@ async def test_each_id_gets_a_row():
         assert (await first.node.get("bob/0")).reason == "not_paid"
 
 
-async def test_the_node_that_a_drained_one_names_is_asked():
+async def test_the_node_that_a_drained_one_names_is_asked_below_level_5(monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, "4")
     async with servers() as (first, second, _):
         await second.node.drain()
         handle = await first.login()
@@ -128,7 +130,8 @@ async def test_a_timeout_fails_the_command():
         first.node.isolate(set())
 
 
-async def test_the_client_has_the_results_and_errors_of_the_node():
+async def test_the_client_has_the_results_and_errors_of_the_node(monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, "4")  # There a drained node names another one.
     async with servers(on_release=veto) as (first, second, third):
         await third.node.drain()
         await first.login()
