@@ -13,6 +13,7 @@ import click
 
 from raftstore import IS_COMPILED, __version__
 from raftstore.cli.exits import Commands
+from raftstore.cli.public_cas import hiding_public_cas
 
 
 class LazyCommand(click.Command):
@@ -28,7 +29,8 @@ class LazyCommand(click.Command):
 
     def load(self) -> click.Command:
         """Import the module and return its command, which has the same name as this one."""
-        command = getattr(import_module(self._module), str(self.name))
+        with hiding_public_cas():
+            command = getattr(import_module(self._module), str(self.name))
         assert isinstance(command, click.Command)
         return command
 

@@ -16,7 +16,8 @@ from click.core import ParameterSource
 from raftstore.cli.exits import OUTPUT
 from raftstore.cli.operator_copy import reminding_of_copy
 from raftstore.cli.paths import LOCAL_CONFIG, SYSTEM_CONFIG, TypedPath, check_was_found, default_config
-from raftstore.config import STRATEGIES, ClusterConfig
+from raftstore.cli.public_cas import hiding_public_cas
+from raftstore.config import STRATEGIES, ClusterConfig, NodeConfig
 from raftstore.manage.cluster import TIMEOUT_DEFAULT_S, Cluster
 from raftstore.system.text_files import expanded
 from raftstore.system.time_options import Duration
@@ -43,6 +44,11 @@ class Target(Cluster):
         """The parsed cluster.conf. Raises ConfigError if it is missing or invalid."""
         check_was_found(self.config_path)
         return ClusterConfig.load(self.config_path, on_unknown_key=self.on_unknown_key)
+
+    def client(self, node: NodeConfig, timeout_s: float | None = None) -> Client:
+        """A client for that node. The first one imports aiohttp."""
+        with hiding_public_cas():
+            return super().client(node, timeout_s)
 
     def ask(self, work: Callable[[Client], Awaitable[T]]) -> T:
         """Connect as `connect` does, run `work` with the client, and return the result."""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from raftstore.config import ClusterConfig
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:  # `raftstore --help` imports this module.
+    from raftstore.config import ClusterConfig
 
 
 def has_own_machine(config: ClusterConfig, node_id: str) -> bool:

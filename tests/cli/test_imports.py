@@ -5,13 +5,17 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 import raftstore
+from raftstore.store.transport.certs import create_ca
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from tests.support.fake_cluster import FakeCluster
 
 PROGRAM = """
@@ -22,17 +26,26 @@ try:
     main()
 except SystemExit as ended:
     assert ended.code == 0, ended.code
-print(*set(sys.modules) - before)
 """
+PRINT_MODULES = "print(*set(sys.modules) - before)"
+PRINT_CAS = """
+import gc, os, ssl
+contexts = [each for each in gc.get_objects() if isinstance(each, ssl.SSLContext)]
+print(sum(context.cert_store_stats()["x509_ca"] for context in contexts), os.environ["SSL_CERT_FILE"])
+"""
+
+
+def printed_after(arguments: Sequence[str], code: str, **environment: str) -> list[str]:
+    """The words that `code` prints after `raftstore ARGUMENTS` has run in a separate process."""
+    command = [sys.executable, "-c", PROGRAM + code, *arguments]
+    environment = dict(os.environ, PYTHONPATH=":".join(sys.path), **environment)
+    done = subprocess.run(command, capture_output=True, text=True, check=True, env=environment)
+    return done.stdout.splitlines()[-1].split()
 
 
 def imported_by(*arguments: str) -> set[str]:
     """The top-level modules that `raftstore ARGUMENTS` imports in a separate process."""
-    command = [sys.executable, "-c", PROGRAM, *arguments]
-    done = subprocess.run(
-        command, capture_output=True, text=True, check=True, env=dict(os.environ, PYTHONPATH=":".join(sys.path))
-    )
-    return {name.partition(".")[0] for name in done.stdout.splitlines()[-1].split()}
+    return {name.partition(".")[0] for name in printed_after(arguments, PRINT_MODULES)}
 
 
 def libraries(modules: set[str]) -> set[str]:
@@ -47,6 +60,10 @@ def test_top_level_options_import_only_click(option: str) -> None:
     assert "asyncio" not in modules
 
 
+def test_top_level_help_does_not_import_the_configuration() -> None:
+    assert "raftstore.config" not in printed_after(["--help"], PRINT_MODULES)
+
+
 def test_help_on_a_command_needs_no_client() -> None:
     assert libraries(imported_by("status", "--help")) <= {"click", "rich", "attr"}  # rich 14 imports attr
 
@@ -56,6 +73,15 @@ def test_a_command_that_queries_a_node_does_not_import_the_node(cluster: FakeClu
     modules = imported_by("status", "--config", str(cluster.path))
     assert {"aiohttp", "rich"} <= modules
     assert not modules & {"pysyncobj", "cryptography", "msgpack", "orjson", "prometheus_client", "uvloop"}
+
+
+@pytest.mark.parametrize("command", [["status"], ["session", "list"]], ids=["late import", "early import"])
+def test_a_command_loads_no_public_ca(cluster: FakeCluster, command: list[str]) -> None:
+    """Importing aiohttp would parse them all twice. Programs that the command starts must still find them."""
+    public_cas = str(cluster.path.with_name("public.pem"))
+    create_ca("public").write(Path(public_cas), cluster.path.with_name("public.key"))
+    found = printed_after([*command, "--config", str(cluster.path)], PRINT_CAS, SSL_CERT_FILE=public_cas)
+    assert found == ["0", public_cas]
 
 
 def test_public_names_are_loaded_on_demand() -> None:
