@@ -9,7 +9,8 @@ from click.testing import CliRunner
 
 from jepsen_like.bench.command import bench_command, present
 from jepsen_like.bench.plan import BenchPlan, Case
-from jepsen_like.bench.run import rounds
+from jepsen_like.bench.run import in_directory, rounds
+from jepsen_like.bench.trials.storm import Storm
 from jepsen_like.cluster.installation import Installation
 
 
@@ -35,6 +36,16 @@ def test_a_release_alternates_with_this_one(last_release, tmp_path):
     measured = {entry["peer"] for entry in result["summary"] if entry["case"] == "transition/1/leader" and entry["ops"]}
     assert measured == {"raftstore", "raftstore (old)"}
     assert (tmp_path / "old" / "started").read_text().split() == ["jepsen_like.bench.host"] * 3
+
+
+def test_a_storm_runs_with_the_nodes_and_workers_of_a_release(last_release, tmp_path):
+    other = Installation.at(environment_of(last_release, tmp_path / "old"))
+    storm = Storm([20], kills=1, deaths=["worker"], idle_clients=5, spread_seconds=0.1, beside=[other])
+    result = asyncio.run(in_directory(lambda directory: storm.run(directory, lambda _text: None)))
+    assert {name: one["never_back"] for name, (one,) in result.figures.items()} == {
+        "worker/20": 0,
+        "worker/20 (old)": 0,
+    }
 
 
 def test_the_calls_of_a_releases_host_are_measured(last_release, tmp_path):

@@ -34,7 +34,8 @@ class Holder:
         if "endpoint" in given:
             self._server = self._host = WorkerHost(given["endpoint"], **options)
         else:
-            self._server = LocalNode(ClusterConfig.load(given["config"]), given["node"])
+            # The last release runs this too (`--beside`), and opens its API only on request.
+            self._server = LocalNode(ClusterConfig.load(given["config"]), given["node"], api=True)
             self._host = SessionHost(self._server, on_release=lambda _handle: None, release_veto=True, **options)
 
     async def open(self) -> None:
