@@ -22,6 +22,7 @@ from raftstore.cli.output import (
     session_pairs,
     session_row,
     show,
+    show_long_json,
     table_of_one,
 )
 from raftstore.cli.session_end import run_end
@@ -257,7 +258,7 @@ def list_(target: Target, limit: int, after: str | None, wants_all: bool, **filt
     gone = gone_owners(status, sessions)
     if target.output == "json":
         shown = [placed.as_dict() for placed in found]
-        show("json", {"sessions": shown, "next": more, "gone_owners": gone, "may_be_stale": may_be_stale})
+        show_long_json({"sessions": shown, "next": more, "gone_owners": gone, "may_be_stale": may_be_stale})
     else:
         show(target.output, None, *fitted_table(SESSION_HEADINGS, [session_row(one) for one in sessions]))
         explain_placeholders(sessions)

@@ -258,12 +258,12 @@ class Client(SessionOps):
             query["prefix"] = prefix
         of_read = {"consistency": consistency, "timeout_ms": timeout_ms}
         try:
-            body = await self._transport.json("GET", "/v1/sessions", query=query | of_read)
+            body = await self._transport.page("/v1/sessions", query | of_read)
         except InvalidArgument as refusal:
             if not is_unknown_field(refusal, "consistency"):
                 raise
             await self._catch_up(consistency)  # A node of 0.10.0 always lists its local copy.
-            body = await self._transport.json("GET", "/v1/sessions", query=query)
+            body = await self._transport.page("/v1/sessions", query)
         try:
             return [placed_from(item) for item in body["sessions"]]
         except (KeyError, TypeError, ValueError):

@@ -27,6 +27,7 @@ _KINDS: dict[str, type | UnionType] = {
     "peers": list | dict,
     "entries": dict,
 }
+_STATES = dict(SessionState.__members__)
 
 
 class Unreachable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
@@ -110,27 +111,31 @@ def session_from(data: Mapping[str, Any]) -> Session:
 
     Raises KeyError, TypeError or ValueError if the data is not a session.
     """
-    session = Session(
-        session_id=_text(data["session_id"]),
-        state=SessionState[data["state"]],
-        owner=_text(data["owner"]),
-        epoch=_number(data["epoch"]),
-        state_version=_number(data["state_version"]),
-        binding=_binding(data["binding"]),
-        created_at_ms=_number(data["created_at_ms"]),
-        expires_at_ms=_number(data["expires_at_ms"]),
-        reattach_by_ms=data.get("reattach_by_ms"),
-        freeze_by_ms=data.get("freeze_by_ms"),
-        target=data.get("target"),
-        reason=data.get("reason"),
-        policy=_text(data.get("policy", "deny")),
-        last_binding=_binding(data.get("last_binding")),
+    shown, last_shown = data["binding"], data.get("last_binding")
+    binding = _binding(shown)
+    session = Session(  # Each call of a worker parses a session, and keywords are slow.
+        _text(data["session_id"]),
+        _STATES[data["state"]],
+        _text(data["owner"]),
+        _number(data["epoch"]),
+        _number(data["state_version"]),
+        binding,
+        _number(data["created_at_ms"]),
+        _number(data["expires_at_ms"]),
+        _number_or_none(data.get("reattach_by_ms")),
+        _number_or_none(data.get("freeze_by_ms")),
+        data.get("target"),
+        data.get("reason"),
+        _text(data.get("policy", "deny")),
+        binding if last_shown == shown else _binding(last_shown),
     )
     return with_value(session, b64decode(data["value"], validate=True) if "value" in data else None)
 
 
 def _binding(shown: Mapping[str, object] | None) -> Binding | None:
-    return None if shown is None else Binding(**{k: _text(v) for k, v in shown.items()})
+    if shown is None:
+        return None
+    return Binding(_text(shown["transport_id"]), _text(shown["proto"]), _text(shown["remote"]))
 
 
 class Placed(NamedTuple):
@@ -230,3 +235,7 @@ def _number(value: object) -> int:
     if type(value) is not int:
         raise TypeError(f"{value!r} is not an integer")
     return value
+
+
+def _number_or_none(value: object) -> int | None:
+    return None if value is None else _number(value)

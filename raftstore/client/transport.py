@@ -100,6 +100,11 @@ class HttpTransport:
         """Send a request, and return the body of its response. Raises the node's error unless it succeeded."""
         return self.successful(*await self.call(method, path, body, query))
 
+    async def page(self, path: str, query: Query) -> CheckedAnswer:
+        """Like `json` for a long list, whose items the caller validates. They are plain dicts, which is faster."""
+        status, raw = await self._exchange("GET", path, None, query)
+        return self.successful(status, self._checked(status, raw, is_deep=status != 200))
+
     async def call(
         self, method: str, path: str, body: dict[str, object] | None = None, query: Query | None = None
     ) -> tuple[int, CheckedAnswer]:
@@ -137,9 +142,9 @@ class HttpTransport:
             except (aiohttp.ClientError, TimeoutError, OSError) as problem:
                 raise self._problem(problem, changes=method == "POST") from None
 
-    def _checked(self, status: int, raw: bytes) -> CheckedAnswer:
+    def _checked(self, status: int, raw: bytes, *, is_deep: bool = True) -> CheckedAnswer:
         try:
-            return _checked_object(raw, self.who)
+            return _checked_object(raw, self.who, is_deep)
         except (ValueError, RecursionError):
             raise RequestFailed(self._endpoint, status, "the response is not a JSON object") from None
 
@@ -208,8 +213,8 @@ class HttpTransport:
                 return NoAnswer(self._endpoint, detail, may_have_happened=changes)
 
 
-def _checked_object(raw: bytes, who: str) -> CheckedAnswer:
-    value = json.loads(raw, object_hook=lambda fields: CheckedAnswer(fields, who))
-    if not isinstance(value, CheckedAnswer):
+def _checked_object(raw: bytes, who: str, is_deep: bool) -> CheckedAnswer:
+    value = json.loads(raw, object_hook=(lambda fields: CheckedAnswer(fields, who)) if is_deep else None)
+    if not isinstance(value, dict):
         raise ValueError("not an object")
-    return value
+    return CheckedAnswer(value, who)

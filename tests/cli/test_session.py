@@ -169,6 +169,13 @@ def test_lists_are_filtered_and_paged(cluster: FakeCluster) -> None:
     assert "--after s1" in cluster.run("session", "list", "--limit", "2").stderr
 
 
+def test_a_list_has_the_layout_of_other_json(cluster: FakeCluster) -> None:
+    cluster.run("session", "create", 'a"\\/<b>')
+    printed = cluster.run("session", "list", "--output", "json").stdout
+    assert json.loads(printed)["sessions"]
+    assert printed == json.dumps(json.loads(printed), indent=2) + "\n"
+
+
 @pytest.mark.parametrize("count", [0, 4, 5])
 def test_all_lists_every_page_of_a_prefix(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     monkeypatch.setattr("raftstore.cli.session.PAGE_MAX", 2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -335,6 +336,40 @@ def test_bad_endpoints_are_refused(endpoint: str) -> None:
     with pytest.raises(InvalidArgument) as invalid:
         Client(endpoint)
     assert invalid.value.field == "endpoint"
+
+
+SHOWN = Session("s", SessionState.ATTACHED, "vpn-1", 2, 3, BINDING, 4, 5).as_dict()
+BROKEN_FIELDS = [
+    {"reattach_by_ms": "soon"},
+    {"freeze_by_ms": 1.5},
+    {"binding": "t1"},
+    {"binding": {"transport_id": "t1"}},
+    {"last_binding": ["t1", "udp", "x"]},
+    {"state": ["ATTACHED"]},
+    {"preferred_owner": 7},
+]
+
+
+@pytest.mark.parametrize("sessions", [7, [7], [[]], [{}], *([SHOWN | one] for one in BROKEN_FIELDS)])
+async def test_a_listing_with_a_malformed_session_is_rejected(tmp_path: Path, sessions: object) -> None:
+    body = json.dumps({"sessions": sessions}).encode()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+        writer.close()
+
+    path = tmp_path / "other.sock"
+    async with await asyncio.start_unix_server(serve, str(path)), Client(f"unix:{path}") as client:
+        with pytest.raises(RequestFailed, match="contains no sessions"):
+            await client.list_sessions()
+
+
+@pytest.mark.parametrize("last_binding", [None, BINDING, BINDING._replace(proto="tcp")])
+@pytest.mark.parametrize("binding", [None, BINDING])
+def test_every_field_of_a_session_is_read_into_its_place(binding: Binding | None, last_binding: Binding | None) -> None:
+    session = Session("s", SessionState.FROZEN, "a", 2, 3, binding, 4, 5, 6, 7, "b", "DRAIN", "terminate", last_binding)
+    assert session_from(session.as_dict()) == session
 
 
 def test_sessions_and_op_ids_survive_a_round_trip() -> None:
