@@ -202,7 +202,7 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     "value-not-replaced": Defect(
         "`set_value` succeeds, but the session keeps its old value.",
         "linearizable",
-        edit(transitions._set_value, ", value=value", ""),
+        edit(transitions._set_value, "(record, value)", "(record, record.value)"),
     ),
     "value-survives-the-end": Defect(
         "An ended session keeps its value.",

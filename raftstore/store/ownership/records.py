@@ -156,6 +156,14 @@ def attached(old: SessionRecord, owner: str, epoch: Any, owner_inc: Any, binding
     )  # fmt: skip
 
 
+def with_next_value(old: SessionRecord, value: bytes | None) -> SessionRecord:
+    """Return the session's next record: the same, but with this value. `_replace` would take twice as long."""
+    fields: list[Any] = list(old)
+    fields[VERSION_AT] += 1
+    fields[VALUE_AT] = value
+    return _new(SessionRecord, fields)
+
+
 def recovering(
     old: SessionRecord, owner: str, epoch: Any, owner_inc: Any, reattach_by_ms: int, reason: str | None
 ) -> SessionRecord:

@@ -312,7 +312,7 @@ def _renew(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Resu
 def _set_value(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
     """Replace the value. Like a renewal, this leaves `owner_inc` alone. The audit event does not reveal the value."""
     _, _, _, _session_id, _version, value = op
-    new = record._replace(state_version=record.state_version + 1, value=value)
+    new = r.with_next_value(record, value)
     return step.commit(op, record, new, "ValueChanged", None, None)
 
 

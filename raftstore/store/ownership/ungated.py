@@ -74,8 +74,10 @@ def may_serve(machine: StateMachine, node_id: str) -> bool:
 
 def ungated_nodes(machine: StateMachine) -> list[str]:
     """Return all nodes whose data paths may keep running without a lease."""
-    found = machine.ungated.of(machine.table).items()
-    return [n for n, entry in found if is_report(n, entry, machine.nodes) and may_serve(machine, n)]
+    found = machine.ungated.of(machine.table)
+    if not found:  # Every replica asks for each new session, and usually there is none.
+        return []
+    return [n for n, entry in found.items() if is_report(n, entry, machine.nodes) and may_serve(machine, n)]
 
 
 def hold_of(machine: StateMachine, actor: str, record: SessionRecord | None, now_ms: int) -> Hold | None:
