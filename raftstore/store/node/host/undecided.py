@@ -24,6 +24,8 @@ from raftstore.store.node.intake.admission import Admission
 
 T = TypeVar("T")
 
+_UNDECIDED = (OutcomeUnknown, asyncio.CancelledError)
+
 
 class UndecidedWrites:
     """Those of one node. Only the node's event loop uses it."""
@@ -40,8 +42,10 @@ class UndecidedWrites:
         tickets = self._in_flight.setdefault(session_id, [])
         tickets.append(ticket)
         try:
-            with self.noting_doubt(ticket.request):
-                return await proposal
+            return await proposal
+        except _UNDECIDED:  # Every save comes through here, and `noting_doubt` costs a generator.
+            self._note_doubt(ticket.request)
+            raise
         finally:
             tickets.remove(ticket)
             if not tickets:
@@ -54,11 +58,14 @@ class UndecidedWrites:
         """Remember the write that the block proposes, if the block ends without its outcome."""
         try:
             yield
-        except (OutcomeUnknown, asyncio.CancelledError):
-            session_id, version = request.fields[:2]
-            if self._is_open(session_id, version):
-                self._in_doubt.put(session_id, max(version, self._in_doubt.get(session_id) or 0))
+        except _UNDECIDED:
+            self._note_doubt(request)
             raise
+
+    def _note_doubt(self, request: Request) -> None:
+        session_id, version = request.fields[:2]
+        if self._is_open(session_id, version):
+            self._in_doubt.put(session_id, max(version, self._in_doubt.get(session_id) or 0))
 
     async def wait(self, session_id: str, within_ms: int) -> None:
         """Return when no write to the session is in flight, or after that time."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -36,7 +35,8 @@ class Turns:
     __slots__ = ("_line",)
 
     def __init__(self) -> None:
-        self._line: deque[asyncio.Future[None]] = deque()  # The first one has the turn.
+        # The first one has the turn. Each handle that saves keeps two such lines, and an empty deque takes 760 bytes.
+        self._line: list[asyncio.Future[None]] = []
 
     @property
     def is_free(self) -> bool:

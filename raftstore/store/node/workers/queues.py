@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
@@ -38,7 +38,7 @@ class RequestQueues:
         self._is_crowded = is_crowded
         self._confirmations: deque[Work] = deque()
         self._writes: deque[Work] = deque()  # those of handles, in the order of their lines
-        self._unstarted: Counter[int] = Counter()  # by handle, the writes whose tasks have not run yet
+        self._unstarted: dict[int, int] = {}  # by handle, the writes whose tasks have not run yet
         self._binds: list[_NewCall] = []  # Both are heaps. Binds go first, for the reason that `Rank` gives.
         self._reads: list[_NewCall] = []
         self._new_calls_added = 0
@@ -55,7 +55,7 @@ class RequestQueues:
 
     def add_write(self, handle: int, start: Work) -> None:
         """Queue a save, a close or a logout. Its task must call `note_started`."""
-        self._unstarted[handle] += 1
+        self._unstarted[handle] = self._unstarted.get(handle, 0) + 1
         self._writes.append(start)
         self._schedule()
 

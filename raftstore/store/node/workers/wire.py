@@ -6,7 +6,7 @@ import asyncio
 import json
 from abc import ABC, abstractmethod
 from base64 import b64decode, b64encode
-from collections import Counter
+from collections import defaultdict
 from typing import Any, cast
 
 import orjson
@@ -40,7 +40,7 @@ class CallCount:
 
     def __init__(self) -> None:
         self._all = 0
-        self._by_op: Counter[str] = Counter()
+        self._by_op: defaultdict[str, int] = defaultdict(int)  # A Counter runs Python code for each missing key.
 
     def add(self, op: str) -> None:
         """Count a call."""
