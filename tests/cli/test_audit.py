@@ -14,6 +14,7 @@ import pytest
 
 from raftstore.store.audit import search
 from raftstore.store.audit.lines import gap_line, parse_line
+from raftstore.store.ownership.records import ATTACHED
 from raftstore.store.storage.owned_disk import OwnedDisk
 from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, event, write
 from tests.support.fake_cluster import CONFIG, cli
@@ -67,6 +68,16 @@ def test_a_moment_between_two_owners_is_reported_as_such(config: Path) -> None:
     assert owner(config, "21:25").endswith(dead)
     ended = "Nobody owned alice at 2025-12-17 21:55:00 CET, since 2025-12-17 21:50:00 CET, because it had ended"
     assert owner(config, "21:55").startswith(f"{ended} (REATTACH_WINDOW) (event 9, chain head")
+
+
+def test_a_new_handle_at_the_same_node_does_not_hide_how_the_owner_got_the_session(config: Path) -> None:
+    """Its binding raises the epoch, as a missing change of owner would."""
+    history = [
+        [event(minute, kind, "alice", "vpn-1", minute + 1, ATTACHED, state_version=minute + 1)]
+        for minute, kind in enumerate(("SessionCreated", "Reattached", "Reattached"))
+    ]
+    write(config.parent / "data/vpn-1/audit", history=history)
+    assert "since 2025-12-17 21:00:00 CET, because it was created there" in owner(config, "21:05")
 
 
 def test_a_future_time_has_no_owner(config: Path) -> None:

@@ -207,7 +207,7 @@ class OwnerFound(NamedTuple):
 
 def owner_at(paths: Sequence[Path], session_id: str, at_ms: int, disk: Source = OS_DISK) -> OwnerFound:
     """Search the files of one node for the owner of a session. Raises OSError or FormatError if one cannot be read."""
-    last = later = None
+    last = later = newer = None
     gaps: list[Line] = []
     for event in search(_up_to(paths, at_ms, disk), session_id, disk):
         if event["wall_ms"] > at_ms:
@@ -218,11 +218,18 @@ def owner_at(paths: Sequence[Path], session_id: str, at_ms: int, disk: Source = 
             gaps += [] if last or len(gaps) > GAPS_MAX else [event]  # With more, the verifier rejects the answer.
         elif event["event"] != "Refused":
             last = last or event
-            if event["epoch"] != last["epoch"]:  # The event that started this epoch is missing.
+            if newer is not None and _lacks_start_of_epoch(event, newer):
                 break
             if event["event"] in OWNER_EVENTS:
                 return OwnerFound(last, event, later, gaps)
+            newer = event
     return OwnerFound(last, None, later, gaps)
+
+
+def _lacks_start_of_epoch(older: Line, newer: Line) -> bool:
+    """Return whether a change of owner may be missing between two events. A new handle raises the epoch too."""
+    is_next = type(older["state_version"]) is int and older["state_version"] + 1 == newer["state_version"]
+    return older["epoch"] != newer["epoch"] and not is_next
 
 
 def relied_on(trail: Trail, found: OwnerFound, at_ms: int) -> Trail:
