@@ -176,7 +176,8 @@ class Review:
                 note = self._note(session_id)
                 if event[_KIND_AT] == EVENT_CODES["OwnerChanged"]:
                     note.grace_until_ns = self._end_of_grace_ns()
-                    note.unused_epoch = event[_EPOCH_AT]
+                    if self._runtime.core.replica.is_joined:  # A previous process may have used a replayed one.
+                        note.unused_epoch = event[_EPOCH_AT]
 
     def needs_new_epoch(self, record: SessionRecord) -> bool:
         """Return whether the session may have had a handle under its epoch, and a binding can raise that."""

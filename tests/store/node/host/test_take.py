@@ -217,6 +217,24 @@ async def test_an_arrival_after_a_restart_has_a_higher_epoch_than_the_handle_of_
             assert (await restarted.arrival()).epoch > previous.epoch
 
 
+async def test_a_replayed_take_does_not_make_its_epoch_count_as_unused():
+    async with servers() as (old, new, _):
+        await first_login(old)
+        previous = await new.reconnect(counter=1)
+        await new.node.detach("alice", expected_version=previous.session.state_version, reason="LEASE_LAPSED")
+        await new.node.stop()
+        restarted = Server(LocalNode(new.node.config, new.id, insecure=True), reaches_clients=True)
+        review = restarted.node._runtime.bindings.review
+        note_events = review.note_events
+
+        def miss_the_detach(events):  # as if it came in a snapshot
+            note_events([event for event in events if event_as_dict(event)["op"] != "detach"])
+
+        review.note_events = miss_the_detach
+        async with restarted.node:
+            assert (await restarted.arrival()).epoch > previous.epoch
+
+
 async def test_a_low_level_reattach_keeps_its_epoch():
     async with servers() as (owner, _, _):
         first = await owner.node.create("alice", binding=address())
