@@ -368,6 +368,9 @@ class Unreleased:
         entry = self._entries.get(session_id)
         if entry is None or entry.state is not State.UNSAVED or not self._writes.may_save_last_value(entry):
             return None
+        if self._writes.has_last_value(entry):  # The taker may replace it, which `end_loan` would take for a loss.
+            self._advance(entry, Event.SAVED)
+            return None
         entry.is_lent = entry.may_be_saved = True
         return entry.last_value
 

@@ -273,6 +273,12 @@ class HandleWrites:
         """Return whether the handle's last value would overwrite nothing newer at the session's current version."""
         return self._record_for_last_value(entry) is not None
 
+    def has_last_value(self, entry: HandleEntry) -> bool:
+        """Return whether the session's value is the handle's last one already, and no write can still replace it."""
+        record = self._record_for_last_value(entry)
+        is_stored = record is not None and record.value == entry.last_value
+        return is_stored and not self._undecided.may_commit(entry.session_id)
+
     def value_to_keep(self, entry: HandleEntry) -> KeptValue | None:
         """Return the handle's last value as the node's next process needs it, or None if it can no longer be saved."""
         record = self._record_for_last_value(entry)

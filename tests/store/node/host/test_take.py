@@ -161,6 +161,17 @@ async def test_ordinary_calls_log_nothing_at_the_level_info(is_worker, caplog):
             assert not caplog.records
 
 
+@both_hosts
+async def test_a_last_value_that_the_caller_has_read_and_replaced_is_not_lost(is_worker, caplog):
+    async with servers(on_release=lambda _: b"first", is_worker=is_worker) as (old, new, _):
+        await first_login(old)
+        with caplog.at_level(logging.INFO, "raftstore"):
+            caplog.clear()
+            assert (await new.reconnect(counter=1, value=b"new")).value == b"new"
+            await old.node.read_table()
+            assert not caplog.records
+
+
 async def test_roams_that_share_an_entry_log_nothing_at_the_level_info(caplog):
     names = [f"user-{number}" for number in range(20)]
     async with servers() as (owner, other, _):
