@@ -141,8 +141,9 @@ class Releases:
         """
         session_id = request.session_id
         assert session_id is not None
+        # A lock exists while anyone holds it or waits for it. `locked` is false until the next waiter has woken up.
+        is_busy = session_id in self._locks or self._open_releases.is_offered(session_id)
         lock = self._lock(session_id)  # A second proposal must wait for the release, too.
-        is_busy = lock.locked() or self._open_releases.is_offered(session_id)
         if self._turns is None and not is_busy:  # There is no queue, and so no wait to limit.
             async with lock:
                 return await self._give_up(session_id, request, propose, lambda: None)

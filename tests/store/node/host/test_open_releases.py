@@ -8,6 +8,7 @@ import pytest
 from raftstore import OutcomeUnknown, RaftstoreError, Reason, SessionState
 from raftstore.protocol import ops
 from raftstore.store.core.hand_over_messages import Declined, HandOverRequest, Released
+from raftstore.store.core.proposals import Request
 from raftstore.store.node.serving import open_releases
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.testing.waiting import until
@@ -117,6 +118,27 @@ async def test_a_drain_waits_for_the_take(patient_owner):
             await takes.let_through()
             assert await call and (await drain)["failed"] == 0
         assert len(released) == 1 and not events_of(new, "freeze") and not events_of(new, "move_in_bulk")
+
+
+async def test_a_release_that_queues_behind_a_waking_hand_over_waits_for_the_take(patient_owner):
+    """The session's lock looks free between the end of one release and the start of the next."""
+    async with servers() as (old, new, _):
+        await old.login()
+        runtime = old.node._runtime
+
+        async def end_right_after_a_release():
+            lock = runtime.releases._lock("alice")
+            async with lock:
+                await until(lambda: lock._waiters)
+            await runtime.give_up(Request(ops.terminate, ("alice", 1, "QUOTA", False)))
+
+        rival = asyncio.create_task(old.node._bridge.run(end_right_after_a_release()))
+        await until(runtime.releases.in_progress)
+        async with roaming(new) as (takes, call):
+            await asyncio.sleep(0.5)
+            await takes.let_through()
+            assert await call
+        assert await refusal_of(rival) is Reason.OWNERSHIP_CONFLICT
 
 
 @pytest.mark.parametrize("on_release", [None, lambda _: b"last"], ids=["no callback", "last value"])
