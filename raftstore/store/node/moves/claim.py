@@ -1,10 +1,12 @@
 """Shared logic of the calls that bring a session to this node in several steps: `attach`, `login` and `reconnect`.
 
-**A refusal means that nothing has happened, and that nothing will.** Only the call's own operations can move the
-session or spend its proof, and the machine remembers each refusal. The caller gets OutcomeUnknown instead if a step has
-taken effect, or if an owner below RELEASE_LEVEL may have begun to migrate the session. The one exception is a session
-that has ended. Nothing remains of the steps taken before it ended, and OutcomeUnknown would invite a retry, which would
-revive it.
+**A refusal means that the call has not changed the session, and never will.** Only the call's own operations can move
+the session or spend its proof, and the machine remembers each refusal. The caller gets OutcomeUnknown instead if a step
+has taken effect, or if an owner below RELEASE_LEVEL may have begun to migrate the session. The one exception is a
+session that has ended. Nothing remains of the steps taken before it ended, and OutcomeUnknown would invite a retry,
+which would revive it.
+
+An owner may still have released the session for a refused `attach`, which ends its handle. It then keeps the session.
 """
 
 from __future__ import annotations
