@@ -123,6 +123,28 @@ async def test_an_older_call_continues_when_the_newer_one_has_given_up():
         assert turns._queues == {}
 
 
+async def test_a_newer_call_takes_the_release_that_an_older_one_has_asked_for():
+    async with local_cluster(3, timing=CALM) as nodes:
+        owner, other, _ = nodes.values()
+        released, may_return = [], asyncio.Event()
+
+        async def on_release(session):
+            released.append(session)
+            await may_return.wait()
+
+        owner.on_release(on_release)
+        await owner.create("s", binding=address(1))
+        older = asyncio.create_task(attach(other, "s", 2))
+        await until(lambda: released)
+        newer = asyncio.create_task(attach(other, "s", 3))
+        await until(lambda: other._runtime.turns.is_overtaken("s", 2))
+        may_return.set()
+        won = await newer
+        assert (won.binding, won.state_version, len(released)) == (address(3), 2, 1)
+        with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
+            await older
+
+
 async def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
     """So the loser is refused immediately, although its request has a deadline far in the future."""
     async with local_cluster(3, timing=CALM) as nodes:

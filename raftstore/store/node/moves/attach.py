@@ -94,7 +94,7 @@ class Attachment(Claim[Session]):
         record = self._record()
         while True:
             self._check(record)
-            if not self._has_begun and self._runtime.turns.is_overtaken(self._session_id, self._nonce):
+            if self._must_give_way():
                 return None
             if self._obstacle is not None and self._is_late():
                 raise self._obstacle
@@ -109,6 +109,9 @@ class Attachment(Claim[Session]):
                 while not self._is_late():  # noqa: ASYNC110 - A timer can fire early.
                     await asyncio.sleep(self._left_ms() / 1_000)
                 raise self._obstacle from None
+
+    def _must_give_way(self) -> bool:
+        return not self._has_begun and self._runtime.turns.is_overtaken(self._session_id, self._nonce)
 
     async def _try_step(self, record: SessionRecord | None) -> Session | None:
         """Return the session if this step bound it here, or None when it is time to read again."""
@@ -237,7 +240,7 @@ class Attachment(Claim[Session]):
 
     async def _take(self, record: SessionRecord) -> Session | None:
         release = await self._release_of(record)
-        if release is None:
+        if release is None or self._must_give_way():  # A newer call gets the same release.
             return None
         version, released_by, last_value = release
         token = ttl_ms = None
