@@ -178,6 +178,8 @@ class Transitions:
                 reported["expires_at_ms"] = record.expires_at_ms
             if (line["op"], line["reason"]) == ("take", "TRANSFER"):  # The event names the former owner instead.
                 result = machine.result_of(line["node"], int(line["incarnation"], 16), line["seq"])
-                reported["detail"] = to_session(result[1]).binding.transport_id
+                binding = to_session(result[1]).binding
+                assert binding is not None
+                reported["detail"] = binding.transport_id
             value = {"cluster": cluster, **reported}
             self._world.record("observer", "info", "transition", key=line["session_id"], value=value, node=line["node"])

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from jepsen_like.sim.cluster.offers import OPEN_MAX_NS
 from jepsen_like.sim.cluster.process import Process
-from jepsen_like.sim.hosts.clients import END, HostLoad
+from jepsen_like.sim.hosts.clients import HostLoad
+from jepsen_like.sim.hosts.end_traffic import END
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import HostSettings
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
