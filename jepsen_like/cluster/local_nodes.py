@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +27,8 @@ class PlantedProcesses(LocalProcesses):
 class LocalNodes(PlantedProcesses):
     """Nodes that take over from each other, and can be cut off."""
 
-    def __init__(self, nodes: Sequence[str], directory: Path, timing_ms: Mapping[str, int], defect: str | None) -> None:
-        super().__init__(nodes, directory, defect, takeover="auto", timing=timing_ms)
+    def __init__(self, nodes: Sequence[str], directory: Path, defect: str | None, **settings: Any) -> None:
+        super().__init__(nodes, directory, defect, takeover="auto", **settings)
 
     async def cut_off(self, node: str) -> None:
         """Cut a node off from all others. Its workers still reach it."""

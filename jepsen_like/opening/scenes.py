@@ -92,10 +92,11 @@ class Scene(Generic[Stage]):
     rules: Sequence[Rule]  # those that it exists for. It may try others on its way.
     needs: Sequence[str] = ()  # kinds of faults, or whatever else a run may lack
     is_alone: bool = False  # whether it disturbs other scenes
+    place: str = ""  # names its cluster, if the run has several
 
     @property
     def name(self) -> str:
-        return self.play.__name__
+        return f"{self.play.__name__} ({self.place})" if self.place else self.play.__name__
 
 
 def select(
@@ -116,17 +117,15 @@ def announce(scenes: Iterable[Scene[Stage]], left_out: Mapping[str, str], record
 
 async def play(
     scenes: Sequence[Scene[Stage]],
-    left_out: Mapping[str, str],
     stage: Stage,
     settle: Callable[[], Awaitable[None]],
     record: Record,
 ) -> None:
     """Play the scenes that can share the stage together, and then the others in their order.
 
-    `left_out` is from `select`. `settle` waits until the cluster serves, and runs before each take. Its errors end the
+    Call `announce` first. `settle` waits until the cluster serves, and runs before each take. Its errors end the
     opening.
     """
-    announce(scenes, left_out, record)
     transcript = Transcript()
 
     async def take_of(scene: Scene[Stage]) -> str:

@@ -25,7 +25,7 @@ class WorkerProcesses:
     """Runs in `directory`. The workers' journals and logs go into `journals`. Call `close`, whatever happens."""
 
     def __init__(self, directory: Path, journals: Path, seed: int, defect: str | None) -> None:
-        self._nodes = LocalNodes(NODES, directory, TIMING_MS, defect)
+        self._nodes = LocalNodes(NODES, directory, defect, timing=TIMING_MS)
         self._faults: list[Event] = []
         self._workers = ProcessCluster([], journals)
         self._current: dict[Role, str] = {}

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from jepsen_like.opening.handles.messages import Sight, fields_of
 from jepsen_like.opening.handles.script import Script
-from jepsen_like.opening.handles.workers import Handle, Refusal, Worker, eventually
+from jepsen_like.opening.handles.servers import Handle, Refusal, Server, eventually
 from jepsen_like.opening.scenes import Missed, together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
@@ -46,10 +46,10 @@ class Client:
         self._is_release_slow = False
 
     @classmethod
-    async def at(cls, script: Script, worker: Worker, **options: Any) -> Client:
+    async def at(cls, script: Script, server: Server, **options: Any) -> Client:
         """Log a new session in."""
         client = cls(script)
-        handle = await client.login(worker, **options)
+        handle = await client.login(server, **options)
         await client._judge_value(handle)
         client._adopt(handle)
         return client
@@ -67,33 +67,33 @@ class Client:
         return f"v{next(self._numbers)}"
 
     # --- calls --------------------------------------------------------------------------------------------------------
-    async def get(self, worker: Worker) -> Session:
+    async def get(self, server: Server) -> Session:
         began_s = time.monotonic()
-        session = session_from(await self._call(f"get by {worker}", worker.ask("get", session_id=self.id)))
-        self.step(f"get by {worker}: version {session.state_version}, owner {session.owner}", began_s)
+        session = session_from(await self._call(f"get by {server}", server.ask("get", session_id=self.id)))
+        self.step(f"get by {server}: version {session.state_version}, owner {session.owner}", began_s)
         return session
 
-    async def login(self, worker: Worker, **options: Any) -> Handle:
+    async def login(self, server: Server, **options: Any) -> Handle:
         options = {"value": self.new_value(), **options}
-        call = worker.ask("login", session_id=self.id, **options)
-        return await self._bind(f"login by {worker}", worker, call, options)
+        call = server.ask("login", session_id=self.id, **options)
+        return await self._bind(f"login by {server}", server, call, options)
 
     async def reconnect(
-        self, worker: Worker, proof: Proof | None = None, verified: Session | None = None, **options: Any
+        self, server: Server, proof: Proof | None = None, verified: Session | None = None, **options: Any
     ) -> Handle:
         """By default this sends a new counter, and has verified the session as `handle` began with it."""
         proof = proof or self.counter()
         session = fields_of(verified or self.handle.session)
-        call = worker.ask("reconnect", session=session, **proof._asdict(), **options)
-        return await self._bind(f"reconnect by {worker} with {proof}", worker, call, options)
+        call = server.ask("reconnect", session=session, **proof._asdict(), **options)
+        return await self._bind(f"reconnect by {server} with {proof}", server, call, options)
 
-    async def reconnect_with_token(self, worker: Worker) -> Handle:
-        return await self.reconnect(worker, self.token())
+    async def reconnect_with_token(self, server: Server) -> Handle:
+        return await self.reconnect(server, self.token())
 
-    async def arrival(self, worker: Worker) -> Handle:
-        """Wait until the session has come to the worker's `on_arrival`."""
-        call = eventually(lambda: worker.ask("arrival", session_id=self.id), f"{self.id} arrives at {worker}")
-        return await self._bind(f"on_arrival of {worker}", worker, call, {})
+    async def arrival(self, server: Server) -> Handle:
+        """Wait until the session has come to the server's `on_arrival`."""
+        call = eventually(lambda: server.ask("arrival", session_id=self.id), f"{self.id} arrives at {server}")
+        return await self._bind(f"on_arrival of {server}", server, call, {})
 
     async def save(self, timeout_ms: int | None = None) -> None:
         """Save a new value through `handle`."""
@@ -122,7 +122,7 @@ class Client:
         await self._send_plan(takes_s=takes_s, queues=False, fails=fails, last_value=self._last_value)
 
     async def plan_release_for_a_stop(self, takes_s: float) -> None:
-        """Let `on_release` of `handle` hold its worker's only lock for this long, and then return a last value."""
+        """Let `on_release` of `handle` hold its server's only lock for this long, and then return a last value."""
         self._last_value = self.new_value()
         self._last_value_rule = rules.STOP_SAVES
         await self._send_plan(takes_s=takes_s, queues=True, fails=False, last_value=self._last_value)
@@ -140,10 +140,10 @@ class Client:
     def step(self, text: str, began_s: float | None = None) -> None:
         self._script.take.step(text, self.id, began_s)
 
-    async def _bind(self, text: str, worker: Worker, call: Awaitable[Any], options: dict[str, Any]) -> Handle:
+    async def _bind(self, text: str, server: Server, call: Awaitable[Any], options: dict[str, Any]) -> Handle:
         began_s = time.monotonic()
         text += _listed(options)
-        handle = Handle.of(worker, await self._call(text, call))
+        handle = Handle.of(server, await self._call(text, call))
         self.step(f"{text}: handle {handle.number}, epoch {handle.session.epoch}, value {handle.value!r}", began_s)
         if options.get("value") is not None:
             self._values = [options["value"]]
@@ -163,17 +163,19 @@ class Client:
             del self._values[: self._values.index(value)]
 
     # --- the next handle ----------------------------------------------------------------------------------------------
-    async def move(self, way: Way, worker: Worker, rule: Rule = rules.ONE_HANDLE) -> None:
-        """Get the next handle at this worker, and judge it. An overlap with the old handle breaks `rule`."""
-        await self.continue_with(await way(self, worker), rule)
+    async def move(self, way: Way, server: Server, rule: Rule = rules.ONE_HANDLE) -> None:
+        """Get the next handle at this server, and judge it. An overlap with the old handle breaks `rule`."""
+        await self.continue_with(await way(self, server), rule)
 
     async def continue_with(self, new: Handle, rule: Rule = rules.ONE_HANDLE) -> None:
         """Judge the handle that follows `handle`, and put it in its place."""
+        if self.handle.server.is_killed:
+            await self._inherit(new)
+            return
         sight = await self.look(self.handle)
-        await together(self._judge_stop(sight, new.began_s, f"{new} began", rule), self.inherit(new))
+        await together(self._judge_stop(sight, new.began_s, f"{new} began", rule), self._inherit(new))
 
-    async def inherit(self, new: Handle) -> None:
-        """Like `continue_with`, for an old handle that cannot be looked at."""
+    async def _inherit(self, new: Handle) -> None:
         await together(self._judge_value(new), self._judge_epoch(new))
         self._adopt(new)
 
@@ -207,12 +209,13 @@ class Client:
         self.require(rules.FENCING, after.epoch > before.epoch, problem)
 
     # --- other verdicts -----------------------------------------------------------------------------------------------
-    async def end(self, worker: Worker) -> None:
-        """End the session at this worker, and require that `handle` is not served when the call returns."""
+    async def end(self, server: Server) -> None:
+        """End the session at this server, and require that `handle` is not served when the call returns."""
         began_s = time.monotonic()
-        returned_s = await self._call(f"end by {worker}", worker.ask("end", session_id=self.id))
-        self.step(f"end by {worker}: returned", began_s)
-        await self._judge_stop(await self.look(self.handle), returned_s, "end returned", rules.END_WAITS)
+        returned_s = await self._call(f"end by {server}", server.ask("end", session=self.id))
+        self.step(f"end by {server}: returned", began_s)
+        if not self.handle.server.is_killed:
+            await self._judge_stop(await self.look(self.handle), returned_s, "end returned", rules.END_WAITS)
 
     async def require_refusal(self, rule: Rule, call: Awaitable[Handle], what: str, *reasons: Reason) -> None:
         """Require that a call is rejected for one of these reasons, and leaves `handle` alone. `what` describes it."""
@@ -229,13 +232,13 @@ class Client:
 
     async def expect_live(self, rule: Rule, event: str) -> None:
         """Expect that this event has not ended `handle`."""
-        await outcome_of(self.handle.worker.ask("get", session_id=self.id))  # Its answer follows the node's events.
+        await outcome_of(self.handle.server.ask("get", session_id=self.id))  # Its answer follows the node's events.
         sight = await self.look(self.handle)
         await self.expect(rule, sight.is_live, f"{self.handle} has ended with {sight.reason} after {event}")
 
-    async def expect_unspent(self, worker: Worker, proof: Proof) -> None:
+    async def expect_unspent(self, server: Server, proof: Proof) -> None:
         """Reconnect with a proof that no accepted request of this life has had."""
-        outcome = await outcome_of(self.reconnect(worker, proof))
+        outcome = await outcome_of(self.reconnect(server, proof))
         if isinstance(outcome, Refusal) and not outcome.rejects_with(Reason.REPLAY_DETECTED):
             raise outcome
         self.require(rules.PROOF_UNSPENT, isinstance(outcome, Handle), f"{proof} is spent, but was never accepted")
@@ -256,7 +259,7 @@ class Client:
         await self._script.expect(rule, holds, otherwise, self.id)
 
 
-Way = Callable[[Client, Worker], Awaitable[Handle]]  # how a client gets its next handle
+Way = Callable[[Client, Server], Awaitable[Handle]]  # how a client gets its next handle
 WAYS: tuple[Way, ...] = (Client.reconnect, Client.reconnect_with_token, Client.login)
 
 NewProof = Callable[[Client], Proof]

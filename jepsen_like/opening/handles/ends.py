@@ -1,4 +1,4 @@
-"""Scenes in which a session ends while its node and its worker are healthy."""
+"""Scenes in which a session ends while its node and its server are healthy."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_
 from jepsen_like.opening.handles.messages import Sight
 from jepsen_like.opening.handles.puppet import HOST_TTL_MS
 from jepsen_like.opening.handles.script import Script, scene
+from jepsen_like.opening.handles.servers import Handle, Server, eventually
 from jepsen_like.opening.handles.stage import LEASE_S
-from jepsen_like.opening.handles.workers import Handle, Worker, eventually
 from jepsen_like.opening.scenes import Missed, together
 from jepsen_like.rules import handles as rules
 from raftstore import Reason
@@ -24,14 +24,14 @@ ENDED = (Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_F
 
 @scene(rules.END_WAITS, rules.NO_RETURN)
 async def ends(script: Script) -> None:
-    """Each worker ends a session whose release is quick, and one whose release is slow. Another client logs out."""
+    """Each server ends a session whose release is quick, and one whose release is slow. Another client logs out."""
     stage = script.stage
 
-    async def end(worker: Worker, takes_s: float) -> None:
+    async def end(server: Server, takes_s: float) -> None:
         client = await Client.at(script, stage.home)
         await client.plan_release(takes_s=takes_s)
         await client.confirm_live()
-        await client.end(worker)
+        await client.end(server)
         await require_no_return(client, stage.places)
 
     async def log_out() -> None:
@@ -39,13 +39,13 @@ async def ends(script: Script) -> None:
         await client.use(client.handle, "logout")
         await require_no_return(client, stage.places)
 
-    await together(log_out(), *(end(worker, takes_s) for worker in stage.places for takes_s in (0.0, SLOW_RELEASE_S)))
+    await together(log_out(), *(end(server, takes_s) for server in stage.places for takes_s in (0.0, SLOW_RELEASE_S)))
 
 
-async def require_no_return(client: Client, workers: Iterable[Worker]) -> None:
-    """Require that none of these workers can reconnect a session that has ended."""
-    for worker in workers:
-        outcome = await outcome_of(client.reconnect(worker))
+async def require_no_return(client: Client, servers: Iterable[Server]) -> None:
+    """Require that none of these servers can reconnect a session that has ended."""
+    for server in servers:
+        outcome = await outcome_of(client.reconnect(server))
         client.judge_refusal(rules.NO_RETURN, outcome, "a reconnect of an ended session", *ENDED)
 
 
@@ -65,36 +65,36 @@ async def expiry(script: Script) -> None:
     await together(of_a_login(), of_a_reconnect())
 
 
-@scene(rules.LASTING, rules.DEADLINE)
-async def kinds(script: Script) -> None:
-    """A lasting session and one with a deadline reconnect at another node. A short TTL shows the renewals there."""
-    stage = script.stage
-
-    async def of_a_lasting_one() -> None:
-        async with (
-            script.own_worker("n1", "ttl_ms", "keep_alive") as first,
-            script.own_worker("n2", "ttl_ms") as second,
-        ):
-            client = await Client.at(script, first)
-            await client.move(Client.reconnect, second)
-            sight = await watch(client, client.handle, until_s=client.handle.began_s + 1.5 * HOST_TTL_MS / 1_000)
-            await client.expect(rules.LASTING, sight.is_live, f"{client.handle} has ended with {sight.reason}")
-
-    async def of_a_deadline() -> None:
-        client = await Client.at(script, stage.home, ttl_ms=LONG_TTL_MS)
-        deadline_ms = client.handle.session.expires_at_ms
-        await client.move(Client.reconnect, stage.second)
-        moved_ms = client.handle.session.expires_at_ms - deadline_ms
-        client.require(rules.DEADLINE, not moved_ms, f"the reconnect has moved its deadline by {moved_ms} ms")
-
-    await together(of_a_lasting_one(), of_a_deadline())
+@scene(rules.LASTING)
+async def kept_alive(script: Script) -> None:
+    """A host with a TTL and `keep_alive` starts a session, and a host with only the TTL continues it."""
+    async with script.own_worker("n1", "ttl_ms", "keep_alive") as first, script.own_worker("n2", "ttl_ms") as second:
+        client = await Client.at(script, first)
+        await client.move(Client.reconnect, second)
+        await outlast(client, HOST_TTL_MS)
 
 
-async def _outlive_ttl(client: Client, returns_at: Worker) -> None:
+async def outlast(client: Client, ttl_ms: int) -> None:
+    """Expect that the client's handle lives longer than this TTL."""
+    sight = await watch(client, client.handle, until_s=client.handle.began_s + 1.5 * ttl_ms / 1_000)
+    await client.expect(rules.LASTING, sight.is_live, f"{client.handle} has ended with {sight.reason}")
+
+
+@scene(rules.DEADLINE)
+async def deadlines(script: Script) -> None:
+    """A session with a deadline reconnects at another node."""
+    client = await Client.at(script, script.stage.home, ttl_ms=LONG_TTL_MS)
+    deadline_ms = client.handle.session.expires_at_ms
+    await client.move(Client.reconnect, script.stage.second)
+    moved_ms = client.handle.session.expires_at_ms - deadline_ms
+    client.require(rules.DEADLINE, not moved_ms, f"the reconnect has moved its deadline by {moved_ms} ms")
+
+
+async def _outlive_ttl(client: Client, returns_at: Server) -> None:
     """If its node is paused at the expiry, a handle lasts until its deadline. So only a lease later is it overdue."""
     expired_s = client.handle.began_s + TTL_MS / 1_000 + ROUNDING_S
     sight = await watch(client, client.handle, until_s=expired_s + LEASE_S)
-    if sight.has_lapsed:
+    if not sight.is_live and (await _with_reason(client.handle)).has_lapsed:
         raise Missed(f"{client.handle} has lapsed before its TTL")
     late_s = sight.live_s - expired_s
     await client.expect(rules.HANDLE_TTL, late_s <= LEASE_S, f"{client.handle} was live {late_s:.1f} s after its TTL")
@@ -103,14 +103,24 @@ async def _outlive_ttl(client: Client, returns_at: Worker) -> None:
     await client.expect(rules.NO_RETURN, not is_accepted, "a reconnect after the TTL was accepted")
 
 
-async def _is_reconnected(client: Client, worker: Worker) -> bool:
+async def _with_reason(handle: Handle) -> Sight:
+    """An embedded handle notices its expiry by itself, and gets the reason a moment later."""
+
+    async def has_reason() -> bool:
+        return (await handle.look()).reason is not None
+
+    await eventually(has_reason, f"{handle} gets a reason")
+    return await handle.look()
+
+
+async def _is_reconnected(client: Client, server: Server) -> bool:
     """A node opens no handle beyond the TTL, so a reconnect that the cluster has accepted may show only in a read."""
-    outcome = await outcome_of(client.reconnect(worker))
+    outcome = await outcome_of(client.reconnect(server))
     if isinstance(outcome, Handle):
         return True
     if outcome.rejects_with(*ENDED):
         return False
-    session = await client.get(worker)
+    session = await client.get(server)
     if session.binding is None or session.state_version == client.handle.session.state_version:
         raise outcome
     return True
@@ -127,4 +137,5 @@ async def watch(client: Client, handle: Handle, until_s: float) -> Sight:
     return await client.look(handle)
 
 
-SCENES = [ends, expiry, kinds]
+SCENES = [ends, expiry, deadlines]
+OF_WORKERS = [kept_alive]

@@ -1,4 +1,4 @@
-"""Scenes in which a session gets its next handle, and nothing fails but a release."""
+"""Scenes in which a session gets its next handle, or its server forks. Nothing fails but a release."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from jepsen_like.opening.handles.clients import PROOFS, SLOW_RELEASE_S, WAYS, Client, NewProof, Way, outcome_of
 from jepsen_like.opening.handles.script import Script, scene
-from jepsen_like.opening.handles.workers import Handle, Refusal, Worker
+from jepsen_like.opening.handles.servers import Handle, Refusal, Server
 from jepsen_like.opening.scenes import together
 from jepsen_like.rules import handles as rules
 
@@ -16,15 +16,15 @@ STEADY_SAVES_MAX = 200  # far more than fit into one move
 
 @scene(rules.ONE_HANDLE, rules.FENCING, rules.SAVED_VALUE)
 async def roaming(script: Script) -> None:
-    """A client saves, and turns up at the same worker, at its neighbor, at each other node, and back home."""
+    """A client saves, and turns up at the same server, at its neighbor, at each other node, and back home."""
     stage = script.stage
 
     async def roam(way: Way) -> None:
         client = await Client.at(script, stage.home)
-        for worker in (*stage.shared, stage.neighbor, stage.home):
+        for server in (*stage.shared, stage.neighbor, stage.home):
             await together(*(client.save() for _ in range(SAVES_AT_ONCE)))
             await client.confirm_live()
-            await client.move(way, worker)
+            await client.move(way, server)
 
     await together(*map(roam, WAYS))
 
@@ -38,14 +38,14 @@ async def values_of_a_reconnect(script: Script) -> None:
             for _ in range(STEADY_SAVES_MAX):
                 await client.save()
 
-    async def play(worker: Worker) -> None:
+    async def play(server: Server) -> None:
         client = await Client.at(script, script.stage.home)
-        new, *_ = await together(client.reconnect(worker), *(keep_saving(client) for _ in range(SAVES_AT_ONCE * 2)))
+        new, *_ = await together(client.reconnect(server), *(keep_saving(client) for _ in range(SAVES_AT_ONCE * 2)))
         await client.continue_with(new)
         await client.continue_with(await client.reconnect(script.stage.home, value=client.new_value()))
         await client.save()
         await client.use(client.handle, "close")
-        await client.move(Client.reconnect, worker)
+        await client.move(Client.reconnect, server)
 
     await together(*map(play, script.stage.places))
 
@@ -54,30 +54,30 @@ async def values_of_a_reconnect(script: Script) -> None:
 async def slow_release(script: Script) -> None:
     """The next handle is asked for, and `on_release` of the old one takes its time. It may have begun at a close."""
 
-    async def play(way: Way, worker: Worker, closes: bool) -> None:
+    async def play(way: Way, server: Server, closes: bool) -> None:
         client = await Client.at(script, script.stage.home)
         await client.plan_release(takes_s=SLOW_RELEASE_S)
         closing = [client.use(client.handle, "close")] if closes else []
-        await together(*closing, client.move(way, worker))
+        await together(*closing, client.move(way, server))
 
     places = script.stage.places
-    await together(*(play(way, worker, closes) for way in WAYS for worker in places for closes in (False, True)))
+    await together(*(play(way, server, closes) for way in WAYS for server in places for closes in (False, True)))
 
 
 @scene(rules.LAST_VALUE)
 async def last_values(script: Script) -> None:
     """`on_release` returns a value, quickly or slowly, at a move or at a close."""
 
-    async def play(worker: Worker, takes_s: float, closes: bool) -> None:
+    async def play(server: Server, takes_s: float, closes: bool) -> None:
         client = await Client.at(script, script.stage.home)
         await client.save()
         await client.plan_release(takes_s=takes_s, has_last_value=True)
         if closes:
             await client.use(client.handle, "close")
-        await client.move(Client.reconnect, worker)
+        await client.move(Client.reconnect, server)
 
     variants = [(takes_s, closes) for takes_s in (0.0, SLOW_RELEASE_S) for closes in (False, True)]
-    await together(*(play(worker, *variant) for worker in script.stage.places for variant in variants))
+    await together(*(play(server, *variant) for server in script.stage.places for variant in variants))
 
 
 @scene(rules.VETO, rules.ISOLATION)
@@ -97,26 +97,26 @@ async def failed_release(script: Script) -> None:
             raise outcome
         await client.expect(rules.VETO, isinstance(outcome, Refusal), f"{what} succeeded, although on_release failed")
 
-    async def reconnect(worker: Worker, new_proof: NewProof) -> None:
+    async def reconnect(server: Server, new_proof: NewProof) -> None:
         client = await vetoed()
         proof = new_proof(client)
-        outcome = await outcome_of(client.reconnect(worker, proof))
+        outcome = await outcome_of(client.reconnect(server, proof))
         await judge(client, outcome, "a reconnect")
         if isinstance(outcome, Refusal) and not outcome.may_have_happened:
-            await client.expect_unspent(worker, proof)
+            await client.expect_unspent(server, proof)
 
-    async def login(worker: Worker) -> None:
+    async def login(server: Server) -> None:
         client = await vetoed()
-        await judge(client, await outcome_of(client.login(worker)), "a login")
+        await judge(client, await outcome_of(client.login(server)), "a login")
 
-    async def end(worker: Worker) -> None:
+    async def end(server: Server) -> None:
         client = await vetoed()
-        await judge(client, await outcome_of(client.end(worker)), "end")
+        await judge(client, await outcome_of(client.end(server)), "end")
 
-    bystanders = [await Client.at(script, worker) for worker in (stage.home, stage.neighbor)]
+    bystanders = [await Client.at(script, server) for server in (stage.home, stage.neighbor)]
     try:
         await together(
-            *(reconnect(worker, new_proof) for worker in stage.places for new_proof in PROOFS),
+            *(reconnect(server, new_proof) for server in stage.places for new_proof in PROOFS),
             *map(login, stage.places),
             *map(end, stage.places),
         )
@@ -126,16 +126,16 @@ async def failed_release(script: Script) -> None:
 
 @scene(rules.STALE_HANDLE, rules.STAYS_ENDED)
 async def stale_handles(script: Script) -> None:
-    """A handle is used after the next one has begun, and after its session has come back to its worker."""
+    """A handle is used after the next one has begun, and after its session has come back to its server."""
 
-    async def play(way: Way, worker: Worker) -> None:
+    async def play(way: Way, server: Server) -> None:
         client = await Client.at(script, script.stage.home)
         old = client.handle
-        for place in (worker, script.stage.home):
+        for place in (server, script.stage.home):
             await client.move(way, place)
             await use_stale_handle(client, old)
 
-    await together(*(play(way, worker) for way in (Client.reconnect, Client.login) for worker in script.stage.places))
+    await together(*(play(way, server) for way in (Client.reconnect, Client.login) for server in script.stage.places))
 
 
 async def use_stale_handle(client: Client, old: Handle) -> None:
@@ -148,8 +148,18 @@ async def use_stale_handle(client: Client, old: Handle) -> None:
     client.require(rules.STALE_HANDLE, isinstance(logged_out, Refusal), f"{old} has ended, but its logout succeeded")
     await client.use(old, "close")
     await client.expect_live(rules.STALE_HANDLE, f"the calls of {old}")
-    session = await client.get(client.handle.worker)
+    session = await client.get(client.handle.server)
     client.require(rules.STALE_HANDLE, session.value != b"stale", f"the refused save of {old} has changed the value")
 
 
-SCENES = [roaming, values_of_a_reconnect, slow_release, last_values, failed_release, stale_handles]
+@scene(rules.FORK)
+async def forked_server(script: Script) -> None:
+    """A server forks, and its child checks a handle that is live in the parent."""
+    client = await Client.at(script, script.stage.third)
+    is_live = await client.handle.ask("is_live_in_a_child")
+    client.step(f"{client.handle} is {'live' if is_live else 'not live'} in a forked child")
+    await client.confirm_live()
+    client.require(rules.FORK, not is_live, f"{client.handle} was live in two processes")
+
+
+SCENES = [roaming, values_of_a_reconnect, slow_release, last_values, failed_release, stale_handles, forked_server]

@@ -16,9 +16,9 @@ from jepsen_like.opening.handles.moves import use_stale_handle
 from jepsen_like.opening.handles.races import PAIRS_OF_PROOFS, Racer, race
 from jepsen_like.opening.handles.refusals import replay
 from jepsen_like.opening.handles.script import Script, scene
+from jepsen_like.opening.handles.servers import Handle, Refusal, Server
 from jepsen_like.opening.handles.stage import LEASE_S, NODES
 from jepsen_like.opening.handles.worker_faults import leaving_clients, queueing_clients, saved_client
-from jepsen_like.opening.handles.workers import Handle, Refusal, Worker
 from jepsen_like.opening.scenes import together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
@@ -35,16 +35,22 @@ class _Exodus:
     """The clients of a node that is about to be lost. An overlap of their handles breaks `rule`."""
 
     def __init__(self, script: Script, node: str, rule: Rule) -> None:
-        self.victim = script.stage.worker_at(node)
-        self.survivors = [script.stage.worker_at(other) for other in NODES if other != node]
+        self.survivors = [script.stage.server_at(other) for other in NODES if other != node]
         self._script = script
+        self._node = node
         self._rule = rule
         self._spent: dict[Client, list[Proof]] = {}
         self._old: dict[Client, Handle] = {}
 
+    @property
+    def victim(self) -> Server:
+        """The current server at the lost node."""
+        return self._script.stage.server_at(self._node)
+
     async def gather(self) -> None:
         """Log the clients in: one for each way to a new handle, one to be ended, and one that stays away."""
         *self._moving, self._ended, self._idle = await together(*(self._used_client() for _ in range(len(WAYS) + 2)))
+        self._bystanders = [await Client.at(self._script, server) for server in self.survivors]
         await together(*(client.confirm_live() for client in self._old))
 
     async def _used_client(self) -> Client:
@@ -61,9 +67,12 @@ class _Exodus:
         first, second = self.survivors
         moves = (client.move(way, first, self._rule) for client, way in zip(self._moving, WAYS, strict=True))
         await together(*moves, self._ended.end(second), self._watch_lease(lost_s), *meanwhile)
+        await together(*(one.expect_live(rules.ISOLATION, f"{self._node} was lost") for one in self._bystanders))
 
     async def _watch_lease(self, lost_s: float) -> None:
         handle = self._idle.handle
+        if handle.server.is_killed:
+            return
         late_s = (await watch(self._idle, handle, until_s=lost_s + LEASE_S)).live_s - lost_s
         problem = f"{handle} was live {late_s:.3f} s after its node was lost, although a lease lasts {LEASE_S:g} s"
         self._idle.require(rules.WITHIN_LEASE, late_s <= LEASE_S, problem)
@@ -72,7 +81,8 @@ class _Exodus:
         """Require that the node's return has revived no handle, no spent proof and no ended session."""
         await self.victim.wait_ready()
         reconnected = self._moving[0]
-        await together(*(use_stale_handle(client, self._old[client]) for client in self._moving))
+        stale = [client for client in self._moving if not self._old[client].server.is_killed]
+        await together(*(use_stale_handle(client, self._old[client]) for client in stale))
         await replay(reconnected, self._spent[reconnected], [self.victim, *self.survivors])
         await require_no_return(self._ended, [self.victim])
         await self._idle.move(Client.reconnect, self.victim)
@@ -80,7 +90,7 @@ class _Exodus:
 
 @scene(rules.CUT_OFF, rules.CUT_OFF_REFUSES, rules.WITHIN_LEASE, rules.END_WAITS, is_alone=True)
 async def cut_off_node(script: Script) -> None:
-    """The leader is cut off. Its worker goes on serving and calling, and the others ask for its sessions."""
+    """The leader is cut off. Its server goes on serving and calling, and the others ask for its sessions."""
     node = await script.leader()
     exodus = _Exodus(script, node, rules.CUT_OFF)
     victim, (survivor, _) = exodus.victim, exodus.survivors
@@ -107,42 +117,42 @@ async def cut_off_node(script: Script) -> None:
     await exodus.look_back()
 
 
-async def _require_refusals(client: Client, worker: Worker, proof: Proof) -> None:
-    reconnected = await outcome_of(client.reconnect(worker, proof, timeout_ms=CUT_OFF_CALL_MS))
-    client.require(rules.CUT_OFF_REFUSES, isinstance(reconnected, Refusal), f"{worker.node} accepted a reconnect")
-    logged_in = await outcome_of(client.login(worker, timeout_ms=CUT_OFF_CALL_MS))
-    client.require(rules.CUT_OFF_REFUSES, isinstance(logged_in, Refusal), f"{worker.node} accepted a login")
+async def _require_refusals(client: Client, server: Server, proof: Proof) -> None:
+    reconnected = await outcome_of(client.reconnect(server, proof, timeout_ms=CUT_OFF_CALL_MS))
+    client.require(rules.CUT_OFF_REFUSES, isinstance(reconnected, Refusal), f"{server.node} accepted a reconnect")
+    logged_in = await outcome_of(client.login(server, timeout_ms=CUT_OFF_CALL_MS))
+    client.require(rules.CUT_OFF_REFUSES, isinstance(logged_in, Refusal), f"{server.node} accepted a login")
     for refusal in (reconnected, logged_in):
         if isinstance(refusal, Refusal) and refusal.may_have_happened:
             raise refusal
 
 
-async def _end_after_an_operator(script: Script, client: Client, worker: Worker) -> None:
-    await _terminate(script, client, worker)
-    await client.end(worker)
+async def _end_after_an_operator(script: Script, client: Client, server: Server) -> None:
+    await _terminate(script, client, server)
+    await client.end(server)
 
 
-async def _log_in_after_an_operator(script: Script, client: Client, worker: Worker) -> None:
-    await _terminate(script, client, worker)
-    await client.move(Client.login, worker, rules.CUT_OFF)
+async def _log_in_after_an_operator(script: Script, client: Client, server: Server) -> None:
+    await _terminate(script, client, server)
+    await client.move(Client.login, server, rules.CUT_OFF)
 
 
-async def _terminate(script: Script, client: Client, worker: Worker) -> None:
+async def _terminate(script: Script, client: Client, server: Server) -> None:
     """Terminate a session as an operator can: at once, and without its owner's knowledge."""
-    session = await client.get(worker)
-    async with script.stage.nodes.client(worker.node) as api:
+    session = await client.get(server)
+    async with script.stage.nodes.client(server.node) as api:
         await api.terminate(client.id, expected_version=session.state_version, operator=True)
-    client.step(f"an operator has terminated it at {worker.node}")
+    client.step(f"an operator has terminated it at {server.node}")
 
 
 @scene(rules.LOST_NODE, rules.WITHIN_LEASE, rules.ONE_WINNER, is_alone=True)
 async def paused_node(script: Script) -> None:
-    """A follower is paused, so it cannot tell its worker anything. Both survivors race for some of its sessions."""
+    """A follower is paused, so it cannot tell a worker anything. Both survivors race for some of its sessions."""
     node = await script.follower()
     exodus = _Exodus(script, node, rules.LOST_NODE)
     contested = {proofs: await Client.at(script, exodus.victim) for proofs in PAIRS_OF_PROOFS}
     await exodus.gather()
-    with script.paused(node) as lost_s:
+    async with script.paused(node) as lost_s:
         races = (
             race(client, list(map(Racer, exodus.survivors, proofs)), rules.LOST_NODE)
             for proofs, client in contested.items()
@@ -173,22 +183,22 @@ async def abandoned_id(script: Script) -> None:
     """A follower is paused, nobody takes over, and another node claims one of its ids again and again."""
     stage = script.stage
     node = await script.follower()
-    survivor = stage.worker_at(await script.leader())
+    survivor = stage.server_at(await script.leader())
     async with stage.settings({"takeover": "manual", "sessions.reattach_window_ms": round(SHORT_WINDOW_S * 1_000)}):
-        client = await Client.at(script, stage.worker_at(node))
+        client = await Client.at(script, stage.server_at(node))
         await client.confirm_live()
-        with script.paused(node) as lost_s:
+        async with script.paused(node) as lost_s:
             new = await _claim_by(client, survivor, due_s=lost_s + LEASE_S + SHORT_WINDOW_S + CLAIM_SLACK_S)
             waited_s = new.began_s - (await client.look(client.handle)).live_s
             problem = f"a claim got the id {waited_s:.1f} s after {client.handle} was live, within the reattach window"
             client.require(rules.ABANDONED_ID, waited_s >= SHORT_WINDOW_S - ROUNDING_S, problem)
 
 
-async def _claim_by(client: Client, worker: Worker, due_s: float) -> Handle:
+async def _claim_by(client: Client, server: Server, due_s: float) -> Handle:
     """Claim the client's id until that succeeds. No claim that is made after `due_s` may find it taken."""
     while True:
         is_due = time.monotonic() > due_s
-        outcome = await outcome_of(client.login(worker, replace=False))
+        outcome = await outcome_of(client.login(server, replace=False))
         if isinstance(outcome, Handle):
             return outcome
         if not outcome.rejects_with(Reason.SESSION_EXISTS):
@@ -203,18 +213,18 @@ async def _claim_by(client: Client, worker: Worker, due_s: float) -> Handle:
 async def drained_node(script: Script) -> None:
     """An operator drains a follower, and its clients reconnect at the leader."""
     node = await script.follower()
-    clients = await leaving_clients(script, script.stage.worker_at(node))
+    clients = await leaving_clients(script, script.stage.server_at(node))
     await script.drain(node)
     await _reconnect_at_the_leader(script, clients)
 
 
 @scene(rules.LAST_VALUE, rules.STOP_SAVES, rules.RELEASE_FIRST, is_alone=True)
 async def stopped_node(script: Script) -> None:
-    """A follower stops gracefully, and its clients reconnect at the leader. One worker's releases queue for a lock."""
+    """A follower stops gracefully, and its clients reconnect at the leader. One server's releases queue for a lock."""
     node = await script.follower()
-    async with script.own_worker(node, "on_release") as busy:
+    async with script.another_server(node) as busy:
         queueing = await queueing_clients(script, busy, SHORT_TURN_S)
-        others = await leaving_clients(script, script.stage.worker_at(node))
+        others = await leaving_clients(script, script.stage.server_at(node))
         await script.stop_node(node)
         await _reconnect_at_the_leader(script, [*queueing, *others])
 
@@ -232,8 +242,8 @@ async def stopped_node_of_a_paused_worker(script: Script) -> None:
 
 
 async def _reconnect_at_the_leader(script: Script, clients: Sequence[Client], rule: Rule = rules.ONE_HANDLE) -> None:
-    worker = script.stage.worker_at(await script.leader())
-    await together(*(client.move(Client.reconnect, worker, rule) for client in clients))
+    server = script.stage.server_at(await script.leader())
+    await together(*(client.move(Client.reconnect, server, rule) for client in clients))
 
 
 SCENES = [
@@ -243,5 +253,5 @@ SCENES = [
     abandoned_id,
     drained_node,
     stopped_node,
-    stopped_node_of_a_paused_worker,
 ]
+OF_WORKERS = [stopped_node_of_a_paused_worker]

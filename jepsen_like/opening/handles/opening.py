@@ -1,29 +1,52 @@
-"""Lists the scenes of `workers`, and plays them on a cluster of their own."""
+"""Lists the scenes of `workers`, and plays them on clusters of their own, side by side."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from jepsen_like import store as runs
 from jepsen_like.opening import scenes
 from jepsen_like.opening.handles import ends, moves, node_faults, races, refusals, worker_faults
-from jepsen_like.opening.handles.stage import NODES, Stage
+from jepsen_like.opening.handles.stage import NODES, Cast, Part, Stage
+from jepsen_like.opening.scenes import Scene
 from jepsen_like.scratch import scratch_directory
 
-SCENES = [*moves.SCENES, *refusals.SCENES, *ends.SCENES, *races.SCENES, *worker_faults.SCENES, *node_faults.SCENES]
+_OF_ALL_HOSTS = [*moves.SCENES, *refusals.SCENES, *ends.SCENES, *races.SCENES, *node_faults.SCENES]
+_OF_WORKERS = [*ends.OF_WORKERS, *worker_faults.SCENES, *node_faults.OF_WORKERS]
+
+
+def _act(cast: Cast, played: Sequence[Scene[Stage]]) -> tuple[Cast, list[Scene[Stage]]]:
+    return cast, [replace(scene, place=cast.name) for scene in played]
+
+
+_ACTS = [
+    _act(Cast("workers", [Part(is_embedded=False)] * len(NODES)), [*_OF_ALL_HOSTS, *_OF_WORKERS]),
+    _act(Cast("embedded", [Part(is_embedded=True)] * len(NODES)), _OF_ALL_HOSTS),
+]
+SCENES = [scene for _, played in _ACTS for scene in played]
 
 
 async def play(logs: Path, defect: str | None, record: scenes.Record) -> None:
-    """Play all scenes. The logs of the nodes and the workers stay in the directory `logs`.
+    """Play all scenes. The logs of each cluster stay in a directory below `logs`.
 
     Raises ClusterError or NodeFailed if a process does not serve.
     """
     scenes.announce(SCENES, {}, record)  # A cluster that does not start leaves them due.
+    for cast, _ in _ACTS:
+        (logs / cast.name).mkdir()
+    await scenes.together(*(_play_on(cast, played, logs / cast.name, defect, record) for cast, played in _ACTS))
+
+
+async def _play_on(
+    cast: Cast, played: Sequence[Scene[Stage]], logs: Path, defect: str | None, record: scenes.Record
+) -> None:
     with scratch_directory() as scratch:
-        stage = Stage(scratch, logs, defect)
+        stage = Stage(cast, scratch, logs, defect)
         try:
             await stage.start()
-            await scenes.play(SCENES, {}, stage, stage.settle, record)
+            await scenes.play(played, stage, stage.settle, record)
         finally:
             await stage.close()
             runs.keep_files(scratch, logs, NODES, with_data=False)

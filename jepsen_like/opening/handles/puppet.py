@@ -1,25 +1,27 @@
-"""A worker that does what it is told: `python -m jepsen_like.opening.handles.puppet SOCKET [OPTION ...]`.
+"""A server that does what it is told: `python -m jepsen_like.opening.handles.puppet SOCKET [OPTION ...]`.
 
-It has a real `WorkerHost` with the named options. Its standard input is a socket, over which it gets the requests
-of `messages.py`. Each names a public method of `Puppet`. Meanwhile it checks its handles, as a server does for each
-packet.
+It has a real `WorkerHost` with the named options, and `embedded.py` runs it with a `SessionHost`. Its standard input is
+a socket, over which it gets the requests of `messages.py`. Each names a public method of `Puppet`. Meanwhile it checks
+its handles, as a server does for each packet.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import signal
 import socket
 import sys
 import time
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from jepsen_like.opening.handles.messages import Message, Sight, fields_of, line_of
-from raftstore import Binding, OutcomeUnknown, Rejected, SessionHandle, Unavailable, WorkerHost
+from raftstore import Binding, Host, InvalidArgument, OutcomeUnknown, Rejected, SessionHandle, Unavailable, WorkerHost
 from raftstore.client.reading import session_from
 
 LOOK_EVERY_S = 0.005
@@ -53,19 +55,21 @@ class _Held:
 
 
 class Puppet:
-    """The commands. A handle is named by its `number`, and values are text."""
+    """The commands. A handle is named by its `number`, and values are text. `stop` stops the host gracefully."""
 
-    def __init__(self, endpoint: str, options: list[str]) -> None:
+    def __init__(
+        self, make_host: Callable[..., Host], stop: Callable[[], Awaitable[None]], options: Sequence[str]
+    ) -> None:
+        self._stop = stop
         self._held: list[_Held] = []
         self._by_handle: dict[SessionHandle, _Held] = {}
         self._arrivals: dict[str, Message] = {}  # the first one of each session
         self._database = asyncio.Lock()  # stands for a connection that the releases share
-        self._host = WorkerHost(
-            endpoint,
+        self._host = make_host(
             ttl_ms=HOST_TTL_MS if "ttl_ms" in options else None,
             keep_alive=True if "keep_alive" in options else None,
             on_release=self._on_release if "on_release" in options else None,
-            release_veto=True,
+            release_veto="no_veto" not in options,
             on_arrival=self._on_arrival if "on_arrival" in options else None,
         )
 
@@ -74,7 +78,7 @@ class Puppet:
         return self._host.is_ready
 
     async def stop(self) -> None:
-        await self._host.stop()
+        await self._stop()
 
     async def get(self, session_id: str) -> Message:
         return fields_of(await self._host.get(session_id))
@@ -82,6 +86,16 @@ class Puppet:
     async def login(self, session_id: str, value: str | None = None, **options: Any) -> Message:
         handle = await self._host.login(session_id, binding=BINDING, value=_encoded(value), **options)
         return self._hold(handle).described()
+
+    async def login_and_forget(self, session_id: str) -> Message:
+        """Keep no reference to the handle, and return its session."""
+        session = (await self._host.login(session_id, binding=BINDING)).session
+        asyncio.get_running_loop().call_soon(gc.collect)  # Garbage counts as a reference.
+        return fields_of(session)
+
+    async def sessions(self, prefix: str) -> dict[str, bool]:
+        """Return `is_owner_lost` for each listed id."""
+        return {session.session_id: session.is_owner_lost async for session in self._host.sessions(prefix=prefix)}
 
     async def reconnect(
         self, session: Message, counter: int | None, token: str | None, value: str | None = None, **options: Any
@@ -96,15 +110,18 @@ class Puppet:
         )
         return self._hold(handle).described()
 
-    async def end(self, session_id: str) -> float:
+    async def end(self, session: str | Message) -> float:
         """Return a time after the call has returned."""
-        await self._host.end(session_id)
+        await self._host.end(session if isinstance(session, str) else session_from(session))
         returned_s = time.monotonic()
         self._look_at_all()
         return returned_s
 
     async def arrival(self, session_id: str) -> Message | None:
         return self._arrivals.get(session_id)
+
+    async def is_released(self, session_id: str) -> bool:
+        return any(held.sight.releases for held in self._held if held.handle.session_id == session_id)
 
     # --- handles ------------------------------------------------------------------------------------------------------
     async def look(self, number: int) -> Message:
@@ -189,19 +206,30 @@ async def _answer(puppet: Puppet, request: Message, writer: asyncio.StreamWriter
     answer = {"id": request["id"]}
     try:
         answer["result"] = await getattr(puppet, request["command"])(**request["arguments"])
-    except (Rejected, Unavailable, OutcomeUnknown) as error:
+    except (Rejected, Unavailable, OutcomeUnknown, InvalidArgument) as error:
         answer["refusal"] = {"outcome": type(error).__name__, "reason": str(error.reason), "text": str(error)}
     writer.write(line_of(answer))
 
 
-async def main(endpoint: str, *options: str) -> None:
+async def obey(puppet: Puppet) -> None:
     """Serve requests until the process is killed. Any unexpected error ends it."""
     reader, writer = await asyncio.open_connection(sock=socket.socket(fileno=sys.stdin.fileno()))
-    puppet = Puppet(endpoint, list(options))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(puppet.keep_looking())
         async for line in reader:
             tasks.create_task(_answer(puppet, json.loads(line), writer))
+
+
+async def main(endpoint: str, *options: str) -> None:
+    """Run as a worker."""
+    running = AsyncExitStack()
+
+    def make_host(**arguments: Any) -> Host:
+        host = WorkerHost(endpoint, **arguments)
+        running.push_async_callback(host.stop)
+        return host
+
+    await obey(Puppet(make_host, running.aclose, options))
 
 
 if __name__ == "__main__":

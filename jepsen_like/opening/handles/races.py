@@ -1,7 +1,7 @@
 """The scene in which two nodes reconnect one session at once.
 
 A call whose first read already sees the other's binding is a later move, and may succeed. So the scene must prove that
-both calls have read in time. It holds the session up, and lets each racer's worker read it after its reconnect was
+both calls have read in time. It holds the session up, and lets each racer's server read it after its reconnect was
 sent. A node answers reads in order, so if that read still shows the old session, the reconnect's first read did too.
 """
 
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from jepsen_like.opening.handles.clients import Client, Proof, outcome_of
 from jepsen_like.opening.handles.script import Script, scene
-from jepsen_like.opening.handles.workers import Handle, Refusal, Worker, eventually
+from jepsen_like.opening.handles.servers import Handle, Refusal, Server, eventually
 from jepsen_like.opening.scenes import Missed, together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
@@ -33,16 +33,16 @@ PAIRS_OF_PROOFS = (
 class Racer(NamedTuple):
     """One of the two requests."""
 
-    worker: Worker
+    server: Server
     proof: Proof
 
 
-@scene(rules.ONE_WINNER, is_alone=True)  # Among many calls, a worker lets reads overtake reconnects.
+@scene(rules.ONE_WINNER, is_alone=True)  # Among many calls, a server lets reads overtake reconnects.
 async def racing_reconnects(script: Script) -> None:
     """The owner's release holds up one reconnect until the other has begun. Either may be at the owner's node."""
     stage = script.stage
 
-    async def play(workers: tuple[Worker, Worker], proofs: tuple[Proof, Proof]) -> None:
+    async def play(servers: tuple[Server, Server], proofs: tuple[Proof, Proof]) -> None:
         client = await Client.at(script, stage.home)
         await client.plan_release(takes_s=HELD_UP_MAX_S)
 
@@ -53,10 +53,10 @@ async def racing_reconnects(script: Script) -> None:
         async def is_releasing() -> bool:
             return bool((await client.handle.look()).releases)
 
-        await race(client, list(map(Racer, workers, proofs)), rules.ONE_HANDLE, let_go)
+        await race(client, list(map(Racer, servers, proofs)), rules.ONE_HANDLE, let_go)
 
-    for workers in ((stage.second, stage.third), (stage.neighbor, stage.second), (stage.third, stage.home)):
-        await together(*(play(workers, proofs) for proofs in PAIRS_OF_PROOFS))
+    for servers in ((stage.second, stage.third), (stage.neighbor, stage.second), (stage.third, stage.home)):
+        await together(*(play(servers, proofs) for proofs in PAIRS_OF_PROOFS))
 
 
 async def race(
@@ -68,9 +68,9 @@ async def race(
     """
     calls = []
     try:
-        for worker, proof in racers:
-            calls.append(asyncio.ensure_future(outcome_of(client.reconnect(worker, proof))))
-            await _confirm_early_read(client, worker)
+        for server, proof in racers:
+            calls.append(asyncio.ensure_future(outcome_of(client.reconnect(server, proof))))
+            await _confirm_early_read(client, server)
         if let_go is not None:
             await let_go()
     finally:
@@ -78,9 +78,9 @@ async def race(
     await _judge(client, racers, outcomes, rule)
 
 
-async def _confirm_early_read(client: Client, worker: Worker) -> None:
+async def _confirm_early_read(client: Client, server: Server) -> None:
     for _ in range(READS_AFTER_THE_CALL):
-        session = await client.get(worker)
+        session = await client.get(server)
     if session.state_version != client.handle.session.state_version:
         raise Missed("the session changed before both reconnects had read it")
 
@@ -100,7 +100,7 @@ async def _judge(client: Client, racers: Sequence[Racer], outcomes: list[Handle 
     await client.expect_live(rules.NO_EVICTION, "its rival was refused")
     won, lost = racers[outcomes.index(winner)], racers[outcomes.index(refusal)]
     if refusal.is_rejected and _survives(lost.proof, won.proof):
-        await client.expect_unspent(lost.worker, lost.proof)
+        await client.expect_unspent(lost.server, lost.proof)
 
 
 def _survives(refused: Proof, accepted: Proof) -> bool:

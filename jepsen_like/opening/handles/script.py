@@ -2,7 +2,7 @@
 
 Most rules hold however slow the machine is, and `require` judges those. Others hold only while no lease lapses: a node
 does not wait for the release of a worker that has missed its deadline, for example. `expect` judges those. Before it
-accuses, it looks at each worker's *canary*, a handle that nothing but a lapse may end. If one has lapsed, or there was
+accuses, it looks at each server's *canary*, a handle that nothing but a lapse may end. If one has lapsed, or there was
 an election, the take has missed. So the cluster's own claims can cause another take, but never a pass.
 """
 
@@ -12,16 +12,17 @@ import functools
 import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 
 from jepsen_like.cluster.cluster import STOP_WAIT_S
-from jepsen_like.opening.handles.stage import NODES, Stage
-from jepsen_like.opening.handles.workers import Handle, Worker
+from jepsen_like.opening.handles.servers import Handle, Server
+from jepsen_like.opening.handles.stage import LEASE_S, NODES, Stage
 from jepsen_like.opening.scenes import Missed, Scene, Take
 from jepsen_like.rules.rule import Rule
 
 # A graceful stop or a drain ends canaries too. So one that may have outlasted a worker's deadline can hide a lapse.
 QUICK_STOP_S = 1.0
+LONG_PAUSE_S = LEASE_S + 0.5  # By then the other nodes have served the clients that asked them.
 
 
 class Script:
@@ -54,9 +55,9 @@ class Script:
         self.require(rule, holds, otherwise, about)
 
     async def _find_excuse(self) -> str:
-        for worker, canary in list(self._canaries.items()):
+        for server, canary in list(self._canaries.items()):
             if (await canary.look()).has_lapsed:
-                return f"the deadline of {worker} has passed"
+                return f"the lease or the deadline of {server} has lapsed"
         return "there was an election" if await self._highest_term() != self._term else self._excuse
 
     async def _highest_term(self) -> int:
@@ -68,7 +69,7 @@ class Script:
 
     # --- faults of workers --------------------------------------------------------------------------------------------
     @asynccontextmanager
-    async def own_worker(self, node: str, *options: str) -> AsyncIterator[Worker]:
+    async def own_worker(self, node: str, *options: str) -> AsyncIterator[Server]:
         """Run a worker that no other scene uses."""
         worker = self.stage.start_worker(node, *options)
         try:
@@ -78,24 +79,30 @@ class Script:
             self._canaries.pop(worker, None)
             worker.kill()
 
-    async def pause_worker(self, worker: Worker) -> None:
+    def another_server(self, node: str) -> AbstractAsyncContextManager[Server]:
+        """Run one more worker with an `on_release`. An embedded node gives its only host."""
+        if self.stage.is_embedded(node):
+            return nullcontext(self.stage.server_at(node))
+        return self.own_worker(node, "on_release")
+
+    async def pause_worker(self, worker: Server) -> None:
         """Pause one of the scene's own workers, until something is asked of it."""
         del self._canaries[worker]
         await worker.pause()
         self.take.step(f"{worker} is paused, until the next look at one of its handles")
 
-    def kill_worker(self, worker: Worker) -> None:
+    def kill_worker(self, worker: Server) -> None:
         """Kill one of the scene's own workers."""
         del self._canaries[worker]
         worker.kill()
         self.take.step(f"{worker} is killed")
 
-    async def stop_worker(self, worker: Worker) -> None:
+    async def stop_worker(self, worker: Server) -> None:
         """Stop the host of one of the scene's own workers gracefully. Its process stays."""
         with self._ending_canaries(f"{worker} stops gracefully"):
             await worker.ask("stop")
 
-    async def stop_busy_worker(self, worker: Worker, handles: Sequence[Handle]) -> None:
+    async def stop_busy_worker(self, worker: Server, handles: Sequence[Handle]) -> None:
         """Like `stop_worker`, but a long stop excuses nothing if the releases of these handles kept finishing."""
         began_s = time.monotonic()
         await worker.ask("stop")
@@ -129,10 +136,13 @@ class Script:
             self.take.step(f"{node} is connected again")
         self._term = await self._highest_term()  # The election that the cut has caused excuses nothing from now on.
 
-    @contextmanager
-    def paused(self, node: str) -> Iterator[float]:
-        """Pause a node."""
-        self.stage.nodes.freeze(node)
+    @asynccontextmanager
+    async def paused(self, node: str) -> AsyncIterator[float]:
+        """Pause a node. An embedded one wakes for a look at its handles, but not before its lease has expired."""
+        if self.stage.is_embedded(node):
+            await self.stage.server_at(node).pause(LONG_PAUSE_S)
+        else:
+            self.stage.nodes.freeze(node)
         try:
             yield self._lose(node, "is paused")
         finally:
@@ -143,15 +153,19 @@ class Script:
         """Kill a node, and start its next process at once."""
         self.stage.nodes.kill(node)
         lost_s = self._lose(node, "is killed, and starts again")
-        self.stage.nodes.start(node)
+        self.stage.start_node(node)
         return lost_s
 
     async def stop_node(self, node: str) -> None:
         """Stop a node gracefully. It starts again before the next take."""
+        self.stage.stopped.add(node)
         with self._ending_canaries(f"{node} stops gracefully"):
-            self.stage.nodes.processes[node].terminate()
-            await self.stage.nodes.wait_ended(node, STOP_WAIT_S)
-        self._running.remove(node)
+            if self.stage.is_embedded(node):
+                await self.stage.server_at(node).ask("stop")
+            else:
+                self.stage.nodes.processes[node].terminate()
+                await self.stage.nodes.wait_ended(node, STOP_WAIT_S)
+        self._running.discard(node)
 
     async def drain(self, node: str) -> None:
         """Drain a node. It takes sessions again before the next take."""
@@ -162,7 +176,7 @@ class Script:
 
     def _lose(self, node: str, how: str) -> float:
         self._running.remove(node)
-        self._canaries = {worker: canary for worker, canary in self._canaries.items() if worker.node != node}
+        self._canaries = {server: canary for server, canary in self._canaries.items() if server.node != node}
         self.take.step(f"{node} {how}")
         return time.monotonic()
 

@@ -1,21 +1,25 @@
-"""The cluster of the opening: three nodes, and the workers that all scenes share."""
+"""A cluster of the opening: three nodes, and the servers that all its scenes share."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from jepsen_like.cluster.cluster import READY_WAIT_S, ClusterError
 from jepsen_like.cluster.local_nodes import LocalNodes
-from jepsen_like.opening.handles.workers import POLL_S, Handle, Refusal, Worker
+from jepsen_like.cluster.programs import with_defect
+from jepsen_like.opening.handles import puppet
+from jepsen_like.opening.handles.servers import POLL_S, Handle, Refusal, Server
 from jepsen_like.opening.scenes import together
 from raftstore import RaftstoreError
 from raftstore.members import Setting
 from raftstore.testing.child import kill_all
+from raftstore.testing.files import CONFIG_NAME
 from raftstore.testing.waiting import until
 
 T = TypeVar("T")
@@ -29,90 +33,162 @@ TIMING_MS = {
     "lease_ttl_ms": round(LEASE_S * 1_000),
     "loop_stall_max_ms": 1_500,
 }
+EMBEDDED = "jepsen_like.opening.handles.embedded"  # named and not imported, because it loads the whole node
+
+
+class Part(NamedTuple):
+    """One node with its server."""
+
+    is_embedded: bool  # Otherwise the node is `raftstore run`, and the server is its worker.
+    options: Sequence[str] = ("on_release",)
+    detaches: bool = True  # its `sessions.detach_after_takeover`
+
+
+class Cast(NamedTuple):
+    """What a cluster consists of."""
+
+    name: str
+    parts: Sequence[Part]  # one for each of NODES
+    sessions: Mapping[str, int] = {}  # the settings of `[sessions]` that are not the defaults
 
 
 class Stage:
     """The nodes run in `directory`, and the workers' logs go into `logs`. Call `close`, whatever happens.
 
-    Most sessions begin at the worker `home`. `neighbor` is at the same node, and has no `on_release`. `second` and
-    `third` are at the other nodes.
+    Most sessions begin at the server `home`. `second` and `third` are at the other nodes. `neighbor` is another worker
+    at the node of `home`, and has no `on_release`. An embedded node has only one host, so there it is `home` itself.
     """
 
-    def __init__(self, directory: Path, logs: Path, defect: str | None) -> None:
-        self.nodes = LocalNodes(NODES, directory, TIMING_MS, defect)
-        self.canaries: dict[Worker, Handle] = {}  # for each shared worker, a handle that no scene touches
+    def __init__(self, cast: Cast, directory: Path, logs: Path, defect: str | None) -> None:
+        self.nodes = LocalNodes(NODES, directory, defect, timing=TIMING_MS, sessions=cast.sessions)
+        self.canaries: dict[Server, Handle] = {}  # for each shared server, a handle that no scene touches
         self.drained: set[str] = set()
+        self.stopped: set[str] = set()
+        self._name = cast.name
+        self._parts = dict(zip(NODES, cast.parts, strict=True))
         self._logs = logs
         self._defect = defect
-        self._workers: list[Worker] = []
+        self._servers: list[Server] = []  # all that were ever started
+        self._by_node: dict[str, Server] = {}
+        self._neighbor: Server | None = None
         self._numbers = itertools.count()
         self._settling = asyncio.Lock()
 
     async def start(self) -> None:
-        """Start the nodes and the shared workers."""
-        self.nodes.start(*NODES)
-        self.home = self.start_worker("n1", "on_release")
-        self.neighbor = self.start_worker("n1")
-        self.second = self.start_worker("n2", "on_release")
-        self.third = self.start_worker("n3", "on_release")
+        """Start the nodes and the shared servers."""
+        for node, part in self._parts.items():
+            self.start_node(node)
+            if not part.is_embedded:
+                self._by_node[node] = self.start_worker(node, *part.options)
+        if not self.is_embedded(self.home.node):
+            self._neighbor = self.start_worker(self.home.node)
         await self.nodes.bootstrap()
 
     async def close(self) -> None:
         """Kill all processes."""
-        kill_all(self.nodes.processes.values())
-        for worker in self._workers:
-            worker.kill()
-        for worker in self._workers:
-            await worker.wait_closed()
+        kill_all([*self.nodes.processes.values(), *(server.process for server in self._servers)])
+        for server in self._servers:
+            await server.wait_closed()
 
     @property
-    def shared(self) -> tuple[Worker, ...]:
-        """All shared workers."""
-        return self.home, self.neighbor, self.second, self.third
+    def home(self) -> Server:
+        return self.server_at("n1")
 
     @property
-    def places(self) -> tuple[Worker, ...]:
-        """Where a client of `home` can turn up: at the same worker, at another one of its node, and at another node."""
-        return self.home, self.neighbor, self.second
+    def neighbor(self) -> Server:
+        return self._neighbor or self.home
 
-    def worker_at(self, node: str) -> Worker:
-        """Return the shared worker with an `on_release` at this node."""
-        return next(worker for worker in self.shared if worker.node == node)
+    @property
+    def second(self) -> Server:
+        return self.server_at("n2")
 
-    def start_worker(self, node: str, *options: str) -> Worker:
+    @property
+    def third(self) -> Server:
+        return self.server_at("n3")
+
+    @property
+    def shared(self) -> tuple[Server, ...]:
+        """All shared servers."""
+        return tuple(dict.fromkeys((self.home, self.neighbor, self.second, self.third)))
+
+    @property
+    def places(self) -> tuple[Server, ...]:
+        """Where a client of `home` can turn up: at the same server, at its neighbor, and at another node."""
+        return self.shared[:-1]
+
+    def server_at(self, node: str) -> Server:
+        """Return the shared server with an `on_release` at this node. An embedded one changes with each restart."""
+        return self._by_node[node]
+
+    def is_embedded(self, node: str) -> bool:
+        """Return whether the node runs in the process of its server."""
+        return self._parts[node].is_embedded
+
+    def start_node(self, node: str) -> None:
+        """Start the next process of a node, and do not wait for it."""
+        config = self._config_of(node)
+        if not self.is_embedded(node):
+            self.nodes.start(node, config=config)
+            return
+        arguments = [EMBEDDED, str(config), node, *self._parts[node].options]
+        server = self._start_server("the embedded host", node, arguments, self.nodes.log_path(node))
+        self._by_node[node] = server
+        self.nodes.processes[node] = server.process
+
+    def _config_of(self, node: str) -> Path:
+        usual = self.nodes.directory / CONFIG_NAME
+        if self._parts[node].detaches:
+            return usual
+        own = usual.with_stem(node)
+        own.write_text(usual.read_text().replace("[sessions]\n", "[sessions]\ndetach_after_takeover = false\n"))
+        return own
+
+    def start_worker(self, node: str, *options: str) -> Server:
         """Start a worker with these options, and do not wait for it."""
-        name = f"w{len(self._workers)}"
-        self._workers.append(Worker(name, node, self.nodes.endpoint(node), options, self._logs, self._defect))
-        return self._workers[-1]
+        name = f"w{len(self._servers)}"
+        arguments = [puppet.__name__, self.nodes.endpoint(node), *options]
+        return self._start_server(name, node, arguments, self._logs / f"{name}.log")
+
+    def _start_server(self, name: str, node: str, arguments: Sequence[str], log: Path) -> Server:
+        self._servers.append(Server(name, node, with_defect([sys.executable, "-m", *arguments], self._defect), log))
+        return self._servers[-1]
 
     def new_id(self) -> str:
-        """Return a session id that has not been used."""
-        return f"o{next(self._numbers)}"
+        """Return a session id that has not been used. It names the cluster, whose logs say more about it."""
+        return f"{self._name}-{next(self._numbers)}"
 
     async def settle(self) -> None:
-        """Wait until all nodes serve, and each shared worker has a live canary. This undoes stops and drains."""
+        """Wait until all nodes serve, and each shared server has a live canary. This undoes stops and drains."""
         async with self._settling:
-            self.nodes.start(*(node for node in NODES if self.nodes.processes[node].is_told_to_end))
+            self.restart_stopped()
             while self.drained:
                 await self._undrain(self.drained.pop())
             await self.nodes.wait_ready(*NODES)
+            self.canaries = {server: canary for server, canary in self.canaries.items() if not server.is_killed}
             await together(*map(self._keep_canary, self.shared))
+
+    def restart_stopped(self) -> None:
+        """Start the nodes that were stopped. The process of an embedded one has stayed until now."""
+        while self.stopped:
+            node = self.stopped.pop()
+            self.nodes.kill(node)
+            self.start_node(node)
 
     async def _undrain(self, node: str) -> None:
         async with self.nodes.client(node) as api:
             await _insist_on(api.undrain, f"the end of the drain of {node}")
 
-    async def _keep_canary(self, worker: Worker) -> None:
-        if worker not in self.canaries or not (await self.canaries[worker].look()).is_live:
-            self.canaries[worker] = await self.new_canary(worker)
+    async def _keep_canary(self, server: Server) -> None:
+        if server not in self.canaries or not (await self.canaries[server].look()).is_live:
+            self.canaries[server] = await self.new_canary(server)
 
-    async def new_canary(self, worker: Worker) -> Handle:
-        """Wait until a worker serves, and return a new handle of it."""
-        await worker.wait_ready()
+    async def new_canary(self, server: Server) -> Handle:
+        """Wait until a server serves, and return a new handle of it."""
+        await server.wait_ready()
         described = await _insist_on(
-            lambda: worker.ask("login", session_id=self.new_id(), ttl_ms=CANARY_TTL_MS), f"a login by {worker}"
+            lambda: server.ask("login", session_id=self.new_id(), ttl_ms=CANARY_TTL_MS), f"a login by {server}"
         )
-        return Handle.of(worker, described)
+        return Handle.of(server, described)
 
     @asynccontextmanager
     async def settings(self, changes: Mapping[str, Setting]) -> AsyncIterator[None]:

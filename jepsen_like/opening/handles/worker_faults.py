@@ -1,4 +1,4 @@
-"""Scenes in which a worker is paused, killed, stopped or forked, while its node is healthy."""
+"""Scenes in which a worker is paused, killed or stopped, while its node is healthy."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, WAYS, Client, Way
 from jepsen_like.opening.handles.moves import use_stale_handle
 from jepsen_like.opening.handles.script import Script, scene
-from jepsen_like.opening.handles.workers import Worker
+from jepsen_like.opening.handles.servers import Server
 from jepsen_like.opening.scenes import together
 from jepsen_like.rules import handles as rules
 
@@ -21,10 +21,10 @@ async def paused_worker(script: Script) -> None:
     stage = script.stage
     others = (stage.neighbor, stage.second)
 
-    async def move(client: Client, way: Way, worker: Worker) -> None:
+    async def move(client: Client, way: Way, worker: Server) -> None:
         old = client.handle
         await client.move(way, worker, rules.PAUSED_WORKER)
-        await old.worker.wait_ready()
+        await old.server.wait_ready()
         await use_stale_handle(client, old)
 
     async with script.own_worker("n1", "on_release") as victim:
@@ -44,14 +44,11 @@ async def killed_worker(script: Script) -> None:
     """The clients of a killed worker reconnect at its node, and at another."""
     stage = script.stage
 
-    async def reconnect(client: Client, worker: Worker) -> None:
-        await client.inherit(await client.reconnect(worker))
-
     async with script.own_worker("n2", "on_release") as victim:
         bystander = await Client.at(script, stage.second)
         clients = {worker: await saved_client(script, victim) for worker in (stage.second, stage.third)}
         script.kill_worker(victim)
-        await together(*(reconnect(client, worker) for worker, client in clients.items()))
+        await together(*(client.move(Client.reconnect, worker) for worker, client in clients.items()))
         await bystander.expect_live(rules.ISOLATION, f"{victim} was killed")
 
 
@@ -59,7 +56,7 @@ async def killed_worker(script: Script) -> None:
 async def reload(script: Script) -> None:
     """A worker stops gracefully. Its sessions arrive at its successor, and are then reconnected elsewhere."""
 
-    async def follow(client: Client, successor: Worker) -> None:
+    async def follow(client: Client, successor: Server) -> None:
         await client.move(Client.arrival, successor)
         await client.move(Client.reconnect, script.stage.home)
 
@@ -88,24 +85,14 @@ async def stopped_busy_worker(script: Script) -> None:
         await together(*(client.move(Client.reconnect, script.stage.home) for client in clients))
 
 
-@scene(rules.FORK)
-async def forked_worker(script: Script) -> None:
-    """A worker forks, and its child checks a handle that is live in the parent."""
-    client = await Client.at(script, script.stage.third)
-    is_live = await client.handle.ask("is_live_in_a_child")
-    client.step(f"{client.handle} is {'live' if is_live else 'not live'} in a forked child")
-    await client.confirm_live()
-    client.require(rules.FORK, not is_live, f"{client.handle} was live in two processes")
-
-
-async def saved_client(script: Script, worker: Worker) -> Client:
+async def saved_client(script: Script, worker: Server) -> Client:
     """Return a client of this worker that has saved a value."""
     client = await Client.at(script, worker)
     await client.save()
     return client
 
 
-async def leaving_clients(script: Script, worker: Worker) -> Sequence[Client]:
+async def leaving_clients(script: Script, worker: Server) -> Sequence[Client]:
     """Return a client without a last value, one with a last value, and one whose last value comes slowly."""
     plain, quick, slow = await together(*(saved_client(script, worker) for _ in range(3)))
     await quick.plan_release(has_last_value=True)
@@ -113,7 +100,7 @@ async def leaving_clients(script: Script, worker: Worker) -> Sequence[Client]:
     return plain, quick, slow
 
 
-async def queueing_clients(script: Script, worker: Worker, turn_s: float) -> Sequence[Client]:
+async def queueing_clients(script: Script, worker: Server, turn_s: float) -> Sequence[Client]:
     """Return clients whose releases each hold the worker's only lock for `turn_s`, and return a last value."""
     clients = await together(*(Client.at(script, worker) for _ in range(QUEUE_LENGTH)))
     await together(*(client.plan_release_for_a_stop(turn_s) for client in clients))
@@ -121,4 +108,4 @@ async def queueing_clients(script: Script, worker: Worker, turn_s: float) -> Seq
     return clients
 
 
-SCENES = [paused_worker, killed_worker, stopped_worker, stopped_busy_worker, forked_worker, reload]
+SCENES = [paused_worker, killed_worker, stopped_worker, stopped_busy_worker, reload]

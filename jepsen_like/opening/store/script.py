@@ -70,8 +70,9 @@ async def play(cluster: FaultyCluster, faults: Collection[str], played: set[str]
 
     chosen, left_out = scenes.select(SCENES, why_not)
     played.update(scene.name for scene in chosen)
+    scenes.announce(chosen, left_out, record)
     stage = Stage(cluster)
     try:
-        await scenes.play(chosen, left_out, stage, stage.settle, record)
+        await scenes.play(chosen, stage, stage.settle, record)
     finally:
         await stage.close()

@@ -34,7 +34,9 @@ async def opening_of(*all_scenes, why_not=lambda scene: "", settle=None):
     async def is_settled():
         pass
 
-    await scenes.play(*scenes.select(all_scenes, why_not), None, settle or is_settled, record)
+    chosen, left_out = scenes.select(all_scenes, why_not)
+    scenes.announce(chosen, left_out, record)
+    await scenes.play(chosen, None, settle or is_settled, record)
     return events
 
 

@@ -1,4 +1,4 @@
-"""What the opening concludes from the answers of workers, without a cluster."""
+"""What the opening concludes from the answers of servers, without a cluster."""
 
 import contextlib
 from dataclasses import asdict
@@ -10,7 +10,7 @@ from jepsen_like.opening.handles.clients import Client, Proof, outcome_of
 from jepsen_like.opening.handles.messages import Sight, fields_of
 from jepsen_like.opening.handles.races import Racer, race
 from jepsen_like.opening.handles.script import Script
-from jepsen_like.opening.handles.workers import Handle, Refusal
+from jepsen_like.opening.handles.servers import Handle, Refusal
 from jepsen_like.opening.scenes import Broken, Missed, Take
 from jepsen_like.rules import handles as rules
 from raftstore import Binding, Reason, Session, SessionState
@@ -35,7 +35,7 @@ def refusal(reason, outcome="Rejected"):
     return Refusal(outcome, reason, reason)
 
 
-class FakeWorker:
+class FakeServer:
     """Answers each command with what `answers` has for it."""
 
     def __init__(self, node, **answers):
@@ -55,8 +55,8 @@ class World:
     async def begin(self):
         self.term = 1
         self.trials = []
-        self.home = FakeWorker("n1", login=handle())
-        self.witness = FakeWorker("n1")
+        self.home = FakeServer("n1", login=handle())
+        self.witness = FakeServer("n1")
         canaries = {self.witness: Handle.of(self.witness, handle())}
         stage = SimpleNamespace(canaries=canaries, new_id=lambda: "o0", nodes=self)
         script = await Script.begin(stage, Take("scene", self.record))
@@ -86,7 +86,7 @@ class World:
 
     def move(self, old=MOVED, **new):
         self.home.answers["look"] = old
-        return self.alice.move(Client.reconnect, FakeWorker("n2", reconnect=handle(**{"epoch": 2, **new})))
+        return self.alice.move(Client.reconnect, FakeServer("n2", reconnect=handle(**{"epoch": 2, **new})))
 
 
 @pytest.fixture
@@ -157,7 +157,7 @@ async def test_the_outcome_of_a_save_decides_what_the_next_handle_may_begin_with
 )
 async def test_a_replay_counts_as_refused_only_for_its_own_reason(world, answer, old, verdict):
     world.home.answers["look"] = old
-    call = world.alice.reconnect(FakeWorker("n2", reconnect=answer))
+    call = world.alice.reconnect(FakeServer("n2", reconnect=answer))
     judged = world.alice.require_refusal(rules.PROOF_ONCE, call, "a replay", Reason.REPLAY_DETECTED)
     assert await world.verdict_on(judged) == verdict
 
@@ -174,7 +174,7 @@ async def test_a_replay_counts_as_refused_only_for_its_own_reason(world, answer,
 )
 async def test_a_race_is_judged_only_if_both_calls_have_read_in_time(world, second, version_read, verdict):
     world.home.answers["look"] = MOVED
-    winner = FakeWorker("n2", reconnect=handle(epoch=2))
-    rival = FakeWorker("n3", reconnect=second, get=session(version=version_read))
+    winner = FakeServer("n2", reconnect=handle(epoch=2))
+    rival = FakeServer("n3", reconnect=second, get=session(version=version_read))
     racers = [Racer(worker, Proof(counter=1)) for worker in (winner, rival)]
     assert await world.verdict_on(race(world.alice, racers, rules.ONE_HANDLE)) == verdict

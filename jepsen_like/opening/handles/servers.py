@@ -1,4 +1,4 @@
-"""Steers a worker process that runs `puppet.py`."""
+"""Steers a server: a process that runs `puppet.py`, as a worker or with an embedded node."""
 
 from __future__ import annotations
 
@@ -7,16 +7,14 @@ import itertools
 import json
 import os
 import socket
-import sys
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from jepsen_like.cluster.cluster import LOG_SHOWN_CHARS, READY_WAIT_S, ClusterError
-from jepsen_like.cluster.programs import with_defect
-from jepsen_like.opening.handles import puppet
 from jepsen_like.opening.handles.messages import Message, Sight, line_of
 from jepsen_like.opening.scenes import Missed
 from raftstore import Reason, Session
@@ -37,6 +35,7 @@ class Refusal(Missed):
         super().__init__(f"{outcome}: {text}")
         self.reason = reason
         self.is_rejected = outcome == "Rejected"
+        self.is_invalid = outcome == "InvalidArgument"
         self.may_have_happened = outcome == "OutcomeUnknown"
 
     def rejects_with(self, *reasons: Reason) -> bool:
@@ -44,31 +43,30 @@ class Refusal(Missed):
         return self.is_rejected and self.reason in reasons
 
 
-class Worker:
-    """One worker process at `node`, whose log goes into `directory`. Call `kill`, whatever happens."""
+class Server:
+    """One process at `node`. Call `kill`, whatever happens."""
 
-    def __init__(
-        self, name: str, node: str, endpoint: str, options: tuple[str, ...], directory: Path, defect: str | None
-    ) -> None:
+    def __init__(self, name: str, node: str, command: Sequence[str], log: Path) -> None:
         self.name = name
         self.node = node
-        self._log = directory / f"{name}.log"
+        self._log = log
+        self._wakes_s = 0.0
         self._ids = itertools.count()
         self._answers: dict[int, asyncio.Future[Message | None]] = {}
         self._unsent: asyncio.Queue[bytes] = asyncio.Queue()
-        command = with_defect([sys.executable, "-m", puppet.__name__, endpoint, *options], defect)
         self._socket, theirs = socket.socketpair()
         with theirs:
-            self._process = ChildProcess(command, log=self._log, env=python_environment(), talk=theirs)
+            self.process = ChildProcess(command, log=self._log, env=python_environment(), talk=theirs)
         self._talking = asyncio.create_task(self._talk())
 
     def __str__(self) -> str:
         return f"{self.name} at {self.node}"
 
     async def ask(self, command: str, **arguments: Any) -> Any:
-        """Return the result of one of the puppet's commands, or raise Refusal. **This wakes a paused worker.**"""
-        if self._process.is_paused:
-            self._process.resume()
+        """Return the result of one of the puppet's commands, or raise Refusal. **This wakes a paused server.**"""
+        if self.process.is_paused:
+            await asyncio.sleep(self._wakes_s - time.monotonic())
+            self.process.resume()
         answer = None if self._talking.done() else await self._send(command, arguments)
         if answer is None:
             raise self._failed("exited")
@@ -77,21 +75,27 @@ class Worker:
         return answer["result"]
 
     async def wait_ready(self) -> None:
-        """Wait until the worker has a deadline from its node."""
+        """Wait until the server takes clients."""
         too_late = f"was not ready after {READY_WAIT_S:g} s"
         await until(
             lambda: self.ask("is_ready"), within_s=READY_WAIT_S, poll_s=POLL_S, error=lambda _: self._failed(too_late)
         )
 
-    async def pause(self) -> None:
+    async def pause(self, at_least_s: float = 0.0) -> None:
         """Pause the process until the next `ask`. It stops itself, so that it checks its handles first on waking."""
         self._send("pause", {})
-        await eventually(lambda: os.waitid(os.P_PID, self._process.pid, _STOP_IS_REPORTED), f"{self} pauses")
-        self._process.is_paused = True
+        await eventually(lambda: os.waitid(os.P_PID, self.process.pid, _STOP_IS_REPORTED), f"{self} pauses")
+        self.process.is_paused = True
+        self._wakes_s = time.monotonic() + at_least_s
+
+    @property
+    def is_killed(self) -> bool:
+        """Whether a scene has killed the process, so that its handles cannot be looked at."""
+        return self.process.is_told_to_end
 
     def kill(self) -> None:
         """Kill the process, even if it is paused."""
-        self._process.kill()
+        self.process.kill()
 
     async def wait_closed(self) -> None:
         """Wait until the connection to a killed process is closed."""
@@ -127,25 +131,25 @@ class Worker:
             waiting.set_result(answer)
 
     def _failed(self, what: str) -> ClusterError:
-        return ClusterError(f"the worker {self} {what}:\n{self._log.read_text(errors='replace')[-LOG_SHOWN_CHARS:]}")
+        return ClusterError(f"{self} {what}:\n{self._log.read_text(errors='replace')[-LOG_SHOWN_CHARS:]}")
 
 
 @dataclass(frozen=True)
 class Handle:
-    """A handle that a worker has."""
+    """A handle that a server has."""
 
-    worker: Worker
+    server: Server
     number: int
-    began_s: float  # after the worker has got it
+    began_s: float  # after the server has got it
     session: Session  # as it was bound
 
     @classmethod
-    def of(cls, worker: Worker, described: Message) -> Handle:
-        """Return the handle in an answer of this worker."""
-        return cls(worker, described["number"], described["began_s"], session_from(described["session"]))
+    def of(cls, server: Server, described: Message) -> Handle:
+        """Return the handle in an answer of this server."""
+        return cls(server, described["number"], described["began_s"], session_from(described["session"]))
 
     def __str__(self) -> str:
-        return f"handle {self.number} of {self.worker}"
+        return f"handle {self.number} of {self.server}"
 
     @property
     def value(self) -> str:
@@ -154,7 +158,7 @@ class Handle:
 
     async def ask(self, command: str, **arguments: Any) -> Any:
         """Run one of the puppet's commands for a handle."""
-        return await self.worker.ask(command, number=self.number, **arguments)
+        return await self.server.ask(command, number=self.number, **arguments)
 
     async def look(self) -> Sight:
         """Check the handle now, and return all that was seen of it."""
