@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ from jepsen_like.cluster.proxy import Shape
 from raftstore.client import Client
 from raftstore.errors import RaftstoreError
 from raftstore.status import SessionJson, Status
-from raftstore.testing.child import kill_all
+from raftstore.testing.child import ChildProcess, kill_all
 from raftstore.testing.processes import ProcessCluster
 from raftstore.testing.waiting import until
 
@@ -28,7 +29,18 @@ READY_WAIT_S = 40.0
 STOP_WAIT_S = 15.0
 POLL_S = 0.05
 CALL_TIMEOUT_S = 4.0
+_NAMES_AN_ERROR = re.compile(
+    r"\b(ERROR|CRITICAL)\b|^[ |]*[\w.]*(Error|Exception): "
+)  # logged, or the end of a traceback
 LOG_SHOWN_CHARS = 1_500
+
+
+def about_exit(name: str, process: ChildProcess | None, log: str) -> str:
+    """Describe an exit that nobody has asked for. The first line has the cause, and the end of the log follows."""
+    lines = [line for line in log.splitlines() if line.strip()] or ["its log is empty"]
+    errors = [line for line in lines if _NAMES_AN_ERROR.search(line)]
+    status = "" if process is None or process.is_running else f" with status {process.returncode}"
+    return f"{name} exited{status}: {(errors or lines)[-1].strip(' |')}\n{log[-LOG_SHOWN_CHARS:]}"
 
 
 class ClusterError(Exception):
@@ -201,7 +213,7 @@ class Cluster(ProcessCluster):
         await self._wait_for(nodes, holds, READY_WAIT_S, lambda: self._too_late(f"{', '.join(nodes)} to {what}"))
 
     def _ended(self, node_id: str) -> ClusterError:
-        return ClusterError(f"{node_id} exited:\n{self.log_end(node_id)}")
+        return ClusterError(about_exit(node_id, self.processes.get(node_id), self.log_end(node_id)))
 
     def _too_late(self, what: str) -> ClusterError:
         logs = "\n".join(map(self.log_end, self.node_ids))

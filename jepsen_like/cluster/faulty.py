@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from jepsen_like.cluster.cluster import Cluster, ClusterError
+from jepsen_like.cluster.cluster import Cluster, ClusterError, about_exit
 from jepsen_like.cluster.disks import DiskError, PowerDisks
 from jepsen_like.cluster.hosts import Hosts
 from jepsen_like.cluster.namespaces import in_namespace
@@ -157,7 +157,7 @@ class FaultyCluster(Cluster):
             elif self.restoration is not None and node == self.restoration.former and REPLACED in said:
                 continue
             elif node not in self.may_end | self.removed and not (self._is_outdated(node) and TOO_OLD in said):
-                self.surprises.append(f"{node} exited with status {child.returncode}: {said}")
+                self.surprises.append(about_exit(node, child, self.log_end(node)))
 
     def note_members(self, members: Iterable[str]) -> None:
         """Record that only these nodes will be members, until the others are added again.

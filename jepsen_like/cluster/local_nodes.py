@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from jepsen_like.cluster.cluster import ClusterError
+from jepsen_like.cluster.cluster import ClusterError, about_exit
 from jepsen_like.cluster.programs import with_defect
 from raftstore import RaftstoreError
 from raftstore.testing.files import Nodes
-from raftstore.testing.processes import LocalProcesses
+from raftstore.testing.processes import LocalProcesses, NodeFailed
 
 
 class PlantedProcesses(LocalProcesses):
@@ -22,6 +22,14 @@ class PlantedProcesses(LocalProcesses):
 
     def program(self) -> list[str]:
         return with_defect(super().program(), self._defect)
+
+    def exits(self) -> list[str]:
+        """Describe each node that has exited without being told to."""
+        gone = (node for node, child in self.processes.items() if not child.is_running and not child.is_told_to_end)
+        return [str(self._ended(node)) for node in gone]
+
+    def _ended(self, node_id: str) -> Exception:
+        return NodeFailed(about_exit(node_id, self.processes.get(node_id), self.log(node_id)))
 
 
 class LocalNodes(PlantedProcesses):

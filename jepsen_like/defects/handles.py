@@ -12,12 +12,23 @@ from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.worker import WorkerClient
 from raftstore.errors import Rejected
 from raftstore.store.core.lease import LeaseKeeper
+from raftstore.store.core.proposals import Requests
+from raftstore.store.node.host import arguments, references
 from raftstore.store.node.host.binders import FirstLogin, Login, Reconnect
+from raftstore.store.node.host.callbacks import HostCallbacks
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.origins import Origins
+from raftstore.store.node.host.ttl import KeepAlive
+from raftstore.store.node.host.unreleased import Unreleased
+from raftstore.store.node.serving import dispatch
+from raftstore.store.node.serving.kept_values import KeptValues
+from raftstore.store.node.serving.window import ReleaseWindow
 from raftstore.store.node.workers.worker import RemoteWorker
+from raftstore.store.ownership import sweep, transitions
 from raftstore.types import Reason
 
 SHORT_PATIENCE_S = 0.1
+_IS_DRAINED = "self._runtime.machine.nodes[self._runtime.node_id].draining"
 
 
 def _stays_live_when_replaced(original: Any) -> Any:
@@ -72,6 +83,13 @@ def _logs_in_instead(original: Any) -> Any:
     return reconnect
 
 
+DETACH_FAILS = Defect(
+    "detach-kills-the-node",
+    rules.NO_EXIT,
+    "A node fails when it applies a detach.",
+    edit(transitions._detach, "by_ms = ", "by_ms = 1 // 0 + "),
+)
+
 _DEFECTS = [
     Defect(
         "worker-serves-a-replaced-handle",
@@ -83,10 +101,29 @@ _DEFECTS = [
     of_the_simulator("release-not-confirmed", rules.RELEASE_FIRST),
     of_the_simulator("owner-responds-before-it-stops", rules.RELEASE_FIRST),
     Defect(
+        "embedded-release-not-awaited",
+        rules.RELEASE_FIRST,
+        "A node with a `SessionHost` hands a session over while its `on_release` still runs.",
+        edit(Unreleased.release, "entry.state in UNCONFIRMED", "entry.state in UNCONFIRMED and entry.holder.is_remote"),
+    ),
+    Defect(
         "veto-ignored",
         rules.VETO,
         "A worker confirms a release although its `on_release` has failed.",
         edit(HeldHandles._end_release, "if problem is None:", "if True:"),
+    ),
+    of_the_simulator("veto-called-a-conflict", rules.VETO_REASON),
+    Defect(
+        "veto-always-on",
+        rules.NO_VETO,
+        "A failed `on_release` keeps its session, although the host has `release_veto=False`.",
+        edit(HostCallbacks.release, "if self._options.release_veto:", "if True:"),
+    ),
+    Defect(
+        "release-cut-short",
+        rules.RELEASE_LIMIT,
+        "An `on_release` has a little over two seconds instead of three.",
+        attribute(dispatch, "RELEASE_MAX_S", lambda limit_s: 0.75 * limit_s),
     ),
     of_the_simulator("handle-comes-back", rules.STAYS_ENDED),
     Defect(
@@ -118,6 +155,13 @@ _DEFECTS = [
     of_the_simulator("race-loser-binds", rules.ONE_WINNER),
     of_the_simulator("reconnect-into-any-life", rules.SAME_LIFE),
     of_the_simulator("if-unchanged-ignored", rules.IF_UNCHANGED),
+    of_the_simulator("value-written-blindly", rules.BLIND_WRITE),
+    Defect(
+        "second-proof-ignored",
+        rules.BAD_ARGUMENT,
+        "A reconnect accepts a counter together with a token.",
+        edit(arguments.checked_proof, "(counter is None) == (token is None)", "counter is None and token is None"),
+    ),
     Defect(
         "claim-replaces",
         rules.FREE_ID,
@@ -140,6 +184,24 @@ _DEFECTS = [
     of_the_simulator("take-drops-the-last-value", rules.LAST_VALUE),
     of_the_simulator("stop-skips-the-save", rules.STOP_SAVES),
     of_the_simulator("worker-stop-skips-the-queue", rules.STOP_SAVES),
+    Defect(
+        "kept-values-ignored",
+        rules.KEPT_VALUE,
+        "A node that starts ignores the last values on its disk.",
+        edit(KeptValues.begin, "for one in values", "for one in values[:0]"),
+    ),
+    Defect(
+        "drain-ends-all-handles",
+        rules.SERVED_IN_LINE,
+        "A drain ends all handles at once, so their clients wait for the whole queue.",
+        attribute(ReleaseWindow, "_has_room_for", lambda _: lambda self, place: True),
+    ),
+    Defect(
+        "drain-stops-renewals",
+        rules.RENEWED_IN_LINE,
+        "A node renews no session while it is drained.",
+        edit(KeepAlive._renew, "if entry is None or record", f"if {_IS_DRAINED} or entry is None or record"),
+    ),
     Defect(
         "cut-off-node-serves-on",
         rules.CUT_OFF,
@@ -176,17 +238,90 @@ _DEFECTS = [
         "A worker's handles stay live in its forked child.",
         edit(WorkerClient.forget_after_fork, "self._link.forget_after_fork()", "pass"),
     ),
+    of_the_simulator("handle-ignores-a-promise", rules.PROMISE_OR_HANDLE),
+    of_the_simulator("promise-ignores-a-handle", rules.PROMISE_OR_HANDLE),
     of_the_simulator("deadline-without-the-events", rules.HANDLE_TTL),
     of_the_simulator("kind-lost-in-a-reconnect", rules.LASTING),
+    of_the_simulator("connected-client-expires", rules.LASTING),
+    Defect(
+        "dropped-handle-is-renewed",
+        rules.LET_GO,
+        "A host goes on renewing a handle that its program no longer references.",
+        edit(references.is_referenced_elsewhere, "_count(keeper) > _ONLY_KEPT", "True"),
+    ),
     of_the_simulator("reconnect-extends-a-deadline", rules.DEADLINE),
     of_the_simulator("end-skips-the-release", rules.END_WAITS),
     of_the_simulator("end-skips-the-fence", rules.END_WAITS),
+    of_the_simulator("end-ignores-the-named-life", rules.NAMED_LIFE),
     Defect(
         "reconnect-revives",
         rules.NO_RETURN,
         "A worker turns the reconnect of an ended session into a login.",
         attribute(WorkerClient, "reconnect", _logs_in_instead),
     ),
+    of_the_simulator("listing-is-local", rules.LISTING),
+    of_the_simulator("listing-shows-the-ended", rules.LISTING),
+    of_the_simulator("audit-event-dropped", rules.EXPLAINED),
+    DETACH_FAILS,
+    Defect(
+        "renewal-doubles-the-ttl",
+        rules.DEFAULT_TTL,
+        "A host renews a session for twice the default TTL.",
+        edit(KeepAlive._renew, "entry, self.ttl_ms(", "entry, 2 * self.ttl_ms("),
+    ),
+    Defect(
+        "renewal-exceeds-the-limit",
+        rules.TTL_MAX,
+        "A renewal may ask for more than `ttl_max_ms`.",
+        several(
+            edit(Requests._with_ttl, "allowed.validate(ttl_ms)", 'ops.Number("ttl_ms", 1).validate(ttl_ms)'),
+            edit(transitions._renew, 'ttl_ms > step.machine.params["ttl_max_ms"]', "False"),
+        ),
+    ),
+    Defect(
+        "reattach-window-never-ends",
+        rules.WINDOW,
+        "The reattach window of a detached session is a day longer than configured.",
+        edit(transitions._detach, "by_ms = ", "by_ms = 86_400_000 + "),
+    ),
+    Defect(
+        "reattach-window-not-checked",
+        rules.WINDOW,
+        "A session outlives its reattach window.",
+        several(
+            edit(transitions.standing, "now_ms >= record.reattach_by_ms", "False"),
+            edit(sweep.overdue, "now_ms >= record.reattach_by_ms", "False"),
+        ),
+    ),
+    Defect(
+        "takeover-always-detaches",
+        rules.TAKEOVER,
+        "A host detaches what its node takes over, although `detach_after_takeover` is false.",
+        edit(Origins.note_takeover, "not self._runtime.config.sessions.detach_after_takeover", "False"),
+    ),
+    Defect(
+        "freeze-never-ends",
+        rules.FREEZE,
+        "A session whose move has stalled stays frozen.",
+        edit(sweep.overdue, "now_ms >= record.freeze_by_ms", "False"),
+    ),
+    Defect(
+        "sessions-unlimited",
+        rules.SESSIONS_MAX,
+        "The cluster admits more sessions than `sessions_max`.",
+        edit(transitions.create, 'len(step.sessions) >= int(step.machine.params["sessions_max"])', "False"),
+    ),
+    Defect(
+        "tombstone-forgotten-early",
+        rules.TOMBSTONE,
+        "The cluster remembers an ended session for half of `tombstone_keep_ms`.",
+        edit(
+            sweep.terminated,
+            'step.soon_ms("tombstone_keep_ms")',
+            '(step.now_ms + step.soon_ms("tombstone_keep_ms")) // 2',
+        ),
+    ),
+    of_the_simulator("floor-not-raised", rules.FORGOTTEN),
 ]
 
 HANDLE_DEFECTS: dict[str, Defect] = {defect.name: defect for defect in _DEFECTS}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from jepsen_like.defects.defect import Defect, of_the_simulator
+from jepsen_like.defects.handles import DETACH_FAILS
 from jepsen_like.rules import store as rules
 from jepsen_like.sim.patching import edit, several
 from raftstore.store.audit import verify
@@ -148,6 +149,13 @@ _DEFECTS = [
     ),
     of_the_simulator("deadline-not-checked", rules.DEADLINE, "partition"),
     Defect(
+        "outcome-never-learned",
+        rules.OUTCOME,
+        "A node forgets a request of unknown outcome as soon as that is decided.",
+        edit(Proposals.outcome, "self._decided.get(seq)", "None"),
+        "partition",
+    ),
+    Defect(
         "leader-commits-alone",
         rules.MINORITY,
         "A leader acknowledges a change without a majority.",
@@ -185,6 +193,7 @@ _DEFECTS = [
         "The cluster never ends a session whose TTL has expired.",
         edit(sweep.overdue, _HAS_EXPIRED, "False"),
     ),
+    of_the_simulator("renewal-shortens", rules.RENEWAL),
     Defect(
         "ended-session-reattaches",
         rules.ENDED,
@@ -214,6 +223,7 @@ _DEFECTS = [
         "`audit verify` does not compute the hash chain.",
         edit(verify._Walk.end_of_batch, "self.batch_is_whole and ", "False and "),
     ),
+    DETACH_FAILS._replace(rule=rules.STAYS_UP),
 ]
 
 STORE_DEFECTS = {defect.name: defect for defect in _DEFECTS}

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from jepsen_like.rules.rule import Rule
@@ -84,6 +85,15 @@ class Take:
         return [step.text for step in steps if step in calls or step in faults]
 
 
+class Turn(Enum):
+    """When a scene is played."""
+
+    FIRST = auto()  # alone and before all others, which a defect that it convicts could make unplayable
+    SHARED = auto()  # side by side with the others of its kind
+    ALONE = auto()  # It disturbs other scenes.
+    LAST = auto()  # once, even after an error, and without waiting for the cluster
+
+
 @dataclass(frozen=True)
 class Scene(Generic[Stage]):
     """A script that produces the situation of some rules. It undoes its faults however it ends."""
@@ -91,7 +101,7 @@ class Scene(Generic[Stage]):
     play: Callable[[Stage, Take], Awaitable[None]]
     rules: Sequence[Rule]  # those that it exists for. It may try others on its way.
     needs: Sequence[str] = ()  # kinds of faults, or whatever else a run may lack
-    is_alone: bool = False  # whether it disturbs other scenes
+    turn: Turn = Turn.SHARED
     place: str = ""  # names its cluster, if the run has several
 
     @property
@@ -121,15 +131,14 @@ async def play(
     settle: Callable[[], Awaitable[None]],
     record: Record,
 ) -> None:
-    """Play the scenes that can share the stage together, and then the others in their order.
+    """Play the scenes by their turns, and otherwise in their order.
 
-    Call `announce` first. `settle` waits until the cluster serves, and runs before each take. Its errors end the
-    opening.
+    Call `announce` first. `settle` waits until the cluster serves, and runs before each take, or once for takes
+    that begin together. Its errors end the opening.
     """
     transcript = Transcript()
 
     async def take_of(scene: Scene[Stage]) -> str:
-        await settle()
         missed = await _one_take(scene, stage, Take(scene.name, record, transcript))
         if not missed:
             record("scene", {"scene": scene.name, "missed": ""})
@@ -140,16 +149,30 @@ async def play(
             if not missed:
                 return
             await asyncio.sleep(RETAKE_PAUSE_S)
+            await settle()
             missed = await take_of(scene)
         if missed:
             record("scene", {"scene": scene.name, "missed": missed})
 
-    shared = [scene for scene in scenes if not scene.is_alone]
-    for scene, missed in zip(shared, await together(*map(take_of, shared)), strict=True):
-        await insist(scene, missed)  # alone, because the load of the others may have been the cause
-    for scene in scenes:
-        if scene.is_alone:
+    def at(turn: Turn) -> list[Scene[Stage]]:
+        return [scene for scene in scenes if scene.turn is turn]
+
+    async def one_by_one(turn: Turn) -> None:
+        for scene in at(turn):
+            await settle()
             await insist(scene, await take_of(scene))
+
+    try:
+        await one_by_one(Turn.FIRST)
+        shared = at(Turn.SHARED)
+        await settle()
+        for scene, missed in zip(shared, await together(*map(take_of, shared)), strict=True):
+            await insist(scene, missed)  # alone, because the load of the others may have been the cause
+        await one_by_one(Turn.ALONE)
+    finally:
+        for scene in at(Turn.LAST):
+            missed = await _one_take(scene, stage, Take(scene.name, record, transcript))
+            record("scene", {"scene": scene.name, "missed": missed})
 
 
 async def _one_take(scene: Scene[Stage], stage: Stage, take: Take) -> str:

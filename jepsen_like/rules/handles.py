@@ -1,70 +1,70 @@
-"""The rules that `workers` tries: those of handles, workers, last values and `end`."""
+"""The rules that `workers` tries: those of hosts and their handles, and of the settings of `[sessions]`."""
 
 from __future__ import annotations
 
 from jepsen_like.rules.rule import Finding, Rule
 
-ONE_HANDLE = Rule("one-handle", "The old handle has ended before the next one begins.")
-RELEASE_FIRST = Rule("release-first", "The next handle waits until on_release has returned.")
-VETO = Rule("veto", "A session stays where it is while its on_release fails.")
-STAYS_ENDED = Rule("stays-ended", "A handle that has ended never becomes live again.")
-STALE_HANDLE = Rule("stale-handle", "An ended handle cannot save, close or log out its session.")
-FENCING = Rule("fencing", "Each handle of a session has a higher epoch than all earlier ones.")
-PROOF_ONCE = Rule("proof-once", "A counter or token is accepted once in the whole cluster.")
-PROOF_UNSPENT = Rule("proof-unspent", "Only an accepted request spends its counter or token.")
-NO_EVICTION = Rule("no-eviction", "A replay or another refused call leaves the live handle alone.")
-ONE_WINNER = Rule("one-winner", "Of two racing reconnects one wins, and one hears of a conflict.")
-SAME_LIFE = Rule("same-life", "A reconnect that has verified an earlier login is refused.")
-IF_UNCHANGED = Rule("if-unchanged", "A reconnect with if_unchanged is refused if the value changed.")
-FREE_ID = Rule("free-id", "A login with replace=False never takes an id that is in use.")
-ABANDONED_ID = Rule("abandoned-id", "A lost owner's ids become free after one reattach window.")
-SAVED_VALUE = Rule("saved-value", "A new handle begins with the last acknowledged value.")
-LAST_VALUE = Rule("last-value", "The value that on_release returns reaches the next handle.")
-STOP_SAVES = Rule("stop-saves", "A graceful stop saves each last value while releases finish.")
-CUT_OFF = Rule("cut-off", "The handles of a cut-off node end before the next ones begin.")
-CUT_OFF_REFUSES = Rule("cut-off-refuses", "A cut-off node refuses logins and reconnects.")
-LOST_NODE = Rule("lost-node", "A paused or killed node's handles end before the next ones begin.")
-WITHIN_LEASE = Rule("within-lease", "No handle outlasts the loss of its node by more than a lease.")
-PAUSED_WORKER = Rule("paused-worker", "A paused worker's handles end before the next ones begin.")
-ISOLATION = Rule("isolation", "A lost worker or a failed release ends no other handles.")
-FORK = Rule("fork", "No handle is live in a worker's forked child.")
-HANDLE_TTL = Rule("handle-ttl", "A handle ends when its session's TTL expires.")
-LASTING = Rule("lasting", "A session without a deadline lasts while it has a live handle.")
-DEADLINE = Rule("ttl-deadline", "A TTL that was passed is a deadline at every host.")
-END_WAITS = Rule("end-waits", "A call of end returns only when nobody serves the session.")
-NO_RETURN = Rule("no-return", "A session that has ended cannot be reconnected.")
+HANDLE_RULES: list[Rule] = []
 
-HANDLE_RULES = [
-    ONE_HANDLE,
-    RELEASE_FIRST,
-    VETO,
-    STAYS_ENDED,
-    STALE_HANDLE,
-    FENCING,
-    PROOF_ONCE,
-    PROOF_UNSPENT,
-    NO_EVICTION,
-    ONE_WINNER,
-    SAME_LIFE,
-    IF_UNCHANGED,
-    FREE_ID,
-    ABANDONED_ID,
-    SAVED_VALUE,
-    LAST_VALUE,
-    STOP_SAVES,
-    CUT_OFF,
-    CUT_OFF_REFUSES,
-    LOST_NODE,
-    WITHIN_LEASE,
-    PAUSED_WORKER,
-    ISOLATION,
-    FORK,
-    HANDLE_TTL,
-    LASTING,
-    DEADLINE,
-    END_WAITS,
-    NO_RETURN,
-]
+
+def _rule(name: str, text: str) -> Rule:
+    HANDLE_RULES.append(Rule(name, text))
+    return HANDLE_RULES[-1]
+
+
+ONE_HANDLE = _rule("one-handle", "The old handle has ended before the next one begins.")
+RELEASE_FIRST = _rule("release-first", "The next handle waits until on_release has returned.")
+VETO = _rule("veto", "A session stays where it is while its on_release fails.")
+VETO_REASON = _rule("veto-reason", "A veto is NOT_RELEASED at every node.")
+NO_VETO = _rule("no-veto", "Without a veto, a failed on_release keeps no client out.")
+RELEASE_LIMIT = _rule("release-limit", "Without a veto, a hanging on_release is awaited for 3 s.")
+STAYS_ENDED = _rule("stays-ended", "A handle that has ended never becomes live again.")
+STALE_HANDLE = _rule("stale-handle", "An ended handle cannot save, close or log out its session.")
+FENCING = _rule("fencing", "Each handle of a session has a higher epoch than all earlier ones.")
+PROOF_ONCE = _rule("proof-once", "A counter or token is accepted once in the whole cluster.")
+PROOF_UNSPENT = _rule("proof-unspent", "Only an accepted request spends its counter or token.")
+NO_EVICTION = _rule("no-eviction", "A replay or another refused call leaves the live handle alone.")
+ONE_WINNER = _rule("one-winner", "Of two racing reconnects one wins, and one hears of a conflict.")
+SAME_LIFE = _rule("same-life", "A reconnect that has verified an earlier login is refused.")
+IF_UNCHANGED = _rule("if-unchanged", "A reconnect with if_unchanged is refused if the value changed.")
+BLIND_WRITE = _rule("blind-write", "A reconnect writes its value only over the one that was read.")
+BAD_ARGUMENT = _rule("bad-argument", "A call with an invalid argument is refused, and changes nothing.")
+FREE_ID = _rule("free-id", "A login with replace=False never takes an id that is in use.")
+ABANDONED_ID = _rule("abandoned-id", "A lost owner's ids become free after one reattach window.")
+SAVED_VALUE = _rule("saved-value", "A new handle begins with the last acknowledged value.")
+LAST_VALUE = _rule("last-value", "The value that on_release returns reaches the next handle.")
+STOP_SAVES = _rule("stop-saves", "A graceful stop saves each last value while releases finish.")
+KEPT_VALUE = _rule("kept-value", "A stop without a majority saves its last values after the start.")
+SERVED_IN_LINE = _rule("served-in-line", "In a drain, a client is served until shortly before its release.")
+RENEWED_IN_LINE = _rule("renewed-in-line", "In a drain, a lasting session is renewed until it has moved.")
+CUT_OFF = _rule("cut-off", "The handles of a cut-off node end before the next ones begin.")
+CUT_OFF_REFUSES = _rule("cut-off-refuses", "A cut-off node refuses logins and reconnects.")
+LOST_NODE = _rule("lost-node", "A paused or killed node's handles end before the next ones begin.")
+WITHIN_LEASE = _rule("within-lease", "No handle outlasts the loss of its node by more than a lease.")
+PAUSED_WORKER = _rule("paused-worker", "A paused worker's handles end before the next ones begin.")
+ISOLATION = _rule("isolation", "A lost node or worker, or a failed release, ends no other handles.")
+FORK = _rule("fork", "No handle is live in a server's forked child.")
+PROMISE_OR_HANDLE = _rule("promise-or-handle", "A handle and a promise never serve one session at once.")
+HANDLE_TTL = _rule("handle-ttl", "A handle ends when its session's TTL expires.")
+LASTING = _rule("lasting", "A session without a deadline lasts while it has a live handle.")
+LET_GO = _rule("let-go", "A handle that nothing references expires, and is released.")
+DEADLINE = _rule("ttl-deadline", "A TTL that was passed is a deadline at every host.")
+END_WAITS = _rule("end-waits", "A call of end returns only when nobody serves the session.")
+NAMED_LIFE = _rule("named-life", "A call of end with a Session ends only that life.")
+NO_RETURN = _rule("no-return", "A session that has ended cannot be reconnected.")
+LISTING = _rule("listing", "A host lists the current sessions, and only with a majority.")
+EXPLAINED = _rule("explained", "Each change that a host makes has one audit event.")
+NO_EXIT = _rule("no-exit", "No call and no fault makes a node or a server exit.")
+
+# The settings of [sessions]
+DEFAULT_TTL = _rule("ttl-default", "A session without a TTL of its own gets ttl_default_ms.")
+TTL_MAX = _rule("ttl-max", "A call may ask for ttl_max_ms, and not for more.")
+WINDOW = _rule("reattach-window", "A session waits reattach_window_ms for its client, and then ends.")
+TAKEOVER = _rule("takeover-detach", "A host detaches what it takes over, as detach_after_takeover says.")
+FREEZE = _rule("freeze-timeout", "A move that stalls ends after freeze_timeout_ms.")
+SESSIONS_MAX = _rule("sessions-max", "The cluster admits sessions_max sessions, which can still roam.")
+TOMBSTONE = _rule("tombstone", "An ended session is remembered for tombstone_keep_ms.")
+FORGOTTEN = _rule("forgotten-id", "A forgotten id comes back with a higher version and epoch.")
 
 # The checker of the random faults, and its kinds of error.
 CHECKER = "values"

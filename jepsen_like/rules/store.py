@@ -57,17 +57,22 @@ REPLAY = _rule("replay", "A nonce is accepted once, and only acceptance spends i
 REASON = _rule("reason", "A refusal gives the reason that its situation calls for.")
 NO_EFFECT = _rule("no-effect", "A refused request has no effect, now or later.")
 DEADLINE = _rule("deadline", "A request of unknown outcome is void after its deadline.")
+OUTCOME = _rule("outcome", "A node learns what became of a request of unknown outcome.")
 MINORITY = _rule("minority", "The minority of a partition accepts no change.")
 FAIL_CLOSED = _rule("fail-closed", "A node without a lease refuses at once, and leaves no doubt.")
 DENY = _rule("deny", "With the policy deny, a lost owner's session waits.")
 TERMINATE = _rule("terminate", "With the policy terminate, a lost owner's session ends.")
 TTL = _rule("ttl", "A session ends exactly when its TTL expires.")
+RENEWAL = _rule("renewal", "A renewal without a TTL never shortens a session.")
 ENDED = _rule("ended", "A session that has ended accepts no change.")
 
 # Everything is explained
 AUDIT_CHANGE = _rule("audit-change", "Each transition has one audit event that says who asked.")
 AUDIT_REFUSAL = _rule("audit-refusal", "Each refusal by the cluster has an audit event.")
 AUDIT_CHAIN = _rule("audit-chain", "Verification shows when an audit trail was altered.")
+
+# No harm
+STAYS_UP = _rule("stays-up", "No node exits on its own, unless its disk fails.")
 
 STORE_FINDINGS = [
     Finding(NEVER_TWO, dual_owner.NAME),

@@ -51,10 +51,11 @@ CLAIMS = {  # what a pass may say, and the comparisons that it takes
 @opening_option
 @defect_option(HANDLE_DEFECTS)
 def workers_command(time_limit: float, seed: int | None, store: Path, opening: bool, defect: str | None) -> None:
-    """Check that real workers never share a session or lose its value.
+    """Check that real hosts never share a session or lose its value.
 
-    The run opens with fixed scenes that try each rule of handles, workers, last values and end. If one of them breaks a
-    rule, the run ends there. A table shows how often each rule was tried, and whether it held.
+    The run opens with fixed scenes that try each rule of handles, with workers and with embedded hosts, and each
+    setting of [sessions]. If one of them breaks a rule, the run ends there. A table shows how often each rule was
+    tried, and whether it held.
 
     Then five processes with a WorkerHost run at three nodes. They log in, save, read, reconnect and end sessions, while
     workers are reloaded, workers and nodes are killed and paused, and nodes are cut off. No two handles of a session

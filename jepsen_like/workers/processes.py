@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from jepsen_like import history
-from jepsen_like.cluster.cluster import LOG_SHOWN_CHARS, READY_WAIT_S, STOP_WAIT_S, ClusterError
+from jepsen_like.cluster.cluster import LOG_SHOWN_CHARS, READY_WAIT_S, STOP_WAIT_S, ClusterError, about_exit
 from jepsen_like.cluster.local_nodes import LocalNodes
 from jepsen_like.cluster.programs import with_defect
 from jepsen_like.history import Event
@@ -118,7 +118,10 @@ class WorkerProcesses:
     async def _wait_for_save(self, worker: str, since_ns: int) -> None:
         def has_saved() -> bool:
             if not self._workers.is_running(worker):
-                raise self._failed(worker, "exited")
+                log = self._workers.log(worker)
+                raise ClusterError(about_exit(f"the worker {worker}", self._workers.processes[worker], log))
+            if exits := self._nodes.exits():
+                raise ClusterError(exits[0])
             recent = (event for event in history.Reader(self._journal(worker)) if event["time"] > since_ns)
             return any(event["f"] == "save" and event["type"] == "ok" for event in recent)
 

@@ -1,4 +1,4 @@
-"""One run: the opening, and then the random faults. Each has a cluster of its own."""
+"""One run: the opening, and then the random faults. They share no cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from jepsen_like.scratch import scratch_directory
 from jepsen_like.workers import outcome
 from jepsen_like.workers.processes import WorkerProcesses
 from jepsen_like.workers.schedule import NODES, next_round
-from raftstore.testing.processes import NodeFailed
+from raftstore import RaftstoreError
 
 EXTRA_ROUNDS_MAX = 3  # after the time limit, while the run is too weak to pass. After these its verdict is unknown.
 
@@ -44,7 +44,7 @@ class Run:
         cancel_when_interrupted(work)
         try:
             await work
-        except (ClusterError, NodeFailed) as problem:
+        except (ClusterError, RaftstoreError) as problem:
             self.obstacle = str(problem)
         except asyncio.CancelledError:
             self.obstacle = "the run was interrupted"

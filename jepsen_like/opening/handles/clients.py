@@ -36,8 +36,8 @@ class Client:
 
     handle: Handle  # the newest one that was judged
 
-    def __init__(self, script: Script) -> None:
-        self.id = script.stage.new_id()
+    def __init__(self, script: Script, session_id: str | None = None) -> None:
+        self.id = session_id or script.stage.new_id()
         self._script = script
         self._numbers = itertools.count(10, 10)  # so that there are unused counters below the spent ones
         self._values: list[str] = []  # the last acknowledged value, and the later ones that may have been stored
@@ -46,9 +46,9 @@ class Client:
         self._is_release_slow = False
 
     @classmethod
-    async def at(cls, script: Script, server: Server, **options: Any) -> Client:
+    async def at(cls, script: Script, server: Server, session_id: str | None = None, **options: Any) -> Client:
         """Log a new session in."""
-        client = cls(script)
+        client = cls(script, session_id)
         handle = await client.login(server, **options)
         await client._judge_value(handle)
         client._adopt(handle)
@@ -114,10 +114,12 @@ class Client:
         await self._call(text, handle.ask(method, **arguments))
         self.step(f"{text}: returned", began_s)
 
-    async def plan_release(self, *, takes_s: float = 0.0, fails: bool = False, has_last_value: bool = False) -> None:
-        """Decide what `on_release` will do for `handle`."""
+    async def plan_release(
+        self, *, takes_s: float = 0.0, fails: bool = False, has_last_value: bool = False, rule: Rule = rules.LAST_VALUE
+    ) -> None:
+        """Decide what `on_release` will do for `handle`. The loss of its last value breaks `rule`."""
         self._last_value = self.new_value() if has_last_value else None
-        self._last_value_rule = rules.LAST_VALUE
+        self._last_value_rule = rule
         self._is_release_slow = bool(takes_s)
         await self._send_plan(takes_s=takes_s, queues=False, fails=fails, last_value=self._last_value)
 
@@ -209,10 +211,11 @@ class Client:
         self.require(rules.FENCING, after.epoch > before.epoch, problem)
 
     # --- other verdicts -----------------------------------------------------------------------------------------------
-    async def end(self, server: Server) -> None:
-        """End the session at this server, and require that `handle` is not served when the call returns."""
+    async def end(self, server: Server, life: Session | None = None) -> None:
+        """End the session or this life of it, and require that `handle` is not served when the call returns."""
+        session = self.id if life is None else fields_of(life)
         began_s = time.monotonic()
-        returned_s = await self._call(f"end by {server}", server.ask("end", session=self.id))
+        returned_s = await self._call(f"end by {server}", server.ask("end", session=session))
         self.step(f"end by {server}: returned", began_s)
         if not self.handle.server.is_killed:
             await self._judge_stop(await self.look(self.handle), returned_s, "end returned", rules.END_WAITS)

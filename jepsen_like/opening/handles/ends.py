@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 
 from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_of
-from jepsen_like.opening.handles.messages import Sight
+from jepsen_like.opening.handles.messages import Sight, fields_of
 from jepsen_like.opening.handles.puppet import HOST_TTL_MS
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.servers import Handle, Server, eventually
@@ -40,6 +40,25 @@ async def ends(script: Script) -> None:
         await require_no_return(client, stage.places)
 
     await together(log_out(), *(end(server, takes_s) for server in stage.places for takes_s in (0.0, SLOW_RELEASE_S)))
+
+
+@scene(rules.NAMED_LIFE)
+async def end_of_one_life(script: Script) -> None:
+    """`end` gets the Session of a life that a login has replaced, and then that of a life which has roamed."""
+    stage = script.stage
+
+    async def play(server: Server) -> None:
+        client = await Client.at(script, stage.home)
+        earlier = await client.get(server)
+        await client.move(Client.login, stage.home)
+        await server.ask("end", session=fields_of(earlier))
+        client.step(f"end by {server}, of the earlier life: returned")
+        await client.expect_live(rules.NAMED_LIFE, "an earlier life was ended")
+        current = await client.get(server)
+        await client.move(Client.reconnect, stage.third)
+        await client.end(server, current)
+
+    await together(*map(play, stage.places))
 
 
 async def require_no_return(client: Client, servers: Iterable[Server]) -> None:
@@ -137,5 +156,5 @@ async def watch(client: Client, handle: Handle, until_s: float) -> Sight:
     return await client.look(handle)
 
 
-SCENES = [ends, expiry, deadlines]
+SCENES = [ends, end_of_one_life, expiry, deadlines]
 OF_WORKERS = [kept_alive]

@@ -7,8 +7,9 @@ from contextlib import suppress
 from jepsen_like.opening.handles.clients import PROOFS, SLOW_RELEASE_S, WAYS, Client, NewProof, Way, outcome_of
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.servers import Handle, Refusal, Server
-from jepsen_like.opening.scenes import together
+from jepsen_like.opening.scenes import Turn, together
 from jepsen_like.rules import handles as rules
+from raftstore import Reason
 
 SAVES_AT_ONCE = 3
 STEADY_SAVES_MAX = 200  # far more than fit into one move
@@ -50,6 +51,21 @@ async def values_of_a_reconnect(script: Script) -> None:
     await together(*map(play, script.stage.places))
 
 
+@scene(rules.RELEASE_FIRST, turn=Turn.FIRST)
+async def slow_hand_over(script: Script) -> None:
+    """Another node asks for the next handle, and `on_release` of the old one takes its time.
+
+    A node that does not wait for releases may spin for good if it is asked for its own session, so that comes later.
+    """
+
+    async def play(way: Way) -> None:
+        client = await Client.at(script, script.stage.home)
+        await client.plan_release(takes_s=SLOW_RELEASE_S)
+        await client.move(way, script.stage.second)
+
+    await together(*map(play, WAYS))
+
+
 @scene(rules.RELEASE_FIRST)
 async def slow_release(script: Script) -> None:
     """The next handle is asked for, and `on_release` of the old one takes its time. It may have begun at a close."""
@@ -80,7 +96,7 @@ async def last_values(script: Script) -> None:
     await together(*(play(server, *variant) for server in script.stage.places for variant in variants))
 
 
-@scene(rules.VETO, rules.ISOLATION)
+@scene(rules.VETO, rules.VETO_REASON, rules.ISOLATION)
 async def failed_release(script: Script) -> None:
     """`on_release` fails during a reconnect, a login or an end. A later reconnect has the refused one's proof."""
     stage = script.stage
@@ -96,6 +112,11 @@ async def failed_release(script: Script) -> None:
         if isinstance(outcome, Refusal) and not sight.releases:
             raise outcome
         await client.expect(rules.VETO, isinstance(outcome, Refusal), f"{what} succeeded, although on_release failed")
+        assert isinstance(outcome, Refusal)
+        if outcome.reason not in (Reason.NOT_RELEASED, Reason.OWNERSHIP_CONFLICT):
+            raise outcome
+        is_named = outcome.reason == Reason.NOT_RELEASED
+        await client.expect(rules.VETO_REASON, is_named, f"{what} heard {outcome.reason} after a veto")
 
     async def reconnect(server: Server, new_proof: NewProof) -> None:
         client = await vetoed()
@@ -162,4 +183,13 @@ async def forked_server(script: Script) -> None:
     client.require(rules.FORK, not is_live, f"{client.handle} was live in two processes")
 
 
-SCENES = [roaming, values_of_a_reconnect, slow_release, last_values, failed_release, stale_handles, forked_server]
+SCENES = [
+    slow_hand_over,
+    roaming,
+    values_of_a_reconnect,
+    slow_release,
+    last_values,
+    failed_release,
+    stale_handles,
+    forked_server,
+]

@@ -19,7 +19,7 @@ from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.servers import Handle, Refusal, Server
 from jepsen_like.opening.handles.stage import LEASE_S, NODES
 from jepsen_like.opening.handles.worker_faults import leaving_clients, queueing_clients, saved_client
-from jepsen_like.opening.scenes import together
+from jepsen_like.opening.scenes import Turn, together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
 from raftstore import Reason
@@ -88,7 +88,7 @@ class _Exodus:
         await self._idle.move(Client.reconnect, self.victim)
 
 
-@scene(rules.CUT_OFF, rules.CUT_OFF_REFUSES, rules.WITHIN_LEASE, rules.END_WAITS, is_alone=True)
+@scene(rules.CUT_OFF, rules.CUT_OFF_REFUSES, rules.LISTING, rules.WITHIN_LEASE, rules.END_WAITS, turn=Turn.ALONE)
 async def cut_off_node(script: Script) -> None:
     """The leader is cut off. Its server goes on serving and calling, and the others ask for its sessions."""
     node = await script.leader()
@@ -102,6 +102,8 @@ async def cut_off_node(script: Script) -> None:
         await _require_refusals(client, victim, proof)
         await client.move(Client.reconnect_with_token, survivor, rules.CUT_OFF)
         await _require_refusals(client, victim, proof)
+        listed = await outcome_of(victim.ask("sessions", prefix=client.id, timeout_ms=CUT_OFF_CALL_MS))
+        client.require(rules.LISTING, isinstance(listed, Refusal), f"{victim} has listed {listed} without a majority")
         await outcome_of(client.end(victim))
         await client.expect_unspent(survivor, proof)
 
@@ -145,7 +147,7 @@ async def _terminate(script: Script, client: Client, server: Server) -> None:
     client.step(f"an operator has terminated it at {server.node}")
 
 
-@scene(rules.LOST_NODE, rules.WITHIN_LEASE, rules.ONE_WINNER, is_alone=True)
+@scene(rules.LOST_NODE, rules.WITHIN_LEASE, rules.ONE_WINNER, turn=Turn.ALONE)
 async def paused_node(script: Script) -> None:
     """A follower is paused, so it cannot tell a worker anything. Both survivors race for some of its sessions."""
     node = await script.follower()
@@ -161,7 +163,7 @@ async def paused_node(script: Script) -> None:
     await exodus.look_back()
 
 
-@scene(rules.LOST_NODE, rules.WITHIN_LEASE, is_alone=True)
+@scene(rules.LOST_NODE, rules.WITHIN_LEASE, turn=Turn.ALONE)
 async def killed_node(script: Script) -> None:
     """A follower is killed, and starts again. One client waits for its new process."""
     node = await script.follower()
@@ -178,17 +180,20 @@ async def killed_node(script: Script) -> None:
     await exodus.look_back()
 
 
-@scene(rules.ABANDONED_ID, is_alone=True)
+@scene(rules.ABANDONED_ID, turn=Turn.ALONE)
 async def abandoned_id(script: Script) -> None:
     """A follower is paused, nobody takes over, and another node claims one of its ids again and again."""
     stage = script.stage
     node = await script.follower()
     survivor = stage.server_at(await script.leader())
     async with stage.settings({"takeover": "manual", "sessions.reattach_window_ms": round(SHORT_WINDOW_S * 1_000)}):
-        client = await Client.at(script, stage.server_at(node))
+        client, unclaimed = [await Client.at(script, stage.server_at(node)) for _ in range(2)]
         await client.confirm_live()
         async with script.paused(node) as lost_s:
             new = await _claim_by(client, survivor, due_s=lost_s + LEASE_S + SHORT_WINDOW_S + CLAIM_SLACK_S)
+            is_lost = (await survivor.ask("sessions", prefix=unclaimed.id)).get(unclaimed.id)
+            problem = f"its owner is lost, but its is_owner_lost in a listing is {is_lost}"
+            unclaimed.require(rules.LISTING, is_lost is True, problem)
             waited_s = new.began_s - (await client.look(client.handle)).live_s
             problem = f"a claim got the id {waited_s:.1f} s after {client.handle} was live, within the reattach window"
             client.require(rules.ABANDONED_ID, waited_s >= SHORT_WINDOW_S - ROUNDING_S, problem)
@@ -209,7 +214,7 @@ async def _claim_by(client: Client, server: Server, due_s: float) -> Handle:
         await asyncio.sleep(CLAIM_EVERY_S)
 
 
-@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, is_alone=True)
+@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, turn=Turn.ALONE)
 async def drained_node(script: Script) -> None:
     """An operator drains a follower, and its clients reconnect at the leader."""
     node = await script.follower()
@@ -218,7 +223,7 @@ async def drained_node(script: Script) -> None:
     await _reconnect_at_the_leader(script, clients)
 
 
-@scene(rules.LAST_VALUE, rules.STOP_SAVES, rules.RELEASE_FIRST, is_alone=True)
+@scene(rules.LAST_VALUE, rules.STOP_SAVES, rules.RELEASE_FIRST, turn=Turn.ALONE)
 async def stopped_node(script: Script) -> None:
     """A follower stops gracefully, and its clients reconnect at the leader. One server's releases queue for a lock."""
     node = await script.follower()
@@ -229,7 +234,7 @@ async def stopped_node(script: Script) -> None:
         await _reconnect_at_the_leader(script, [*queueing, *others])
 
 
-@scene(rules.PAUSED_WORKER, is_alone=True)
+@scene(rules.PAUSED_WORKER, turn=Turn.ALONE)
 async def stopped_node_of_a_paused_worker(script: Script) -> None:
     """A follower stops gracefully, which ends its lease early, while one of its workers hears nothing."""
     node = await script.follower()

@@ -8,22 +8,41 @@ from pathlib import Path
 
 from jepsen_like import store as runs
 from jepsen_like.opening import scenes
-from jepsen_like.opening.handles import ends, moves, node_faults, races, refusals, worker_faults
+from jepsen_like.opening.handles import (
+    answers,
+    ends,
+    moves,
+    node_faults,
+    races,
+    refusals,
+    releases,
+    timers,
+    worker_faults,
+)
 from jepsen_like.opening.handles.stage import NODES, Cast, Part, Stage
-from jepsen_like.opening.scenes import Scene
+from jepsen_like.opening.scenes import Scene, Take, Turn
+from jepsen_like.rules import handles as rules
 from jepsen_like.scratch import scratch_directory
 
-_OF_ALL_HOSTS = [*moves.SCENES, *refusals.SCENES, *ends.SCENES, *races.SCENES, *node_faults.SCENES]
+_OF_ALL_HOSTS = [*moves.SCENES, *refusals.SCENES, *ends.SCENES, *answers.SCENES, *races.SCENES, *node_faults.SCENES]
 _OF_WORKERS = [*ends.OF_WORKERS, *worker_faults.SCENES, *node_faults.OF_WORKERS]
 
 
+async def no_exits(stage: Stage, take: Take) -> None:
+    """No scene has made a process exit."""
+    exits = stage.exits()
+    take.judge(rules.NO_EXIT, not exits, "".join(exits[:1]))
+
+
 def _act(cast: Cast, played: Sequence[Scene[Stage]]) -> tuple[Cast, list[Scene[Stage]]]:
-    return cast, [replace(scene, place=cast.name) for scene in played]
+    last = Scene(no_exits, [rules.NO_EXIT], turn=Turn.LAST)
+    return cast, [replace(scene, place=cast.name) for scene in (*played, last)]
 
 
 _ACTS = [
     _act(Cast("workers", [Part(is_embedded=False)] * len(NODES)), [*_OF_ALL_HOSTS, *_OF_WORKERS]),
     _act(Cast("embedded", [Part(is_embedded=True)] * len(NODES)), _OF_ALL_HOSTS),
+    _act(timers.CAST, [*timers.SCENES, *releases.SCENES]),
 ]
 SCENES = [scene for _, played in _ACTS for scene in played]
 
@@ -31,7 +50,7 @@ SCENES = [scene for _, played in _ACTS for scene in played]
 async def play(logs: Path, defect: str | None, record: scenes.Record) -> None:
     """Play all scenes. The logs of each cluster stay in a directory below `logs`.
 
-    Raises ClusterError or NodeFailed if a process does not serve.
+    Raises ClusterError or a RaftstoreError if a process does not serve.
     """
     scenes.announce(SCENES, {}, record)  # A cluster that does not start leaves them due.
     for cast, _ in _ACTS:

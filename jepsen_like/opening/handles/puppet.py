@@ -93,9 +93,10 @@ class Puppet:
         asyncio.get_running_loop().call_soon(gc.collect)  # Garbage counts as a reference.
         return fields_of(session)
 
-    async def sessions(self, prefix: str) -> dict[str, bool]:
+    async def sessions(self, prefix: str, timeout_ms: int | None = None) -> dict[str, bool]:
         """Return `is_owner_lost` for each listed id."""
-        return {session.session_id: session.is_owner_lost async for session in self._host.sessions(prefix=prefix)}
+        listing = self._host.sessions(prefix=prefix, timeout_ms=timeout_ms)
+        return {session.session_id: session.is_owner_lost async for session in listing}
 
     async def reconnect(
         self, session: Message, counter: int | None, token: str | None, value: str | None = None, **options: Any
@@ -122,6 +123,9 @@ class Puppet:
 
     async def is_released(self, session_id: str) -> bool:
         return any(held.sight.releases for held in self._held if held.handle.session_id == session_id)
+
+    async def close_all_but(self, number: int) -> None:
+        await asyncio.gather(*(held.handle.close() for held in self._held if held.number != number and held.handle))
 
     # --- handles ------------------------------------------------------------------------------------------------------
     async def look(self, number: int) -> Message:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from jepsen_like.opening.handles.clients import Client, Proof, outcome_of
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.servers import Handle, Refusal, Server, eventually
-from jepsen_like.opening.scenes import Missed, together
+from jepsen_like.opening.scenes import Missed, Turn, together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
 from raftstore import Reason
@@ -37,7 +37,7 @@ class Racer(NamedTuple):
     proof: Proof
 
 
-@scene(rules.ONE_WINNER, is_alone=True)  # Among many calls, a server lets reads overtake reconnects.
+@scene(rules.ONE_WINNER, turn=Turn.ALONE)  # Among many calls, a server lets reads overtake reconnects.
 async def racing_reconnects(script: Script) -> None:
     """The owner's release holds up one reconnect until the other has begun. Either may be at the owner's node."""
     stage = script.stage

@@ -98,7 +98,7 @@ async def earlier_life(script: Script) -> None:
     await together(*(play(server, new_proof) for server in script.stage.places for new_proof in PROOFS))
 
 
-@scene(rules.IF_UNCHANGED, rules.PROOF_UNSPENT)
+@scene(rules.IF_UNCHANGED, rules.BLIND_WRITE, rules.PROOF_UNSPENT)
 async def changed_value(script: Script) -> None:
     """The value changes after a `get`: by a save, or by the last value that the reconnect itself causes."""
     what = "a reconnect that has verified an older value"
@@ -119,9 +119,24 @@ async def changed_value(script: Script) -> None:
         is_unchanged = isinstance(outcome, Refusal) or outcome.value == client.handle.value
         client.require(rules.IF_UNCHANGED, is_unchanged, f"{what} was accepted")
 
+    async def before_a_write(server: Server) -> None:
+        client = await Client.at(script, script.stage.home)
+        await client.save()
+        call = client.reconnect(server, value=client.new_value())
+        await client.require_refusal(rules.BLIND_WRITE, call, f"the value of {what}", Reason.VERSION_MISMATCH)
+
+    async def by_a_last_value_before_a_write(server: Server) -> None:
+        client = await Client.at(script, script.stage.home)
+        await client.plan_release(has_last_value=True)
+        outcome = await outcome_of(client.reconnect(server, value=client.new_value()))
+        await client.expect(rules.BLIND_WRITE, isinstance(outcome, Refusal), "a reconnect wrote over a last value")
+
     places = script.stage.places
     await together(
-        *(by_a_save(server, new_proof) for server in places for new_proof in PROOFS), *map(by_a_last_value, places)
+        *map(before_a_write, places),
+        *map(by_a_last_value_before_a_write, places),
+        *(by_a_save(server, new_proof) for server in places for new_proof in PROOFS),
+        *map(by_a_last_value, places),
     )
 
 

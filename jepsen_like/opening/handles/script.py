@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from jepsen_like.cluster.cluster import STOP_WAIT_S
 from jepsen_like.opening.handles.servers import Handle, Server
 from jepsen_like.opening.handles.stage import LEASE_S, NODES, Stage
-from jepsen_like.opening.scenes import Missed, Scene, Take
+from jepsen_like.opening.scenes import Missed, Scene, Take, Turn, together
 from jepsen_like.rules.rule import Rule
 
 # A graceful stop or a drain ends canaries too. So one that may have outlasted a worker's deadline can hide a lapse.
@@ -55,10 +55,15 @@ class Script:
         self.require(rule, holds, otherwise, about)
 
     async def _find_excuse(self) -> str:
+        if lapse := await self._find_lapse():
+            return lapse
+        return "there was an election" if await self._highest_term() != self._term else self._excuse
+
+    async def _find_lapse(self) -> str:
         for server, canary in list(self._canaries.items()):
             if (await canary.look()).has_lapsed:
                 return f"the lease or the deadline of {server} has lapsed"
-        return "there was an election" if await self._highest_term() != self._term else self._excuse
+        return ""
 
     async def _highest_term(self) -> int:
         terms = []
@@ -125,6 +130,14 @@ class Script:
         leader = await self.leader()
         return next(node for node in NODES if node != leader)
 
+    async def lead(self, node: str) -> None:
+        """Make this node the leader, so that the loss of another causes no election."""
+        if (leader := await self.leader()) != node:
+            async with self.stage.nodes.client(leader) as api:
+                await api.transfer_leadership(node)
+            await self.stage.nodes.leader([node])
+        self._term = await self._highest_term()
+
     @asynccontextmanager
     async def cut_off(self, node: str) -> AsyncIterator[float]:
         """Cut a node off from the others. Like the next two, this gives a time by which the fault had taken effect."""
@@ -158,21 +171,47 @@ class Script:
 
     async def stop_node(self, node: str) -> None:
         """Stop a node gracefully. It starts again before the next take."""
-        self.stage.stopped.add(node)
         with self._ending_canaries(f"{node} stops gracefully"):
-            if self.stage.is_embedded(node):
-                await self.stage.server_at(node).ask("stop")
-            else:
-                self.stage.nodes.processes[node].terminate()
-                await self.stage.nodes.wait_ended(node, STOP_WAIT_S)
+            await self._stop(node)
+
+    async def stop_alone(self, nodes: Sequence[str]) -> None:
+        """Cut these nodes off and stop them, and then wait until all serve again.
+
+        Their stops and the elections excuse nothing, unless a lease or a deadline had lapsed before.
+        """
+        try:
+            await together(*map(self.stage.nodes.cut_off, nodes))
+        finally:
+            self.take.step(f"{' and '.join(nodes)} are cut off, and stop gracefully")
+            await together(*map(self._stop, nodes))
+            self._canaries = {server: canary for server, canary in self._canaries.items() if server.node in nodes}
+            self._excuse = await self._find_lapse()
+            self._canaries = {}
+            await self.stage.settle()
+        self.take.step("all nodes serve again")
+        self._running = set(NODES)
+        self._term = await self._highest_term()
+
+    async def _stop(self, node: str) -> None:
+        self.stage.stopped.add(node)
+        if self.stage.is_embedded(node):
+            await self.stage.server_at(node).ask("stop")
+        else:
+            self.stage.nodes.processes[node].terminate()
+            await self.stage.nodes.wait_ended(node, STOP_WAIT_S)
         self._running.discard(node)
 
     async def drain(self, node: str) -> None:
         """Drain a node. It takes sessions again before the next take."""
-        self.stage.drained.add(node)
         with self._ending_canaries(f"{node} is drained"):
-            async with self.stage.nodes.client(node) as api:
-                await api.drain()
+            await self.drain_busy_node(node)
+
+    async def drain_busy_node(self, node: str) -> None:
+        """Like `drain`, but a long drain excuses nothing."""
+        self.stage.drained.add(node)
+        async with self.stage.nodes.client(node) as api:
+            while (await api.drain())["running"]:  # Each call waits for a while.
+                pass
 
     def _lose(self, node: str, how: str) -> float:
         self._running.remove(node)
@@ -192,7 +231,7 @@ class Script:
 Play = Callable[[Script], Awaitable[None]]
 
 
-def scene(*rules: Rule, is_alone: bool = False) -> Callable[[Play], Scene[Stage]]:
+def scene(*rules: Rule, turn: Turn = Turn.SHARED) -> Callable[[Play], Scene[Stage]]:
     """Turn a function into the scene that exists for these rules."""
 
     def decorate(play: Play) -> Scene[Stage]:
@@ -200,6 +239,6 @@ def scene(*rules: Rule, is_alone: bool = False) -> Callable[[Play], Scene[Stage]
         async def with_script(stage: Stage, take: Take) -> None:
             await play(await Script.begin(stage, take))
 
-        return Scene(with_script, rules, is_alone=is_alone)
+        return Scene(with_script, rules, turn=turn)
 
     return decorate

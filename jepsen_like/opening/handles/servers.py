@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from jepsen_like.cluster.cluster import LOG_SHOWN_CHARS, READY_WAIT_S, ClusterError
+from jepsen_like.cluster.cluster import LOG_SHOWN_CHARS, READY_WAIT_S, ClusterError, about_exit
 from jepsen_like.opening.handles.messages import Message, Sight, line_of
 from jepsen_like.opening.scenes import Missed
 from raftstore import Reason, Session
@@ -69,7 +69,7 @@ class Server:
             self.process.resume()
         answer = None if self._talking.done() else await self._send(command, arguments)
         if answer is None:
-            raise self._failed("exited")
+            raise ClusterError(self.about_exit())
         if "refusal" in answer:
             raise Refusal(**answer["refusal"])
         return answer["result"]
@@ -92,6 +92,15 @@ class Server:
     def is_killed(self) -> bool:
         """Whether a scene has killed the process, so that its handles cannot be looked at."""
         return self.process.is_told_to_end
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether the process has ended on its own. Its connection closes a moment before it is gone."""
+        return (self._talking.done() or not self.process.is_running) and not self.is_killed
+
+    def about_exit(self) -> str:
+        """Describe why the process has ended."""
+        return about_exit(str(self), self.process, self._log.read_text(errors="replace"))
 
     def kill(self) -> None:
         """Kill the process, even if it is paused."""

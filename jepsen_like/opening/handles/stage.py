@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -72,7 +71,6 @@ class Stage:
         self._by_node: dict[str, Server] = {}
         self._neighbor: Server | None = None
         self._numbers = itertools.count()
-        self._settling = asyncio.Lock()
 
     async def start(self) -> None:
         """Start the nodes and the shared servers."""
@@ -153,21 +151,24 @@ class Stage:
         self._servers.append(Server(name, node, with_defect([sys.executable, "-m", *arguments], self._defect), log))
         return self._servers[-1]
 
+    def exits(self) -> list[str]:
+        """Describe each node that has exited on its own, or else each such server."""
+        return self.nodes.exits() or [server.about_exit() for server in self._servers if server.has_exited]
+
     def new_id(self) -> str:
         """Return a session id that has not been used. It names the cluster, whose logs say more about it."""
         return f"{self._name}-{next(self._numbers)}"
 
     async def settle(self) -> None:
         """Wait until all nodes serve, and each shared server has a live canary. This undoes stops and drains."""
-        async with self._settling:
-            self.restart_stopped()
-            while self.drained:
-                await self._undrain(self.drained.pop())
-            await self.nodes.wait_ready(*NODES)
-            self.canaries = {server: canary for server, canary in self.canaries.items() if not server.is_killed}
-            await together(*map(self._keep_canary, self.shared))
+        self._restart_stopped()
+        while self.drained:
+            await self._undrain(self.drained.pop())
+        await self.nodes.wait_ready(*NODES)
+        self.canaries = {server: canary for server, canary in self.canaries.items() if not server.is_killed}
+        await together(*map(self._keep_canary, self.shared))
 
-    def restart_stopped(self) -> None:
+    def _restart_stopped(self) -> None:
         """Start the nodes that were stopped. The process of an embedded one has stayed until now."""
         while self.stopped:
             node = self.stopped.pop()

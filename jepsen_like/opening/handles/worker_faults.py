@@ -8,7 +8,7 @@ from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, WAYS, Client, Wa
 from jepsen_like.opening.handles.moves import use_stale_handle
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.servers import Server
-from jepsen_like.opening.scenes import together
+from jepsen_like.opening.scenes import Turn, together
 from jepsen_like.rules import handles as rules
 
 QUEUE_LENGTH = 24
@@ -52,7 +52,7 @@ async def killed_worker(script: Script) -> None:
         await bystander.expect_live(rules.ISOLATION, f"{victim} was killed")
 
 
-@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, is_alone=True)  # `on_arrival` would get the sessions of other scenes.
+@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, turn=Turn.ALONE)  # `on_arrival` would get the sessions of other scenes.
 async def reload(script: Script) -> None:
     """A worker stops gracefully. Its sessions arrive at its successor, and are then reconnected elsewhere."""
 

@@ -81,6 +81,20 @@ async def _is_swept(calls: Calls, session: Session) -> None:
     calls.take.judge(rules.TTL, await calls.eventually(session.owner, has_ended), never, session.session_id)
 
 
+async def plain_renewals(stage: Stage, take: Take) -> None:
+    """A session with more than the default TTL is renewed without a TTL, and so is one with less."""
+    calls = Calls(stage, take)
+    owner = stage.nodes[0]
+    for ttl_ms in (2 * stage.ttl_default_ms, stage.ttl_default_ms // 2):
+        before = await calls.create(owner, ttl_ms=ttl_ms)
+        about = before.session_id
+        after = await stage.clients[owner].renew(about, expected_version=before.state_version)
+        lasts_ms = after.expires_at_ms - before.created_at_ms
+        take.step(f"renew {about} at {owner}: it lasts {lasts_ms} ms from its creation, instead of {ttl_ms}", about)
+        is_enough = lasts_ms >= max(ttl_ms, stage.ttl_default_ms)
+        take.judge(rules.RENEWAL, is_enough, "the renewal has left the session too little time", about)
+
+
 async def last_moments(stage: Stage, take: Take) -> None:
     """Sessions change and move shortly before they expire. No timeout that a transition starts may extend them."""
     calls = Calls(stage, take)

@@ -102,6 +102,25 @@ async def leader_alone(stage: Stage, take: Take) -> None:
     if (await calls.get(leader, about)).value != arguments["value"]:
         raise Missed("the request did not survive the election")
     take.judge(rules.NO_EFFECT, isinstance(outcome, OutcomeUnknown), "the refused request took effect", about)
+    await _learns_outcome(calls, leader, outcome, about, has_committed=True)
+
+
+async def _learns_outcome(calls: Calls, node: str, unknown: Outcome, about: str, *, has_committed: bool) -> None:
+    """Require that a node comes to say the truth about a request that it has left in doubt."""
+    assert isinstance(unknown, OutcomeUnknown)
+    said = "unknown"
+
+    async def is_decided() -> bool:
+        nonlocal said
+        found = await calls.stage.clients[node].outcome(unknown.op_id)
+        said = "not known" if found is None else found["outcome"]
+        return said != "unknown"
+
+    await calls.eventually(node, is_decided)
+    calls.take.step(f"outcome of {unknown.op_id} at {node}: {said}", about)
+    is_true = said in (("committed",) if has_committed else ("rejected", "unavailable"))
+    wrong = f"{node} calls a request {said} that {'has' if has_committed else 'has not'} taken effect"
+    calls.take.judge(rules.OUTCOME, is_true, wrong, about)
 
 
 async def follower_cut_off(stage: Stage, take: Take) -> None:
@@ -124,6 +143,7 @@ async def follower_cut_off(stage: Stage, take: Take) -> None:
     await stage.settle()
     await calls.create(follower, timeout_ms=LONG_TIMEOUT_MS)  # This follows all that the node had sent before.
     await calls.unchanged(follower, session, rules.DEADLINE)
+    await _learns_outcome(calls, follower, outcome, about, has_committed=False)
 
 
 async def owner_paused(stage: Stage, take: Take) -> None:
@@ -216,6 +236,18 @@ async def _reads_nothing_stale(calls: Calls, minority: Sequence[str], session: S
             await fresh_read(calls, node, session, timeout_ms=SHORT_TIMEOUT_MS)
         except Unavailable:
             calls.take.judge(rules.FRESH_READ, True, "")
+        await _lists_nothing_stale(calls, node, session)
+
+
+async def _lists_nothing_stale(calls: Calls, node: str, session: Session) -> None:
+    about = session.session_id
+    try:
+        listed = await calls.stage.clients[node].list_sessions(prefix=about, limit=1, timeout_ms=SHORT_TIMEOUT_MS)
+        is_fresh = any(one.session_id == about and one.state_version >= session.state_version for one in listed)
+    except Unavailable:
+        is_fresh = True
+    stale = f"{node} listed its sessions without version {session.state_version}, which had been acknowledged"
+    calls.take.judge(rules.FRESH_READ, is_fresh, stale, about)
 
 
 # -- the majority ------------------------------------------------------------------------------------------------------

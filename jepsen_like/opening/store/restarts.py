@@ -112,3 +112,9 @@ async def owner_shuts_down(stage: Stage, take: Take) -> None:
         early_ms = (until_s - time.monotonic()) * 1_000
         take.judge(rules.PROMISE, early_ms <= 0, f"{heir} took over {early_ms:.0f} ms before the promise ended", about)
         await has_ended_with_owner(calls, heir, doomed)
+
+
+async def no_exits(stage: Stage, take: Take) -> None:
+    """No scene has made a node exit, except by a fault of its disk."""
+    stage.cluster.note_ends()
+    take.judge(rules.STAYS_UP, not stage.cluster.surprises, "".join(stage.cluster.surprises[:1]))

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.opening import scenes
-from jepsen_like.opening.scenes import Record, Scene
+from jepsen_like.opening.scenes import Record, Scene, Turn
 from jepsen_like.opening.store import audit, changes, disks, endings, moves, outages, restarts, sticky
 from jepsen_like.opening.store.stage import Stage
 from jepsen_like.rules import store as rules
@@ -25,25 +25,32 @@ SCENES: list[Scene[Stage]] = [
     Scene(changes.reads, (rules.FRESH_READ,)),
     Scene(changes.live_owner, (rules.FAILOVER,)),
     Scene(endings.tombstone, (rules.ENDED,)),
+    Scene(endings.plain_renewals, (rules.RENEWAL,)),
     Scene(moves.round_trip, (rules.MOVE, rules.NEVER_TWO, rules.EPOCH, rules.VALUE)),
     Scene(moves.promises, (rules.PROMISE,)),
     Scene(audit.altered_trail, (rules.AUDIT_CHAIN,)),
     Scene(sticky.wrong_sticky_node, (rules.STICKY,)),
-    Scene(endings.expiry, (rules.TTL,), is_alone=True),
-    Scene(endings.last_moments, (rules.TTL,), is_alone=True),
-    Scene(moves.frozen_session, (rules.FROZEN,), is_alone=True),
-    Scene(moves.drain, (rules.DRAIN,), is_alone=True),
-    Scene(disks.counted_syncs, (rules.SYNCED,), [SHIM], is_alone=True),
-    Scene(disks.slow_syncs, (rules.SYNC_FIRST,), ["disk"], is_alone=True),
-    Scene(outages.follower_cut_off, (rules.DEADLINE, rules.MINORITY, rules.FRESH_READ), ["partition"], is_alone=True),
-    Scene(outages.leader_alone, (rules.NO_EFFECT,), ["partition"], is_alone=True),
-    Scene(outages.leader_cut_off, (*LOST_OWNER, rules.MINORITY, rules.FAIL_CLOSED), ["partition"], is_alone=True),
-    Scene(outages.owner_paused, LOST_OWNER, ["pause"], is_alone=True),
-    Scene(restarts.owner_shuts_down, (rules.PROMISE, rules.TERMINATE), ["leader"], is_alone=True),
-    Scene(disks.failing_disks, (rules.FAILED_WRITE,), ["disk"], is_alone=True),
-    Scene(disks.partial_writes, (rules.PARTIAL_WRITE,), ["disk"], is_alone=True),
-    Scene(restarts.all_killed, (rules.CRASH,), ["kill"], is_alone=True),
-    Scene(audit.whole_trail, (rules.AUDIT_CHANGE, rules.AUDIT_REFUSAL, rules.MOVE), is_alone=True),
+    Scene(endings.expiry, (rules.TTL,), turn=Turn.ALONE),
+    Scene(endings.last_moments, (rules.TTL,), turn=Turn.ALONE),
+    Scene(moves.frozen_session, (rules.FROZEN,), turn=Turn.ALONE),
+    Scene(moves.drain, (rules.DRAIN,), turn=Turn.ALONE),
+    Scene(disks.counted_syncs, (rules.SYNCED,), [SHIM], turn=Turn.ALONE),
+    Scene(disks.slow_syncs, (rules.SYNC_FIRST,), ["disk"], turn=Turn.ALONE),
+    Scene(
+        outages.follower_cut_off,
+        (rules.DEADLINE, rules.OUTCOME, rules.MINORITY, rules.FRESH_READ),
+        ["partition"],
+        turn=Turn.ALONE,
+    ),
+    Scene(outages.leader_alone, (rules.NO_EFFECT, rules.OUTCOME), ["partition"], turn=Turn.ALONE),
+    Scene(outages.leader_cut_off, (*LOST_OWNER, rules.MINORITY, rules.FAIL_CLOSED), ["partition"], turn=Turn.ALONE),
+    Scene(outages.owner_paused, LOST_OWNER, ["pause"], turn=Turn.ALONE),
+    Scene(restarts.owner_shuts_down, (rules.PROMISE, rules.TERMINATE), ["leader"], turn=Turn.ALONE),
+    Scene(disks.failing_disks, (rules.FAILED_WRITE,), ["disk"], turn=Turn.ALONE),
+    Scene(disks.partial_writes, (rules.PARTIAL_WRITE,), ["disk"], turn=Turn.ALONE),
+    Scene(restarts.all_killed, (rules.CRASH,), ["kill"], turn=Turn.ALONE),
+    Scene(audit.whole_trail, (rules.AUDIT_CHANGE, rules.AUDIT_REFUSAL, rules.MOVE), turn=Turn.ALONE),
+    Scene(restarts.no_exits, (rules.STAYS_UP,), turn=Turn.LAST),
 ]
 
 

@@ -11,7 +11,7 @@ from jepsen_like.checkers import acknowledged, compose
 from jepsen_like.checkers.verdict import ErrorKind, Verdict
 from jepsen_like.cli import main
 from jepsen_like.opening import scenes
-from jepsen_like.opening.scenes import Missed, Scene
+from jepsen_like.opening.scenes import Missed, Scene, Turn
 from jepsen_like.report import write_report
 from jepsen_like.rules import tally
 from jepsen_like.rules.rule import Rule
@@ -54,8 +54,27 @@ async def keeps_two(stage, take):
     take.judge(TWO, True, "")
 
 
+async def test_scenes_are_played_by_their_turns():
+    events = await opening_of(
+        *(Scene(keeps_two, [TWO], turn=turn, place=turn.name) for turn in reversed(Turn)),
+    )
+    played = [event["value"]["scene"] for event in events if event["f"] == "scene"]
+    assert played == [f"keeps_two ({name})" for name in ("FIRST", "SHARED", "ALONE", "LAST")]
+
+
+async def test_the_last_scene_is_played_after_an_error():
+    async def fails():
+        raise RuntimeError("n1 exited")
+
+    events = []
+    last = Scene(keeps_two, [TWO], turn=Turn.LAST)
+    with pytest.raises(RuntimeError, match="n1 exited"):
+        await scenes.play([Scene(keeps_one, [ONE]), last], None, fails, lambda f, value: events.append((f, value)))
+    assert [value["rule"] for f, value in events if f == "trial"] == ["two"]
+
+
 async def test_rules_that_were_tried_have_held():
-    verdict, rows = table(await opening_of(Scene(keeps_one, [ONE]), Scene(keeps_two, [TWO], is_alone=True)))
+    verdict, rows = table(await opening_of(Scene(keeps_one, [ONE]), Scene(keeps_two, [TWO], turn=Turn.ALONE)))
     assert verdict.valid is True
     assert [(row.tried, row.result) for row in rows.values()] == [(2, "held"), (1, "held")]
     assert list(tally.lines(list(rows.values())))[1] == "one   The first rule holds.       2  held"
@@ -87,7 +106,7 @@ async def test_a_later_scene_shows_the_calls_of_an_earlier_one():
     async def audits(stage, take):
         take.judge(TWO, False, "it has no event", about="alice")
 
-    verdict, _ = table(await opening_of(Scene(calls, [ONE]), Scene(audits, [TWO], is_alone=True)))
+    verdict, _ = table(await opening_of(Scene(calls, [ONE]), Scene(audits, [TWO], turn=Turn.ALONE)))
     assert "detach alice" in verdict.errors[0]
 
 
@@ -139,7 +158,7 @@ async def test_a_scene_that_never_judges_its_rule_makes_the_run_unknown():
 
 
 async def test_an_opening_that_was_cut_short_is_unknown():
-    events = await opening_of(Scene(keeps_one, [ONE]), Scene(keeps_two, [TWO], is_alone=True))
+    events = await opening_of(Scene(keeps_one, [ONE]), Scene(keeps_two, [TWO], turn=Turn.ALONE))
     verdict, rows = table(events[:-1])
     assert (verdict.valid, rows["one"].result, rows["two"].result) == ("unknown", "held", "unknown")
 

@@ -40,6 +40,7 @@ class FakeServer:
 
     def __init__(self, node, **answers):
         self.node = node
+        self.is_killed = False
         self.answers = {"get": session(), "look": LIVE, **answers}
 
     async def ask(self, command, **_arguments):
