@@ -10,22 +10,27 @@ from jepsen_like.rules import handles as rules
 from jepsen_like.sim.patching import attribute, edit, several
 from raftstore.client.worker.held import HeldHandles
 from raftstore.client.worker.worker import WorkerClient
-from raftstore.errors import Rejected
+from raftstore.errors import OutcomeUnknown, Rejected
+from raftstore.store.core.hand_over_messages import Declined
 from raftstore.store.core.lease import LeaseKeeper
 from raftstore.store.core.proposals import Requests
 from raftstore.store.node.host import arguments, references
 from raftstore.store.node.host.binders import FirstLogin, Login, Reconnect
 from raftstore.store.node.host.callbacks import HostCallbacks
+from raftstore.store.node.host.ending import End
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.origins import Origins
 from raftstore.store.node.host.ttl import KeepAlive
 from raftstore.store.node.host.unreleased import Unreleased
+from raftstore.store.node.moves import fetch
+from raftstore.store.node.moves.hand_over import HandOvers
 from raftstore.store.node.serving import dispatch
 from raftstore.store.node.serving.kept_values import KeptValues
+from raftstore.store.node.serving.open_releases import OpenReleases
 from raftstore.store.node.serving.window import ReleaseWindow
 from raftstore.store.node.workers.worker import RemoteWorker
 from raftstore.store.ownership import sweep, transitions
-from raftstore.types import Reason
+from raftstore.types import OpId, Reason
 
 SHORT_PATIENCE_S = 0.1
 _IS_DRAINED = "self._runtime.machine.nodes[self._runtime.node_id].draining"
@@ -83,6 +88,28 @@ def _logs_in_instead(original: Any) -> Any:
     return reconnect
 
 
+def _declines_at_once(original: Any) -> Any:
+    def respond(self: Any, release: Any) -> None:
+        expects_values = any(asker.request.expected_value is not None for asker in release.askers.values())
+        if release.offer.last_value is None or not expects_values:
+            original(self, release)
+            return
+        self._set_timer(release, self._node.machine.sessions[release.session_id].expires_at_ms)
+        for node_id in list(release.askers):
+            release.askers.pop(node_id).respond(Declined(Reason.VERSION_MISMATCH, "", has_released=True))
+
+    return respond
+
+
+def _gives_up_at_a_mismatch(original: Any) -> Any:
+    def refusal_for(declined: Any, session: Any) -> Any:
+        if declined.reason == Reason.VERSION_MISMATCH and declined.has_released:
+            return OutcomeUnknown(OpId(session.owner, 0, 0), Reason.VERSION_MISMATCH, session.session_id)
+        return original(declined, session)
+
+    return refusal_for
+
+
 DETACH_FAILS = Defect(
     "detach-kills-the-node",
     rules.NO_EXIT,
@@ -125,6 +152,7 @@ _DEFECTS = [
         "An `on_release` has a little over two seconds instead of three.",
         attribute(dispatch, "RELEASE_MAX_S", lambda limit_s: 0.75 * limit_s),
     ),
+    of_the_simulator("release-never-kept", rules.NOT_TAKEN),
     of_the_simulator("handle-comes-back", rules.STAYS_ENDED),
     Defect(
         "ended-handle-saves",
@@ -134,6 +162,7 @@ _DEFECTS = [
     ),
     of_the_simulator("take-keeps-epoch", rules.FENCING),
     of_the_simulator("reconnect-keeps-epoch", rules.FENCING),
+    of_the_simulator("arrival-keeps-epoch", rules.FENCING),
     of_the_simulator("counter-not-spent", rules.PROOF_ONCE),
     of_the_simulator("token-not-spent", rules.PROOF_ONCE),
     Defect(
@@ -153,9 +182,19 @@ _DEFECTS = [
         ),
     ),
     of_the_simulator("race-loser-binds", rules.ONE_WINNER),
+    of_the_simulator("tokens-take-turns", rules.LATE_TOKEN),
     of_the_simulator("reconnect-into-any-life", rules.SAME_LIFE),
     of_the_simulator("if-unchanged-ignored", rules.IF_UNCHANGED),
     of_the_simulator("value-written-blindly", rules.BLIND_WRITE),
+    Defect(
+        "refusal-before-the-last-value",
+        rules.ONE_RETRY,
+        "A reconnect fails because of a last value, which its owner saves only when the release has timed out.",
+        several(
+            attribute(OpenReleases, "_respond", _declines_at_once),
+            attribute(fetch, "_refusal_for", _gives_up_at_a_mismatch),
+        ),
+    ),
     Defect(
         "second-proof-ignored",
         rules.BAD_ARGUMENT,
@@ -252,6 +291,18 @@ _DEFECTS = [
     of_the_simulator("reconnect-extends-a-deadline", rules.DEADLINE),
     of_the_simulator("end-skips-the-release", rules.END_WAITS),
     of_the_simulator("end-skips-the-fence", rules.END_WAITS),
+    Defect(
+        "kick-called-a-move",
+        rules.KICK_REASON,
+        "A handle ends with `MOVED` when another node ends its session.",
+        edit(HandOvers._release_in_turn, "release.end_reason or MOVED", "MOVED"),
+    ),
+    Defect(
+        "drained-node-cannot-end",
+        rules.DRAINED_END,
+        "A drained node refuses to end the session of another node.",
+        edit(End._check_can_fetch, " and not self._can_take", ""),
+    ),
     of_the_simulator("end-ignores-the-named-life", rules.NAMED_LIFE),
     Defect(
         "reconnect-revives",

@@ -87,8 +87,12 @@ class Client:
         call = server.ask("reconnect", session=session, **proof._asdict(), **options)
         return await self._bind(f"reconnect by {server} with {proof}", server, call, options)
 
+    async def get_and_reconnect(self, server: Server, proof: Proof | None = None, **options: Any) -> Handle:
+        """Reconnect as a program does."""
+        return await self.reconnect(server, proof, await self.get(server), **options)
+
     async def reconnect_with_token(self, server: Server) -> Handle:
-        return await self.reconnect(server, self.token())
+        return await self.get_and_reconnect(server, self.token())
 
     async def arrival(self, server: Server) -> Handle:
         """Wait until the session has come to the server's `on_arrival`."""
@@ -132,6 +136,14 @@ class Client:
     async def _send_plan(self, **plan: Any) -> None:
         await self.handle.ask("plan_release", **plan)
         self.step(f"on_release of {self.handle} is set up{_listed(plan)}")
+
+    async def wait_for_release(self) -> None:
+        """Wait until `on_release` of `handle` has begun."""
+
+        async def has_begun() -> bool:
+            return bool((await self.handle.look()).releases)
+
+        await eventually(has_begun, "a release begins")
 
     async def look(self, handle: Handle) -> Sight:
         sight = await handle.look()
@@ -241,7 +253,7 @@ class Client:
 
     async def expect_unspent(self, server: Server, proof: Proof) -> None:
         """Reconnect with a proof that no accepted request of this life has had."""
-        outcome = await outcome_of(self.reconnect(server, proof))
+        outcome = await outcome_of(self.get_and_reconnect(server, proof))
         if isinstance(outcome, Refusal) and not outcome.rejects_with(Reason.REPLAY_DETECTED):
             raise outcome
         self.require(rules.PROOF_UNSPENT, isinstance(outcome, Handle), f"{proof} is spent, but was never accepted")
@@ -263,7 +275,7 @@ class Client:
 
 
 Way = Callable[[Client, Server], Awaitable[Handle]]  # how a client gets its next handle
-WAYS: tuple[Way, ...] = (Client.reconnect, Client.reconnect_with_token, Client.login)
+WAYS: tuple[Way, ...] = (Client.get_and_reconnect, Client.reconnect_with_token, Client.login)
 
 NewProof = Callable[[Client], Proof]
 PROOFS: tuple[NewProof, ...] = (Client.counter, Client.token)

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_of
 from jepsen_like.opening.handles.messages import Sight, fields_of
-from jepsen_like.opening.handles.puppet import HOST_TTL_MS
+from jepsen_like.opening.handles.puppet import HOST_TTL_MS, KICK
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.servers import Handle, Server, eventually
 from jepsen_like.opening.handles.stage import LEASE_S
@@ -22,7 +22,7 @@ ROUNDING_S = 0.05  # Cluster time counts whole milliseconds, on another clock.
 ENDED = (Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_FOUND)
 
 
-@scene(rules.END_WAITS, rules.NO_RETURN)
+@scene(rules.END_WAITS, rules.KICK_REASON, rules.NO_RETURN)
 async def ends(script: Script) -> None:
     """Each server ends a session whose release is quick, and one whose release is slow. Another client logs out."""
     stage = script.stage
@@ -30,8 +30,7 @@ async def ends(script: Script) -> None:
     async def end(server: Server, takes_s: float) -> None:
         client = await Client.at(script, stage.home)
         await client.plan_release(takes_s=takes_s)
-        await client.confirm_live()
-        await client.end(server)
+        await kick(client, server)
         await require_no_return(client, stage.places)
 
     async def log_out() -> None:
@@ -59,6 +58,14 @@ async def end_of_one_life(script: Script) -> None:
         await client.end(server, current)
 
     await together(*map(play, stage.places))
+
+
+async def kick(client: Client, server: Server) -> None:
+    """End a session that has a live handle, and expect that the handle hears why."""
+    await client.confirm_live()
+    await client.end(server)
+    reason = (await client.look(client.handle)).reason
+    await client.expect(rules.KICK_REASON, reason == KICK, f"{client.handle} has ended with {reason}, and not {KICK}")
 
 
 async def require_no_return(client: Client, servers: Iterable[Server]) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Sequence
 from typing import Any
 
 from jepsen_like.opening.handles.clients import WAYS, Client, Proof, outcome_of
-from jepsen_like.opening.handles.ends import ROUNDING_S, require_no_return, watch
+from jepsen_like.opening.handles.ends import ROUNDING_S, kick, require_no_return, watch
 from jepsen_like.opening.handles.moves import use_stale_handle
 from jepsen_like.opening.handles.races import PAIRS_OF_PROOFS, Racer, race
 from jepsen_like.opening.handles.refusals import replay
@@ -214,13 +214,17 @@ async def _claim_by(client: Client, server: Server, due_s: float) -> Handle:
         await asyncio.sleep(CLAIM_EVERY_S)
 
 
-@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, turn=Turn.ALONE)
+@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, rules.DRAINED_END, turn=Turn.ALONE)
 async def drained_node(script: Script) -> None:
-    """An operator drains a follower, and its clients reconnect at the leader."""
-    node = await script.follower()
-    clients = await leaving_clients(script, script.stage.server_at(node))
-    await script.drain(node)
+    """An operator drains a follower, and its clients reconnect at the leader. The drained node then ends one."""
+    drained = script.stage.server_at(await script.follower())
+    clients = await leaving_clients(script, drained)
+    await script.drain(drained.node)
     await _reconnect_at_the_leader(script, clients)
+    outcome = await outcome_of(kick(clients[0], drained))
+    if isinstance(outcome, Refusal) and not outcome.rejects_with(Reason.NODE_DRAINING):
+        raise outcome
+    clients[0].require(rules.DRAINED_END, outcome is None, f"{drained} has refused to end it")
 
 
 @scene(rules.LAST_VALUE, rules.STOP_SAVES, rules.RELEASE_FIRST, turn=Turn.ALONE)

@@ -21,11 +21,22 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from jepsen_like.opening.handles.messages import Message, Sight, fields_of, line_of
-from raftstore import Binding, Host, InvalidArgument, OutcomeUnknown, Rejected, SessionHandle, Unavailable, WorkerHost
+from raftstore import (
+    Binding,
+    Host,
+    InvalidArgument,
+    OutcomeUnknown,
+    Rejected,
+    Session,
+    SessionHandle,
+    Unavailable,
+    WorkerHost,
+)
 from raftstore.client.reading import session_from
 
 LOOK_EVERY_S = 0.005
 HOST_TTL_MS = 3_000  # of a host with the option `ttl_ms`
+KICK = "QUOTA"  # the reason of each `end`
 BINDING = Binding("tunnel", "udp", "192.0.2.1:4000")
 
 
@@ -64,6 +75,7 @@ class Puppet:
         self._held: list[_Held] = []
         self._by_handle: dict[SessionHandle, _Held] = {}
         self._arrivals: dict[str, Message] = {}  # the first one of each session
+        self._reads: dict[tuple[str, int], Session] = {}  # by id and version
         self._database = asyncio.Lock()  # stands for a connection that the releases share
         self._host = make_host(
             ttl_ms=HOST_TTL_MS if "ttl_ms" in options else None,
@@ -81,7 +93,9 @@ class Puppet:
         await self._stop()
 
     async def get(self, session_id: str) -> Message:
-        return fields_of(await self._host.get(session_id))
+        session = await self._host.get(session_id)
+        self._reads[session_id, session.state_version] = session
+        return fields_of(session)
 
     async def login(self, session_id: str, value: str | None = None, **options: Any) -> Message:
         handle = await self._host.login(session_id, binding=BINDING, value=_encoded(value), **options)
@@ -101,8 +115,10 @@ class Puppet:
     async def reconnect(
         self, session: Message, counter: int | None, token: str | None, value: str | None = None, **options: Any
     ) -> Message:
+        """Pass on the very result of a `get`, if there was one, because its fields omit which proofs were spent."""
+        rebuilt = session_from(session)
         handle = await self._host.reconnect(
-            session_from(session),
+            self._reads.get((rebuilt.session_id, rebuilt.state_version), rebuilt),
             binding=BINDING,
             counter=counter,
             token=_encoded(token),
@@ -113,7 +129,7 @@ class Puppet:
 
     async def end(self, session: str | Message) -> float:
         """Return a time after the call has returned."""
-        await self._host.end(session if isinstance(session, str) else session_from(session))
+        await self._host.end(session if isinstance(session, str) else session_from(session), reason=KICK)
         returned_s = time.monotonic()
         self._look_at_all()
         return returned_s

@@ -1,8 +1,8 @@
-"""The scene in which two nodes reconnect one session at once.
+"""Scenes in which two requests continue the session that both have read.
 
-A call whose first read already sees the other's binding is a later move, and may succeed. So the scene must prove that
-both calls have read in time. It holds the session up, and lets each racer's server read it after its reconnect was
-sent. A node answers reads in order, so if that read still shows the old session, the reconnect's first read did too.
+A call that begins after the other's binding may hear of a replay instead of a conflict. So a race must prove that both
+calls have begun in time. It holds the session up, and lets each racer's server read it again after its reconnect was
+sent. A node answers in order, so if that read still shows the old session, the reconnect has found it too.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from jepsen_like.opening.handles.clients import Client, Proof, outcome_of
+from jepsen_like.opening.handles.clients import PROOFS, Client, NewProof, Proof, outcome_of
 from jepsen_like.opening.handles.script import Script, scene
-from jepsen_like.opening.handles.servers import Handle, Refusal, Server, eventually
+from jepsen_like.opening.handles.servers import Handle, Refusal, Server
 from jepsen_like.opening.scenes import Missed, Turn, together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
-from raftstore import Reason
+from raftstore import Reason, Session
 
 HELD_UP_MAX_S = 2.0  # less than the time that `on_release` has
 READS_AFTER_THE_CALL = 2  # The first one may overtake the reconnect on its way into the node.
@@ -47,11 +47,8 @@ async def racing_reconnects(script: Script) -> None:
         await client.plan_release(takes_s=HELD_UP_MAX_S)
 
         async def let_go() -> None:
-            await eventually(is_releasing, "a release begins")
+            await client.wait_for_release()
             await client.handle.ask("hurry_release")
-
-        async def is_releasing() -> bool:
-            return bool((await client.handle.look()).releases)
 
         await race(client, list(map(Racer, servers, proofs)), rules.ONE_HANDLE, let_go)
 
@@ -69,7 +66,8 @@ async def race(
     calls = []
     try:
         for server, proof in racers:
-            calls.append(asyncio.ensure_future(outcome_of(client.reconnect(server, proof))))
+            verified = await client.get(server)
+            calls.append(asyncio.ensure_future(outcome_of(client.reconnect(server, proof, verified))))
             await _confirm_early_read(client, server)
         if let_go is not None:
             await let_go()
@@ -86,7 +84,6 @@ async def _confirm_early_read(client: Client, server: Server) -> None:
 
 
 async def _judge(client: Client, racers: Sequence[Racer], outcomes: list[Handle | Refusal], rule: Rule) -> None:
-    """A loser that has asked a silent owner cannot rule out a release, so its conflict comes as OutcomeUnknown."""
     winners = [outcome for outcome in outcomes if isinstance(outcome, Handle)]
     refusals = [outcome for outcome in outcomes if isinstance(outcome, Refusal)]
     for refusal in refusals:
@@ -110,4 +107,32 @@ def _survives(refused: Proof, accepted: Proof) -> bool:
     return refused.counter > accepted.counter
 
 
-SCENES = [racing_reconnects]
+@scene(rules.LATE_TOKEN, rules.ONE_WINNER)
+async def overtaken_requests(script: Script) -> None:
+    """Another request is accepted between a `get` and its reconnect. A token loses even at the same server."""
+    stage = script.stage
+
+    async def require_conflict(client: Client, rule: Rule, server: Server, proof: Proof, verified: Session) -> None:
+        call = client.reconnect(server, proof, verified)
+        await client.require_refusal(rule, call, f"the overtaken {proof}", Reason.OWNERSHIP_CONFLICT)
+        await client.expect_unspent(server, proof)
+
+    async def token(server: Server, rival: Server, new_proof: NewProof, *, is_read: bool) -> None:
+        client = await Client.at(script, stage.home)
+        verified = await client.get(server) if is_read else client.handle.session
+        await client.continue_with(await client.reconnect(rival, new_proof(client)))
+        await require_conflict(client, rules.LATE_TOKEN, server, client.token(), verified)
+
+    async def counter(server: Server) -> None:
+        client = await Client.at(script, stage.home)
+        verified = await client.get(server)
+        await client.move(Client.get_and_reconnect, stage.third)
+        await require_conflict(client, rules.ONE_WINNER, server, client.counter(), verified)
+
+    for server in stage.places:
+        rivals = (server, stage.third)
+        tokens = (token(server, rival, new_proof, is_read=True) for rival in rivals for new_proof in PROOFS)
+        await together(*tokens, token(server, server, Client.token, is_read=False), counter(server))
+
+
+SCENES = [overtaken_requests, racing_reconnects]

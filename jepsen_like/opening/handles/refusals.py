@@ -71,7 +71,7 @@ async def many_tokens(script: Script) -> None:
     tokens = [client.token() for _ in range(TOKENS_TRIED)]
     try:
         for token in tokens:
-            await client.reconnect(server, token)
+            await client.get_and_reconnect(server, token)
     except Refusal as refusal:
         if not refusal.rejects_with(Reason.TOKENS_EXHAUSTED):
             raise

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import time
 from collections.abc import Sequence
@@ -9,14 +10,15 @@ from collections.abc import Sequence
 from jepsen_like.opening.handles.api import Api
 from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_of
 from jepsen_like.opening.handles.ends import ROUNDING_S
+from jepsen_like.opening.handles.races import HELD_UP_MAX_S
 from jepsen_like.opening.handles.script import Script, scene
-from jepsen_like.opening.handles.servers import Refusal, Server
+from jepsen_like.opening.handles.servers import Handle, Refusal, Server
 from jepsen_like.opening.handles.stage import CANARY_TTL_MS
 from jepsen_like.opening.handles.timers import at_both_hosts, has_ended
 from jepsen_like.opening.scenes import Missed, Turn, together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
-from raftstore import Reason
+from raftstore import Reason, Session
 
 RELEASE_LIMIT_S = 3.0  # as the manual says
 HANG_S = 60.0
@@ -78,14 +80,74 @@ async def migration(script: Script) -> None:
     await at_both_hosts(script, play)
 
 
+@scene(rules.ONE_RETRY, rules.FENCING, rules.LAST_VALUE)
+async def refused_value(script: Script) -> None:
+    """A last value makes a reconnect with `value=` fail. Its client tries again, or leaves it to `on_arrival`."""
+    stage = script.stage
+
+    async def refused(owner: Server, server: Server) -> tuple[Client, Session]:
+        client = await Client.at(script, owner, ttl_ms=CANARY_TTL_MS)
+        await client.plan_release(has_last_value=True)
+        outcome = await outcome_of(client.get_and_reconnect(server, value=client.new_value()))
+        await client.expect(rules.BLIND_WRITE, isinstance(outcome, Refusal), "a reconnect wrote over a last value")
+        assert isinstance(outcome, Refusal)
+        if outcome.reason != Reason.VERSION_MISMATCH:
+            raise outcome
+        session = await client.get(server)
+        is_saved = session.value != client.handle.session.value
+        await client.expect(rules.ONE_RETRY, is_saved, "the call has returned before the last value was saved")
+        return client, session
+
+    async def retries(owner: Server, server: Server) -> None:
+        client, session = await refused(owner, server)
+        outcome = await outcome_of(client.reconnect(server, verified=session, value=client.new_value()))
+        if isinstance(outcome, Refusal) and outcome.reason != Reason.VERSION_MISMATCH:
+            raise outcome
+        await client.expect(rules.ONE_RETRY, isinstance(outcome, Handle), "the retry has failed too")
+        assert isinstance(outcome, Handle)
+        await client.continue_with(outcome)
+
+    async def stays_away(server: Server) -> None:
+        client, _ = await refused(stage.third, server)
+        await client.move(Client.arrival, stage.third)
+
+    pairs = itertools.product(stage.shared, repeat=2)
+    await together(*itertools.starmap(retries, pairs), stays_away(stage.second), stays_away(stage.third))
+
+
+@scene(rules.NOT_TAKEN, rules.FENCING, rules.LAST_VALUE, turn=Turn.ALONE)
+async def paused_taker(script: Script) -> None:
+    """A node is paused during the release that it has asked for. It wakes when the owner serves the session again."""
+    owner, taker = script.stage.third, script.stage.second
+    api = Api(script, owner.node)
+    await script.lead(owner.node)
+    client = await Client.at(script, owner, ttl_ms=CANARY_TTL_MS)
+    await client.plan_release(takes_s=HELD_UP_MAX_S, has_last_value=True)
+    call = asyncio.ensure_future(outcome_of(client.get_and_reconnect(taker)))
+    try:
+        await client.wait_for_release()
+        async with script.paused(taker.node):
+            version = (await client.get(owner)).state_version
+            sight = await client.look(client.handle)
+            if version != client.handle.session.state_version or sight.has_lapsed or sight.released_s is not None:
+                raise Missed(f"{taker.node} may have taken the session before its pause")
+            await client.handle.ask("hurry_release")
+            has_arrived = await api.eventually(lambda: owner.ask("arrival", session_id=client.id))
+            await client.expect(rules.NOT_TAKEN, has_arrived, "nobody has taken it, but its owner does not serve it")
+            await client.move(Client.arrival, owner)
+    finally:
+        outcome = await call
+    if isinstance(outcome, Handle):
+        await client.continue_with(outcome)
+
+
 @scene(rules.SERVED_IN_LINE, rules.RENEWED_IN_LINE, turn=Turn.ALONE)
 async def crowded_drain(script: Script) -> None:
     """Both hosts' nodes are drained while their releases queue for a lock, for longer than a TTL lasts."""
 
     async def play(server: Server, _: Server) -> None:
-        await script.stage.canaries[server].ask(
-            "close_all_but"
-        )  # Quick releases would mislead the host about the pace.
+        # Quick releases would mislead the host about the pace.
+        await script.stage.canaries[server].ask("close_all_but")
         clients = await together(*(Client.at(script, server) for _ in range(CROWD)))
         await together(*(client.plan_release_for_a_stop(TURN_S) for client in clients))
         await together(*(client.confirm_live() for client in clients))
@@ -132,4 +194,4 @@ async def stop_without_a_majority(script: Script) -> None:
             await client.continue_with(await client.reconnect(stage.third, timeout_ms=PATIENT_MS))
 
 
-SCENES = [no_veto, migration, crowded_drain, stop_without_a_majority]
+SCENES = [no_veto, migration, refused_value, paused_taker, crowded_drain, stop_without_a_majority]
