@@ -85,7 +85,14 @@ class _Exodus:
         await together(*(use_stale_handle(client, self._old[client]) for client in stale))
         await replay(reconnected, self._spent[reconnected], [self.victim, *self.survivors])
         await require_no_return(self._ended, [self.victim])
+        await self._replay_after_a_takeover()
         await self._idle.move(Client.reconnect, self.victim)
+
+    async def _replay_after_a_takeover(self) -> None:
+        """No client has asked for this session, so a survivor has usually taken it over with another operation."""
+        for proof in self._spent[self._idle]:
+            outcome = await outcome_of(self._idle.get_and_reconnect(self.victim, proof))
+            self._idle.judge_refusal(rules.PROOF_ONCE, outcome, f"a replay of {proof}", Reason.REPLAY_DETECTED)
 
 
 @scene(rules.CUT_OFF, rules.CUT_OFF_REFUSES, rules.LISTING, rules.WITHIN_LEASE, rules.END_WAITS, turn=Turn.ALONE)
