@@ -89,11 +89,14 @@ class Api:
         await self._script.expect(rule, await self.eventually(has_become), otherwise, session_id)
         return seen[-1]
 
-    async def require_timer(self, rule: Rule, about: str, due_ms: int | None, lasts_ms: int, since_ms: int) -> int:
-        """Require that a timer which has begun between `since_ms` and now is due after `lasts_ms`. Returns `due_ms`."""
+    async def expect_timer(self, rule: Rule, about: str, due_ms: int | None, lasts_ms: int, since_ms: int) -> int:
+        """Expect that a timer which has begun between `since_ms` and now is due after `lasts_ms`. Returns `due_ms`.
+
+        A lapse may have started it earlier, because a node detaches a session whose handle has lapsed.
+        """
         earliest_ms, latest_ms = since_ms + lasts_ms, await self.now_ms() + lasts_ms
         problem = f"a timer of {lasts_ms} ms is due at {due_ms}, and not between {earliest_ms} and {latest_ms}"
-        self._script.require(rule, due_ms is not None and earliest_ms <= due_ms <= latest_ms, problem, about)
+        await self._script.expect(rule, due_ms is not None and earliest_ms <= due_ms <= latest_ms, problem, about)
         assert due_ms is not None
         return due_ms
 

@@ -218,11 +218,11 @@ async def other_windows(script: Script) -> None:
 
 
 async def _window_begins(api: Api, about: str, since_ms: int, rule: Rule = rules.WINDOW) -> Session:
-    """Expect that a session is detached, as `rule` demands, and require that it gets one window."""
+    """Expect that a session is detached, as `rule` demands, and that it gets one window."""
     session = await api.becomes(rule, about, _has_no_client, "it was not detached, although it has no client")
     if has_ended(session):
         raise Missed(f"{about} has ended before its window was seen")
-    await api.require_timer(rules.WINDOW, about, session.reattach_by_ms, WINDOW_MS, since_ms)
+    await api.expect_timer(rules.WINDOW, about, session.reattach_by_ms, WINDOW_MS, since_ms)
     return session
 
 
@@ -263,7 +263,7 @@ async def tombstones(script: Script) -> None:
         since_ms = await api.now_ms()
         ended = await end()
         about = ended.session_id
-        due_ms = await api.require_timer(rules.TOMBSTONE, about, ended.expires_at_ms, TOMBSTONE_MS, since_ms)
+        due_ms = await api.expect_timer(rules.TOMBSTONE, about, ended.expires_at_ms, TOMBSTONE_MS, since_ms)
         await api.expect_not_early(rules.TOMBSTONE, ended, due_ms)
 
         async def is_forgotten() -> bool:
@@ -322,7 +322,7 @@ async def stalled_move(script: Script) -> None:
         since_ms = await api.now_ms()
         async with script.paused("n3"):
             frozen = await api.change("migrate", session, to="n3")
-            due_ms = await api.require_timer(rules.FREEZE, about, frozen.freeze_by_ms, FREEZE_MS, since_ms)
+            due_ms = await api.expect_timer(rules.FREEZE, about, frozen.freeze_by_ms, FREEZE_MS, since_ms)
             await api.expect_not_early(rules.FREEZE, frozen, due_ms)
             await _window_begins(api, about, due_ms, rules.FREEZE)
 
