@@ -79,7 +79,7 @@ async def default_ttl(script: Script) -> None:
         session = await api.call("get", client.id)
         left_ms = session.expires_at_ms - await api.now_ms()
         if session.expires_at_ms != first_ms and not has_ended(session):
-            client.require(rules.DEFAULT_TTL, left_ms <= TTL_DEFAULT_MS, f"a renewal has given it {left_ms} ms")
+            await client.expect(rules.DEFAULT_TTL, left_ms <= TTL_DEFAULT_MS, f"a renewal has given it {left_ms} ms")
 
     _require_default_ttl(script, await Api(script, "n2").create(ttl_ms=None))
     await together(at_both_hosts(script, stay), at_both_hosts(script, lambda server, _: stay(server, None)))
