@@ -60,6 +60,7 @@ class AttachCall:
         self._session_id = session_id
         self._arguments = arguments
         self._waiting = calls.waiting.setdefault((process.name, session_id), [])
+        self._waiting_at_read: list[int] = []
         self._is_blind = False
         before = self._known()
         value = None if arguments["value"] is None else arguments["value"].decode()
@@ -123,11 +124,14 @@ class AttachCall:
         def step(op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
             if op is ops.attach:
                 return do(op, fields, timeout_ms)
+            # A take has begun with its request to the owner, which follows the call's last read.
+            is_released = bool(op.released_at and fields[op.released_at])
+            waiting = [i for i in self._waiting if not is_released or i in self._waiting_at_read]
             entry = {
                 "op": kind_of(op),
-                "takes_over": op.takes_over and not (op.released_at and fields[op.released_at]),
+                "takes_over": op.takes_over and not is_released,
                 "seen": self._known(),
-                "waiting": [i for i in self._waiting if i != self._index],
+                "waiting": [i for i in waiting if i != self._index],
             }
             entry |= {"outcome": "info", "reason": None, "session": None}
             self._entry["steps"].append(entry)
@@ -137,6 +141,7 @@ class AttachCall:
         return node
 
     def _record_read(self, has_read: bool) -> None:
+        self._waiting_at_read = list(self._waiting)
         if not has_read:
             self._is_blind = True
         elif not self._entry["looked"]:
