@@ -94,3 +94,13 @@ def test_a_request_to_another_owner_evicts_nobody():
 def test_a_rival_that_got_no_handle_has_not_won():
     failed = (reconnect("first", "n1", "info", counter=1), bound(2, "first", "n1"))
     assert errors_of(*failed, reconnect("second", "n2", "ok", counter=2), bound(5, "second", "n2")) == set()
+
+
+def test_a_request_that_arrives_again_in_a_later_life_can_lose_there():
+    loser = conflict("n1", counter=None, token="t", read=3)
+    loser["value"]["first_read"] = 1
+    revived = transition(3, "n1", "login", "Revived")
+    assert errors_of(revived, loser) == {NO_RIVAL}
+    assert (
+        errors_of(revived, reconnect("winner", "n1", "ok", read=3, token="w"), bound(4, "winner", "n1"), loser) == set()
+    )
