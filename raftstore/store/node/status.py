@@ -277,6 +277,8 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
         detail = "" if reason is None else EXPLANATIONS.get(reason, "")
         if reason is Reason.OWNERSHIP_CONFLICT and owner is not None and runtime.takeovers.is_gone(owner):
             detail = _about_lost_owner(runtime, owner)
+        elif reason is None and runtime.open_releases.holding(session_id) is not None:
+            reason, detail = Reason.SESSION_FROZEN, "this node is handing it over to another one; try again in a moment"
     explanation: Explanation = {
         "session": None if record is None else to_session(record).as_dict(),
         "owner": owner,
@@ -308,6 +310,10 @@ def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
     if owner != runtime.node_id:
         is_gone = is_lost(runtime.machine.nodes.get(owner), runtime.machine.clock_ms)
         return f"its owner {owner} has no lease" if is_gone else None
+    if (release := runtime.open_releases.holding(record.session_id)) is not None:
+        if release.offer is None:
+            return f"{owner} is releasing it for {release.requester}"
+        return f"{owner} has released it for {release.requester}, which has not taken it yet"
     if runtime.owned.owns(record.session_id) or runtime.owned.is_giving_up(record.session_id):
         return None
     if not runtime.core.lease.is_held:

@@ -110,10 +110,15 @@ class OpenReleases:
         release = self._open.get(session_id)
         return release is not None and release.offer is not None
 
+    def holding(self, session_id: str) -> OpenRelease | None:
+        """Return the release that keeps the session from being served or bound here."""
+        release = self._open.get(session_id)
+        return None if release is None or release.stage is Stage.QUEUED else release
+
     def why_refused(self, request: Request) -> Answer | None:
         """Return the refusal for an operation of this node that would void a release, so that nobody could take it."""
-        release = self._open.get(request.session_id or "")
-        if release is None or release.stage is Stage.QUEUED or request.op in (ops.keep, ops.terminate):
+        release = self.holding(request.session_id or "")
+        if release is None or request.op in (ops.keep, ops.terminate):
             return None
         return None if release.stage is Stage.RELEASING and request.op.is_write else _HELD
 

@@ -108,6 +108,15 @@ async def test_the_owner_cannot_void_its_release(patient_owner):
             assert await call
 
 
+async def test_the_owner_explains_an_open_release(patient_owner):
+    async with servers() as (old, new, _):
+        await old.login()
+        async with roaming(new):
+            found = old.node.explain("alice")
+            assert (found["reattach_here"], found["reason"]) == ("would be refused", Reason.SESSION_FROZEN)
+            assert found["unserved"] == f"{old.id} has released it for {new.id}, which has not taken it yet"
+
+
 async def test_a_drain_waits_for_the_take(patient_owner):
     released = []
     async with servers(on_release=released.append) as (old, new, _):
