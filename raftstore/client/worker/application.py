@@ -145,7 +145,7 @@ class Application:
 
     def _needs_room(self, release: _Release) -> bool:
         """The node paces its moves and its stop. While the worker is ready, callers wait for the other releases."""
-        if release.handle.reason in _PACED_BY_THE_NODE:
+        if release.handle._is_paced or release.handle.reason in _PACED_BY_THE_NODE:
             return False
         return self.releases_one_by_one or self._dispatcher.are_all_leaving()
 

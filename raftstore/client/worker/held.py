@@ -199,10 +199,11 @@ class HeldHandles:
             remote.link.request({"op": "close", "handle": remote.number}, lambda _: None)
 
     # --- connection events -----------------------------------------------------------------------------------------
-    def ended(self, link: NodeLink, number: int, reason: str) -> None:
+    def ended(self, link: NodeLink, number: int, reason: str, *, is_paced: bool) -> None:
         held = self._by_number.get((link, number))
         if held is not None:  # Otherwise the confirmation crossed this event in flight.
             self.expired_in_stop += reason == TTL_EXPIRED and held.handle.reason == WORKER_STOPPING
+            held.handle._is_paced = is_paced and held.handle.reason in (None, reason)
             self.end(held, reason)
 
     def forget(self, link: NodeLink, number: int) -> None:

@@ -37,7 +37,7 @@ class LinkObserver(Protocol):
     def arrived(self, link: NodeLink, event: Message) -> None:
         """Accept the handle of a session that has arrived."""
 
-    def ended(self, link: NodeLink, number: int, reason: str) -> None:
+    def ended(self, link: NodeLink, number: int, reason: str, *, is_paced: bool) -> None:
         """End a handle before returning, and have it released."""
 
     def forget(self, link: NodeLink, number: int) -> None:
@@ -107,7 +107,7 @@ class NodeLink(Lines):
             case "release":
                 if event["reason"] == WORKER_LOST:  # After a pause, this can come before the deadline's own timer.
                     self._report_gap(self._until_ns)
-                self._observer.ended(self, event["handle"], event["reason"])
+                self._observer.ended(self, event["handle"], event["reason"], is_paced=event.get("paced") is True)
             case "arrival":
                 self._observer.arrived(self, event)
             case "forget":

@@ -125,9 +125,10 @@ class HostCallbacks:
             return result
         on_release = partial(_call_marked, self._dispatcher, self._call_on_release)
         is_repeat = served._release_call is not None
+        occasion = Occasion.MOVE if handle._is_paced else Occasion.of(handle.reason)
         try:
             return await self._dispatcher.run_release(
-                [on_release], served, is_repeat=is_repeat, is_patient=True, occasion=Occasion.of(handle.reason)
+                [on_release], served, is_repeat=is_repeat, is_patient=True, occasion=occasion
             )
         except Exception:
             if self._options.release_veto:

@@ -59,6 +59,7 @@ class BaseHandle:
     reason: str | None
 
     _is_logout_called = False  # whether `logout` was called while the handle was live
+    _is_paced = False  # whether it has ended for another node's `end`, which waits for room as a move does
     _release_call: Future[object] | None = None  # the last call of its `on_release`, for callbacks.py
 
     def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:

@@ -63,6 +63,9 @@ class HandleServer(Server):
 
         The handle's write may be in flight. The operation that gives the session up would lose the race with it.
         """
+        release, entry = self._bindings.runtime.open_releases.get(session_id), self._bindings.index.live.get(session_id)
+        if release is not None and entry is not None and release.end_reason == reason:
+            entry.handle._is_paced = True
         self._bindings.end(session_id, reason)
         for ticket in self._bindings.undecided.in_flight(session_id):
             self._bindings.runtime.releases.note_write(ticket)

@@ -70,7 +70,7 @@ class Occasion(Enum):
     """Why a release runs, as far as that decides how long it may take."""
 
     OTHER = auto()
-    MOVE = auto()  # a hand-over or a drain
+    MOVE = auto()  # a hand-over, also for another node's `end`, or a drain
     STOP = auto()
 
     @classmethod

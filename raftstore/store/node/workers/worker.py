@@ -210,7 +210,8 @@ class RemoteWorker(HandleHolder):
     def _ask_once(self, handle: RemoteHandle) -> None:
         if not handle.is_asked and handle.number in self._handles:
             handle.is_asked = handle.is_notified = True
-            self._send({"event": "release", "handle": handle.number, "reason": handle.reason})
+            event: Message = {"event": "release", "handle": handle.number, "reason": handle.reason}
+            self._send(event | {"paced": True} if handle._is_paced else event)
 
     # --- releases --------------------------------------------------------------------------------------------------
     def releases_one_by_one(self) -> bool:

@@ -15,13 +15,14 @@ CROWD = [f"client-{number}" for number in range(64)]
 class OneByOne:
     """An `on_release` that needs a lock, as a blocking one does."""
 
-    def __init__(self):
+    def __init__(self, each_s=0.1):
+        self._each_s = each_s
         self._lock = asyncio.Lock()
         self.released = []
 
     async def release(self, handle):
         async with self._lock:
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(self._each_s)
         self.released.append(handle.session_id)
 
 
@@ -41,6 +42,16 @@ async def test_a_client_roams_while_a_crowd_is_ended_behind_a_slow_release(is_wo
         assert all(await ending)
         assert handle.is_live
         assert program.released.index("alice") < len(CROWD) / 2
+
+
+@both_hosts
+async def test_callbacks_for_another_nodes_ends_may_queue_as_those_of_roams_do(is_worker):
+    program, crowd = OneByOne(each_s=0.5), CROWD[:12]
+    async with servers(is_worker=is_worker, on_release=program.release) as (owner, other, _):
+        handles = await asyncio.gather(*(owner.login(one) for one in crowd))
+        ends = (other.host.end(one, reason="QUOTA", timeout_ms=PATIENCE_MS) for one in crowd)
+        assert await asyncio.gather(*ends, return_exceptions=True) == [True] * len(crowd)
+        assert {handle.reason for handle in handles} == {"QUOTA"}
 
 
 async def test_ends_that_wait_in_a_worker_delay_no_login(monkeypatch):
