@@ -253,7 +253,7 @@ class SessionJson(TypedDict):
     session_id: str  #: The session's id.
     state: str  #: "ATTACHED", "RECOVERING", "FROZEN" or "TERMINATED".
     owner: str  #: The only node that may act for it.
-    epoch: int  #: The fencing token. It increases with each change of owner.
+    epoch: int  #: The fencing token. It increases with each new owner and each new handle.
     state_version: int  #: Incremented by each change. Pass it as `expected_version` to the next one.
     binding: BindingJson | None  #: The connection to the client, if there is one.
     created_at_ms: int  #: When it was created.

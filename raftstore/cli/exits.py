@@ -66,7 +66,7 @@ _ADVICE = {
     Reason.NODE_FENCED: "A newer process is running under this node's id. Find both and stop one of them",
     Reason.REPLAY_DETECTED: "The nonce must be greater than all previous ones",
     Reason.TOKENS_EXHAUSTED: "The session cannot store any more tokens. Its client must log in again",
-    Reason.EPOCH_MISMATCH: "The session has changed owner or been revived since then",
+    Reason.EPOCH_MISMATCH: "The session has had a new owner, handle or life since then",
     Reason.REQUEST_EXPIRED: "The operation reached the cluster too late. Try again",
     Reason.NO_QUORUM: "`raftstore status` shows which nodes are missing",
     Reason.LEASE_LOST: "This is normal just after a node starts. If it persists, check `raftstore status`",
