@@ -96,16 +96,15 @@ async def test_the_higher_nonce_continues_when_it_has_lost_the_race_for_a_failov
         faster, slower = (node for node in nodes.values() if node is not gone)
         await gone.create("s", binding=address(1))
         await gone.stop()
-        execute = slower._runtime.execute
+        propose = slower._propose
 
-        async def after_the_other(request):
+        async def after_the_other(runtime, request):
             if request.op in (ops.failover, ops.take):
-                monkeypatch.setattr(slower._runtime, "execute", execute)
-                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(attach(faster, "s", 7), loop))
-            return await execute(request)
+                monkeypatch.setattr(slower, "_propose", propose)
+                await attach(faster, "s", 7)
+            return await propose(runtime, request)
 
-        loop = asyncio.get_running_loop()
-        monkeypatch.setattr(slower._runtime, "execute", after_the_other)
+        monkeypatch.setattr(slower, "_propose", after_the_other)
         won = await attach(slower, "s", 8)
         assert (won.owner, won.epoch, won.binding) == (slower.node_id, 3, address(8))
 
