@@ -13,7 +13,7 @@ from jepsen_like.sim.plans.plan import HostSettings
 from jepsen_like.sim.run import Options, run_plan
 from jepsen_like.sim.schedules.hosts import TAKEOVERS, takeover_without_a_client
 from jepsen_like.sim.schedules.script import Schedule, Usual
-from jepsen_like.sim.schedules.workers import LEASE_MS, WORKERS, Stage
+from jepsen_like.sim.schedules.workers import LEASE_MS, LONG_LEASE, WORKERS, Stage, reload_without_a_quorum
 from raftstore import Reason, Unavailable
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Answer
@@ -172,3 +172,15 @@ def test_an_arrival_in_progress_excuses_no_other_session():
 
     [(check, error)] = found_by(one_slow_arrival)
     assert check == "arrivals" and error.startswith("s1-")
+
+
+def test_an_arrival_that_needs_a_new_epoch_may_wait_for_the_majority_but_no_longer():
+    def outage(run):
+        reload_without_a_quorum(run)
+        run.wait(WAIT_MS)
+
+    def never_offers():
+        return patched(review.Review, "_can_act", lambda self: False)
+
+    assert found_by(outage, plan=LONG_LEASE) == ()
+    assert any("is not offered" in error for _, error in found_by(outage, never_offers, LONG_LEASE))
