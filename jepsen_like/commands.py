@@ -265,7 +265,7 @@ def _run(plan: Plan, played: set[str]) -> int:
     run = Run(plan, click.echo, played)
     try:
         results = asyncio.run(_with_progress(run))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         click.echo("interrupted: healed and cleaned up; no verdict")
         return INTERRUPTED
     except CommandError as problem:

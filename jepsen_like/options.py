@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from jepsen_like.defects.defect import Defect
-
-Command = TypeVar("Command", bound=Callable[..., None])
 
 opening_option = click.option(
     "--opening/--no-opening",
@@ -19,7 +17,7 @@ opening_option = click.option(
 )
 
 
-def defect_option(defects: Mapping[str, Defect]) -> Callable[[Command], Command]:
+def defect_option[Command: Callable[..., None]](defects: Mapping[str, Defect]) -> Callable[[Command], Command]:
     """Return the option `--defect`, which takes one of these names."""
 
     def checked(_context: click.Context, _option: click.Parameter, name: Any) -> str | None:

@@ -80,7 +80,7 @@ class Record:
     def result(self, name: str) -> Result:
         try:
             stored = json.loads((self.folder / f"{name}.json").read_text())
-        except (FileNotFoundError, json.JSONDecodeError):  # A run may have been killed while it wrote the file.
+        except FileNotFoundError, json.JSONDecodeError:  # A run may have been killed while it wrote the file.
             return Result("not run")
         if stored.pop("inputs") != self._inputs[name]:
             return Result("not run since its inputs changed")

@@ -75,7 +75,7 @@ def node(config: Path, node_id: str, keys_file: Path, tun: str | None, inner: st
     asyncio.run(run_node(embedded, read_node_keys(keys_file), tun, inner))
 
 
-async def run_node(node: "raftstore.Node", keys: NodeKeys, tun_name: str | None, inner: str | None) -> None:
+async def run_node(node: raftstore.Node, keys: NodeKeys, tun_name: str | None, inner: str | None) -> None:
     from .server import Server, public_address
 
     address = public_address(node.config, node.node_id)

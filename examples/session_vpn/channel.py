@@ -56,7 +56,7 @@ class Channel:
         """Return the packet. Raises BadPacket if it is forged, replayed, or from another channel."""
         try:
             packet = self._receiving.decrypt(data.counter.to_bytes(NONCE_BYTES), data.ciphertext, None)
-        except (InvalidTag, OverflowError):
+        except InvalidTag, OverflowError:
             raise BadPacket("it was not encrypted for this channel") from None
         self._window.accept(data.counter)  # only now, so that a forged counter cannot move the window
         return packet

@@ -45,14 +45,14 @@ def read_node_keys(path: Path) -> NodeKeys:
         content = json.loads(path.read_bytes())
         users = [_user(fields) for fields in content["users"]]
         return NodeKeys(bytes.fromhex(content["sealing_key"]), {user.name: user for user in users})
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise ValueError(f"{path} is not the file {NODES_FILE} that the command `keys` writes") from None
 
 
 def read_user(path: Path) -> User:
     try:
         return _user(json.loads(path.read_bytes()))
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise ValueError(f"{path} is not a file NAME.user that the command `keys` writes") from None
 
 

@@ -21,7 +21,6 @@ those files together with the sealing key decrypt recorded traffic.
 from dataclasses import astuple, dataclass, field, fields, replace
 from ipaddress import IPv4Address
 from secrets import compare_digest
-from typing import TypeVar
 
 import msgpack
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -113,7 +112,6 @@ class Data:
 
 Message = Signed | Data
 KINDS = {kind.__name__: kind for kind in (Hello, Challenge, Login, Welcome, Reconnect, Bound, Refused, Data)}
-S = TypeVar("S", bound=Signed)
 
 
 def encode(message: Message) -> bytes:
@@ -125,7 +123,7 @@ def decode(datagram: bytes) -> Message:
     try:
         name, *values = msgpack.unpackb(datagram)
         kind = KINDS[name]
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise BadPacket("it is not a message") from None
     if [type(value) for value in values] != [one.type for one in fields(kind)]:
         raise BadPacket(f"it does not have the fields of {name}")
@@ -138,7 +136,7 @@ def derive(key: bytes, *context: str | bytes) -> bytes:
     return HKDF(SHA256(), KEY_BYTES, salt=None, info=msgpack.packb(context)).derive(key)
 
 
-def sign(message: S, key: bytes) -> S:
+def sign[S: Signed](message: S, key: bytes) -> S:
     return replace(message, mac=derive(key, "mac", encode(replace(message, mac=b""))))
 
 

@@ -66,7 +66,7 @@ class CallerProcesses(ProcessCluster):
             # asyncio.wait_for could lose a cancellation that arrives at the same time as the answer.
             async with asyncio.timeout(within_s):
                 line = await self._readers[node].readline()
-        except (TimeoutError, ConnectionError):  # The second comes from a process that exited with an unread request.
+        except TimeoutError, ConnectionError:  # The second comes from a process that exited with an unread request.
             line = b""
         if not line:
             end = self.log(node)[-LOG_END_CHARACTERS:]

@@ -223,7 +223,7 @@ def bench_command(
     try:
         work = run_parts(plan, measured, trials, lambda text: console.print(text, markup=False))
         found = asyncio.run(_until_signal(work))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         console.print("interrupted; nothing is left running")
         sys.exit(INTERRUPTED)
     result = complete(plan, measured, absent, found)

@@ -103,6 +103,6 @@ def sent_bytes(ports: Collection[int]) -> int | None:
         output = subprocess.run(
             ["ss", "-tinOH", f"( {wanted} )"], capture_output=True, text=True, timeout=SS_TIMEOUT_S, check=True
         ).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return sum(int(found) for found in _SENT.findall(output))

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from jepsen_like.bench import limits, processes
 from jepsen_like.bench.histogram import HdrHistogram, merged
@@ -19,7 +19,6 @@ from jepsen_like.scratch import scratch_directory
 from raftstore.errors import RaftstoreError
 
 Say = Callable[[str], None]
-T = TypeVar("T")
 
 CREATES_PER_SECOND_MIN = 100  # at each node. A system that is slower counts as failed.
 
@@ -53,7 +52,7 @@ async def rounds(plan: BenchPlan, peers: Mapping[str, Peer], say: Say) -> dict[s
     return {"rows": rows, "limits": limit_rows, "problems": problems}
 
 
-async def in_directory(work: Callable[[Path], Awaitable[T]]) -> T:
+async def in_directory[T](work: Callable[[Path], Awaitable[T]]) -> T:
     """Do the work in a temporary directory, which is removed afterwards."""
     with scratch_directory() as directory:
         return await work(directory)

@@ -7,7 +7,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from jepsen_like import store as runs
 from jepsen_like.check import record
@@ -18,8 +18,6 @@ from jepsen_like.check.subject import Entry, Probe, make_subject
 from jepsen_like.check.user_code import CouldNotCheck
 from jepsen_like.scratch import scratch_directory
 from raftstore import Gateway, Node
-
-T = TypeVar("T")
 
 
 class Convicted(AssertionError):  # noqa: N818 - an outcome
@@ -175,13 +173,13 @@ class GatewayCheck:
             raise ValueError(f"unknown client {client!r}; add it first")
         return client
 
-    def _do(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
+    def _do[T](self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
         __tracebackhide__ = True
         if not self._is_running:
             raise RuntimeError("this check has ended")
         return self._wait(self._check.watched(work(*arguments)))
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def _wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         __tracebackhide__ = True
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:

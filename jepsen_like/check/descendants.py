@@ -81,7 +81,7 @@ def _processes(marks: set[bytes]) -> Iterator[_Process]:
     for path in Path("/proc").glob("[0-9]*"):
         try:
             state, parent, *_ = (path / "stat").read_bytes().rpartition(b")")[2].split()
-        except (OSError, ValueError):  # The process has exited.
+        except OSError, ValueError:  # The process has exited.
             continue
         if state not in EXITED:
             yield _Process(int(path.name), int(parent), state in STOPPED, not marks.isdisjoint(_environment(path)))

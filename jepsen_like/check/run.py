@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from jepsen_like.check import hints
 from jepsen_like.check.account import Account
@@ -29,8 +29,6 @@ AFTERMATH_S = 5.0  # A client that lingers may be about to be served twice, whic
 MOVE_AGAIN_S = 0.5
 UNEXPECTED_EXITS_MAX = 5  # Restarts allowed after unexpected exits. Beyond that there is no verdict.
 FIRST_ERRORS_MAX = 6  # After this many exceptions before any `carry` has succeeded, there is no verdict.
-
-T = TypeVar("T")
 
 
 class Found(Exception):  # noqa: N818 - an outcome
@@ -117,7 +115,7 @@ class Check:
         await self.gateways.close()
 
     # --- the watch ----------------------------------------------------------------------------------------------------
-    async def watched(self, work: Coroutine[Any, Any, T]) -> T:
+    async def watched[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run this work, unless the monitor finds a reason to stop first."""
         task = asyncio.create_task(work)
         try:

@@ -25,7 +25,7 @@ class Installation:
             ended = subprocess.run(
                 [*unknown.program, "--version"], capture_output=True, text=True, timeout=ANSWER_WAIT_S, check=False
             )
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             raise ValueError(f"{directory} is not a virtual environment: its bin/python does not run") from None
         if not ended.stdout.startswith(_SAYS_VERSION):
             raise ValueError(f"raftstore is not installed in {directory}")

@@ -62,7 +62,7 @@ class StockCluster(FaultyCluster):
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 return await lines.ask(asked)
-        except (OSError, TimeoutError, ValueError):
+        except OSError, TimeoutError, ValueError:
             return None
         finally:
             lines.close()

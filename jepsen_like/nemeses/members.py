@@ -144,7 +144,7 @@ async def change(cluster: FaultyCluster, edit: Edit) -> None:
 
     try:
         await until(is_in_force, within_s=CHANGE_WAIT_S, poll_s=POLL_S)
-    except (WaitFailed, TimeoutError):
+    except WaitFailed, TimeoutError:
         raise NotNow(said) from None
 
 

@@ -142,7 +142,7 @@ async def wait_for_rise(cluster: FaultyCluster) -> None:
 
     try:
         await until(has_risen, within_s=RISE_WAIT_S, poll_s=POLL_S)
-    except (WaitFailed, TimeoutError):
+    except WaitFailed, TimeoutError:
         raise NotNow(f"not all nodes have reached protocol level {NEW}") from None
 
 

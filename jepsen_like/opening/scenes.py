@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jepsen_like.rules.rule import Rule
 from raftstore import RaftstoreError
@@ -18,7 +18,6 @@ RETAKE_PAUSE_S = 0.25  # so that one hiccup does not spoil all takes
 STEPS_SHOWN = 8  # of those that led to a failure
 MISS_CHARS_MAX = 200
 
-Stage = TypeVar("Stage")
 Record = Callable[[str, dict[str, Any]], None]  # writes an event's `f` and `value` into the history
 
 
@@ -95,7 +94,7 @@ class Turn(Enum):
 
 
 @dataclass(frozen=True)
-class Scene(Generic[Stage]):
+class Scene[Stage]:
     """A script that produces the situation of some rules. It undoes its faults however it ends."""
 
     play: Callable[[Stage, Take], Awaitable[None]]
@@ -109,7 +108,7 @@ class Scene(Generic[Stage]):
         return f"{self.play.__name__} ({self.place})" if self.place else self.play.__name__
 
 
-def select(
+def select[Stage](
     scenes: Iterable[Scene[Stage]], why_not: Callable[[Scene[Stage]], str]
 ) -> tuple[list[Scene[Stage]], dict[str, str]]:
     """Return the scenes that a run can play, and the reason for each rule that none of them exists for."""
@@ -119,13 +118,13 @@ def select(
     return chosen, {rule.name: why for scene, why in reversed(reasons) for rule in scene.rules if rule not in due}
 
 
-def announce(scenes: Iterable[Scene[Stage]], left_out: Mapping[str, str], record: Record) -> None:
+def announce[Stage](scenes: Iterable[Scene[Stage]], left_out: Mapping[str, str], record: Record) -> None:
     """Record which scenes are due, so that one that is never played counts as missed."""
     due = {scene.name: [rule.name for rule in scene.rules] for scene in scenes}
     record("plan", {"scenes": due, "left_out": dict(left_out)})
 
 
-async def play(
+async def play[Stage](
     scenes: Sequence[Scene[Stage]],
     stage: Stage,
     settle: Callable[[], Awaitable[None]],
@@ -175,7 +174,7 @@ async def play(
             record("scene", {"scene": scene.name, "missed": missed})
 
 
-async def _one_take(scene: Scene[Stage], stage: Stage, take: Take) -> str:
+async def _one_take[Stage](scene: Scene[Stage], stage: Stage, take: Take) -> str:
     """Return why the take has missed, or an empty string."""
     try:
         async with asyncio.timeout(TAKE_WAIT_S):

@@ -94,7 +94,7 @@ def _object(path: Path) -> dict[str, Any]:
         if path.stat().st_size > RESULT_BYTES_MAX:
             return {}
         value = json.loads(path.read_text())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return {}
     return value if isinstance(value, dict) else {}
 

@@ -114,7 +114,7 @@ def _rules(material: Material) -> str:
     """Return the table of rules. The calls that broke one are among the errors of the checker `rules`."""
     try:
         [rows] = (tally.rows_of(check) for check in material.checks if check.checker == tally.NAME)
-    except (KeyError, TypeError, ValueError):  # The run has no such table, or its results are damaged.
+    except KeyError, TypeError, ValueError:  # The run has no such table, or its results are damaged.
         return ""
     body = []
     for row in rows:

@@ -164,7 +164,7 @@ def checks_of(results: Mapping[str, Any]) -> list[Verdict]:
 def _covered(results: Mapping[str, Any]) -> list[str]:
     try:
         return lines(results["covered"])
-    except (AttributeError, KeyError, TypeError):  # not checked yet, or damaged
+    except AttributeError, KeyError, TypeError:  # not checked yet, or damaged
         return []
 
 

@@ -44,7 +44,7 @@ def find(store: Path, asked: str) -> Path | None:
     root = store.resolve()
     try:
         path = root.joinpath(*parts).resolve(strict=True)
-    except (OSError, ValueError, RuntimeError):
+    except OSError, ValueError, RuntimeError:
         return None
     if not path.is_relative_to(root) or not (path.is_file() or path.is_dir()):
         return None

@@ -281,7 +281,7 @@ def _sights(material: Material) -> dict[str, list[dual_owner.Sighting]]:
     try:
         sights = dual_owner.gather(usable, 0)
         return {str(key): sorted(found, key=lambda sight: sight.begin) for key, found in sights.items()}
-    except (KeyError, TypeError, AttributeError, ValueError):
+    except KeyError, TypeError, AttributeError, ValueError:
         return {}
 
 

@@ -239,7 +239,7 @@ def commit_id() -> str:
         _git("ls-files", "--error-unmatch", Path(__file__).name)
         commit = _git("rev-parse", "--short", "HEAD")
         changed = _git("status", "--porcelain", "--untracked-files=no", "--", "..", "../../raftstore")
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return f"v{__version__}"
     return commit + "+" if changed else commit
 

@@ -99,7 +99,7 @@ class AnsweringCrowd:
         try:
             self._line.sendall(orjson.dumps(words) + b"\n")
             return Tally(**orjson.loads(self._answers.readline()))
-        except (OSError, orjson.JSONDecodeError):
+        except OSError, orjson.JSONDecodeError:
             said = self._log.read().decode(errors="replace")[-1_000:]
             raise CrowdError(f"the client process is not responding: {said}") from None
 

@@ -62,7 +62,7 @@ def userspace_peers(device: UserspaceDevice) -> Peers:
                 if not (part := connection.recv(RECEIVE_BYTES)):
                     raise DeviceError("wireguard-go has exited")
                 said += part
-        except (TimeoutError, BlockingIOError):  # The second means that its listen backlog is full.
+        except TimeoutError, BlockingIOError:  # The second means that its listen backlog is full.
             raise BusyError from None
         except OSError as problem:
             raise DeviceError(f"wireguard-go cannot be reached: {problem}") from None

@@ -7,7 +7,7 @@ import functools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -38,8 +38,6 @@ from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 from raftstore.system.time_options import Duration
 from raftstore.types import POLICIES, Binding, Reason, SessionState
-
-T = TypeVar("T")
 
 TTL_MAX = "sessions.ttl_max_ms"
 PAGE_MAX = 1_000  # the most sessions that a node lists in one response
@@ -493,7 +491,7 @@ def _explanation(found: Explanation, state: SessionJson) -> Table:
     )
 
 
-def _ask_owner(
+def _ask_owner[T](
     target: Target, session_id: str, work: Callable[[Client], Awaitable[T]], *, avoid: str | None = None
 ) -> T:
     """Run `work` with a client for the session's owner, or for the node that --node names, and return the result.

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, TypeVar
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -25,7 +25,6 @@ from raftstore.system.time_options import Duration
 if TYPE_CHECKING:
     from raftstore.client import Client
 
-T = TypeVar("T")
 Option = Callable[[Callable[..., None]], Callable[..., None]]  # adds an option to a command
 
 STDIN = "-"  # in place of a file name
@@ -50,7 +49,7 @@ class Target(Cluster):
         with hiding_public_cas():
             return super().client(node, timeout_s)
 
-    def ask(self, work: Callable[[Client], Awaitable[T]]) -> T:
+    def ask[T](self, work: Callable[[Client], Awaitable[T]]) -> T:
         """Connect as `connect` does, run `work` with the client, and return the result."""
 
         async def run() -> T:

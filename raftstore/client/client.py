@@ -266,7 +266,7 @@ class Client(SessionOps):
             body = await self._transport.page("/v1/sessions", query)
         try:
             return [placed_from(item) for item in body["sessions"]]
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise RequestFailed(self.endpoint, 200, "the response contains no sessions") from None
 
     async def _catch_up(self, consistency: str) -> None:
@@ -278,7 +278,7 @@ class Client(SessionOps):
     def _placed(self, body: CheckedAnswer) -> Placed:
         try:
             return placed_from(body["session"])
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise RequestFailed(self.endpoint, 200, "the response contains no session") from None
 
     # ---- node

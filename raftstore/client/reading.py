@@ -184,7 +184,7 @@ def raise_outcome(endpoint: str, status: int, body: Mapping[str, Any]) -> NoRetu
                 raise RequestFailed(endpoint, status, _text(body.get("problem", str(other))))
     except InvalidArgument:
         raise  # it is a ValueError as well, but not one that the next lines should replace
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise RequestFailed(endpoint, status, "the response is not from a raftstore node") from None
 
 

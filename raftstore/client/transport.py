@@ -145,7 +145,7 @@ class HttpTransport:
     def _checked(self, status: int, raw: bytes, *, is_deep: bool = True) -> CheckedAnswer:
         try:
             return _checked_object(raw, self.who, is_deep)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise RequestFailed(self._endpoint, status, "the response is not a JSON object") from None
 
     @asynccontextmanager

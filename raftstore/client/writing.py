@@ -31,11 +31,11 @@ def payload_of(body: dict[str, object]) -> aiohttp.JsonPayload:
     """Return the body of a request. Raises InvalidArgument for a value that JSON cannot represent."""
     try:
         return aiohttp.JsonPayload(body)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         for key, value in body.items():
             try:
                 json.dumps(value)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 raise _wrong_type(key, value) from None
         raise
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from raftstore.config.addresses import Address, ApiEndpoint
 from raftstore.config.file import ConfigFile
@@ -51,7 +51,6 @@ _TOP_KEYS = (*_PLAIN_TOP_KEYS, "node", "wireguard", *TABLES)
 _NODE_KEYS = ("id", "peer", "bind", "api", "api_bind", "public_address", "role", "weight", "data_dir", "cert", "key")
 _PATH_KEYS = ("data_dir", "dir", "archive", "ca", "cert", "key")  # in whichever table
 _WILDCARDS = ("0.0.0.0:", "[::]:", "tcp:0.0.0.0:", "tcp:[::]:")
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +247,7 @@ class ConfigReader:
             raise self.fail("takeover", problem, 'Use "manual", or partition_policy = "deny".')
         return chosen
 
-    def table(self, name: str, kind: type[_T], data: object) -> _T:
+    def table[T](self, name: str, kind: type[T], data: object) -> T:
         """Return one table, such as [timing], with every value checked against its range in `tables.py`."""
         if name == SHORTHAND and isinstance(data, str):
             remedy = "Write [timing] and its keys. `raftstore init --timing` and `raftstore config set` take a name."
@@ -413,7 +412,7 @@ class ConfigReader:
         """Return where clients reach a node. Nothing in the cluster connects there, so only this finds a mistake."""
         return None if text is None else self.typed(key, text, partial(read_public_address, is_stored=True))
 
-    def typed(self, key: str, text: str, read: Callable[[str], _T]) -> _T:
+    def typed[T](self, key: str, text: str, read: Callable[[str], T]) -> T:
         """Read a value with a function whose ValueError also says what to write."""
         try:
             return read(text)
@@ -437,7 +436,7 @@ class ConfigReader:
             raise self.fail(key, f"it is {value}, but a witness owns no sessions", "Remove this key.")
         return value
 
-    def parsed(self, key: str, text: str, parse: Callable[[str], _T], form: str) -> _T:
+    def parsed[T](self, key: str, text: str, parse: Callable[[str], T], form: str) -> T:
         """Read an address. `form` describes the expected format."""
         try:
             return parse(text)

@@ -123,7 +123,7 @@ def check_order(node_id: str, devices: Sequence[str]) -> list[Check]:
     places = [(device, direction) for device in dict.fromkeys(devices) for direction in ("ingress", "egress")]
     try:
         found = [(programs_before(kernel.BPFFS, node_id, *place), *place) for place in places]
-    except (BpfDeniedError, PermissionError):
+    except BpfDeniedError, PermissionError:
         return [Check("eBPF", Verdict.UNCHECKED, "this process cannot list the tcx programs", AS_ROOT)]
     remedy = (
         "It can let packets pass the closed gate. A running node puts its gate first again, so start the node. If this "
@@ -152,7 +152,7 @@ def _is_gateway(port: int) -> bool:
             connection.request("GET", "/readyz")
             with connection.getresponse() as answer:
                 return (answer.status, answer.read(_BODY_BYTES_MAX).decode(errors="replace")) in BODIES.items()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

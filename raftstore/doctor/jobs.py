@@ -6,13 +6,10 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
-from typing import TypeVar
 
 from raftstore.doctor.report import Check
 
 THREAD_NAME = "raftstore-doctor"
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +31,7 @@ class Job:
         return list(self.check())
 
 
-def run_within(seconds: float, jobs: Sequence[Callable[[], T]]) -> list[Future[T]]:
+def run_within[T](seconds: float, jobs: Sequence[Callable[[], T]]) -> list[Future[T]]:
     """Run each job in a thread, and return their futures when all are done or the time is up.
 
     The threads are daemons, unlike those of an executor. So a job that hangs does not keep the process from exiting.
@@ -51,7 +48,7 @@ def count_unfinished() -> int:
     return sum(thread.name == THREAD_NAME for thread in threading.enumerate())
 
 
-def _run(job: Callable[[], T], future: Future[T]) -> None:
+def _run[T](job: Callable[[], T], future: Future[T]) -> None:
     try:
         future.set_result(job())
     except Exception as problem:  # `Future.result` raises it again.

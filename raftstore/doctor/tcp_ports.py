@@ -140,6 +140,6 @@ def _clock_ahead_s(api: ssl.SSLSocket, address: Address) -> float | None:
         with HTTPResponse(api) as answer:
             answer.begin()
             reported_s = parsedate_to_datetime(answer.getheader("Date", "")).timestamp()
-    except (OSError, HTTPException, ValueError):
+    except OSError, HTTPException, ValueError:
         return None
     return reported_s - min(max(reported_s, asked_s), time.time())  # It was read between request and response.

@@ -332,7 +332,7 @@ def _writing_to(bpffs: str) -> Iterator[None]:
     """Blame AppArmor for a denial, if it confines this process. The caller has shown that it may use BPF."""
     try:
         yield
-    except (BpfDeniedError, PermissionError):
+    except BpfDeniedError, PermissionError:
         if confinement := apparmor.confinement():
             raise bpf.ConfinedError(f"writing to {bpffs} is denied, and {confinement}; {apparmor.REMEDY}") from None
         raise

@@ -60,7 +60,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, Gate, GateError
@@ -72,7 +72,6 @@ from raftstore.system.clock import SystemClock
 
 GateOpener = Callable[[str], Gate]
 GateChoice = GateOpener | UserSpaceGate | None
-Seen = TypeVar("Seen")
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -91,7 +90,7 @@ class Observation(NamedTuple):
     logged: LoggedLease | None = None
 
 
-class Departures(Generic[Seen]):
+class Departures[Seen]:
     """The clients to remove from a data path. `Seen` is what a check reads first, such as the lease's expiry."""
 
     def __init__(self) -> None:

@@ -17,7 +17,7 @@ def is_unexpected(private_key: str, cluster: Cluster) -> bool:
     """Return whether the cluster expects only keys other than this one. Returns False if it is unreachable."""
     try:
         table = asyncio.run(_read_table(cluster))
-    except (RaftstoreError, OSError):
+    except RaftstoreError, OSError:
         return False
     clients = (entry for name, entry in table.entries.items() if name.startswith(CLIENTS))
     expected = set(ExpectedKeys().count(clients))

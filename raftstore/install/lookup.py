@@ -43,5 +43,5 @@ def installed_node(config: ClusterConfig, node_id: str | None = None) -> Install
         service = f"raftstore@{record.node_id}" if machine.unit_path.exists() else None
         data_dir = installed.node(record.node_id).data_dir
         return InstalledNode(record.node_id, machine.config_path, data_dir, service, record.options.announce)
-    except (OSError, RaftstoreError):
+    except OSError, RaftstoreError:
         return None

@@ -59,7 +59,7 @@ def read_record(machine: Machine) -> InstallRecord | None:
         values = json.loads(text)
     except FileNotFoundError:
         return None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         values = None
     match values:
         case {"format": int(found)} if found != RECORD_FORMAT:

@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from raftstore.client import CertificateEnded, Forbidden, Unreachable
 from raftstore.client.reading import NameUnresolved
@@ -62,8 +62,6 @@ GRACE_FACTOR = 2  # On a slow network or machine, the extra wait is this many ti
 OPERATOR = "operator"  # the name of the client certificate that `raftstore init` writes
 
 LOST_TO_MAJORITY = f"no answer in time, and the other nodes have no connection to it{WAITS_LONGER}"
-
-T = TypeVar("T")
 
 
 class _Flaws(NamedTuple):
@@ -119,7 +117,7 @@ def _grace_s(started_s: float) -> float:
     return max(GRACE_S, GRACE_FACTOR * (time.monotonic() - started_s))
 
 
-async def _cancel(tasks: Collection[asyncio.Task[T]]) -> None:
+async def _cancel[T](tasks: Collection[asyncio.Task[T]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
@@ -386,7 +384,7 @@ class Cluster:
         return client_context(TlsFiles(self.config.ca_path, cert, key))
 
 
-async def ask_each(
+async def ask_each[T](
     cluster: Cluster,
     nodes: Iterable[NodeConfig],
     ask: Callable[[NodeConfig], Coroutine[None, None, T]],

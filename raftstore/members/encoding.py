@@ -52,7 +52,7 @@ def read_map_entry(payload: bytes) -> MapEntry | None:
 
     try:
         _, stamp_ms, wall_ms, asked_by, fields = msgpack.unpackb(payload, strict_map_key=True, max_ext_len=0)
-    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+    except ValueError, TypeError, RecursionError, msgpack.UnpackException:
         return None
     cluster_map = read_map(fields)
     if cluster_map is None or not (_is_number(stamp_ms) and _is_number(wall_ms) and type(asked_by) is str):
@@ -85,7 +85,7 @@ def is_readable(cluster_map: ClusterMap) -> bool:
 
     try:
         return read_map(msgpack.unpackb(msgpack.packb(cluster_map))) == cluster_map
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return False
 
 
@@ -149,5 +149,5 @@ def map_from_dict(shown: Any) -> ClusterMap | None:
             by_name |= pieces
         settings = [[name, value] for name, value in sorted(by_name.items())]
         return read_map([shown["version"], shown["cluster_id"], shown["level"], members, settings])
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except KeyError, TypeError, ValueError, AttributeError:
         return None

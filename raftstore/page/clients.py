@@ -239,7 +239,7 @@ def _first_address(client: WireguardClient) -> tuple[int, int]:
     """Return a sort key for the client's first address. An entry that cannot be read has no valid address."""
     try:
         address = ip_address(client.addresses[0])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return 0, 0
     return address.version, int(address)
 

@@ -122,7 +122,7 @@ class OriginSearch:
                     async for event in events:
                         self._number = event["number"]
                         self._origins.read(event)
-        except (RaftstoreError, TimeoutError):
+        except RaftstoreError, TimeoutError:
             return "The audit trail cannot be read now, so it is unknown who added it."
         self._has_caught_up = True
         return None

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
-from typing import TypeVar, overload
+from typing import overload
 
-T = TypeVar("T")
 Change = tuple[str, bytes | None]  # None removes the name.
 
 RECENT_CHANGES_MAX = 128  # After this many changes all entries are copied once, which keeps the amortized cost low.
@@ -60,7 +59,7 @@ class FrozenMap(Mapping[str, bytes]):
     def get(self, name: str, /) -> bytes | None: ...
 
     @overload
-    def get(self, name: str, /, default: T) -> bytes | T: ...
+    def get[T](self, name: str, /, default: T) -> bytes | T: ...
 
     def get(self, name: str, /, default: object = None) -> object:
         value = self._recent[name] if name in self._recent else self._base.get(name)
@@ -98,10 +97,10 @@ class FrozenMap(Mapping[str, bytes]):
         """Return a dictionary with the same entries."""
         return self._as_dict().copy()
 
-    def __or__(self, other: Mapping[str, T]) -> dict[str, bytes | T]:
+    def __or__[T](self, other: Mapping[str, T]) -> dict[str, bytes | T]:
         return {**self._as_dict(), **other}
 
-    def __ror__(self, other: Mapping[str, T]) -> dict[str, bytes | T]:
+    def __ror__[T](self, other: Mapping[str, T]) -> dict[str, bytes | T]:
         return {**other, **self._as_dict()}
 
     def __reversed__(self) -> Iterator[str]:

@@ -34,7 +34,7 @@ def read_usage() -> Usage | None:
     try:
         entries = int((SYSCTLS / "nf_conntrack_count").read_bytes())
         limit = int((SYSCTLS / "nf_conntrack_max").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return Usage(entries, limit) if limit > 0 else None
 

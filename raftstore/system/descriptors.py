@@ -25,7 +25,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Protocol, TypeVar
+from typing import Protocol
 from weakref import WeakSet
 
 # File descriptors in reserve. The log, the snapshots and the audit files never need more at the same time. If none is
@@ -38,17 +38,12 @@ ADVICE = (
     "open fewer files and connections"
 )
 
-T = TypeVar("T")
-
 
 class HasFileno(Protocol):
     """An object that owns a file descriptor, for example a socket."""
 
     def fileno(self) -> int:
         """Return the descriptor, or -1 when it has been closed."""
-
-
-H = TypeVar("H", bound=HasFileno)
 
 
 class Reserve:
@@ -73,7 +68,7 @@ class Reserve:
             while len(self._spares) < SPARES_MAX:
                 self._spares.append(_open_null())
 
-    def lend(self, opening: Callable[[], T]) -> T:
+    def lend[T](self, opening: Callable[[], T]) -> T:
         """Call `opening`, which opens one file, and return its result. Give it a spare descriptor if there is no other.
 
         `opening` must have no effect when it fails for lack of a descriptor, because it is then called again. If the
@@ -131,7 +126,7 @@ RESERVE = Reserve()
 _HELD: WeakSet[HasFileno] = WeakSet()
 
 
-def keep_from_children(holder: H) -> H:
+def keep_from_children[H: HasFileno](holder: H) -> H:
     """Make every forked child give up the descriptor of `holder`. Returns `holder`."""
     _HELD.add(holder)
     return holder

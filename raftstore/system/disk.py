@@ -194,7 +194,7 @@ class OsDisk:
     def exists(self, path: str) -> bool:
         try:
             os.stat(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True  # Other errors propagate: an unreadable vote must not look like one that was never cast.
 

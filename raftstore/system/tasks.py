@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Iterator
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class TaskSet:
@@ -39,7 +37,7 @@ class TaskSet:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-async def shielded(work: asyncio.Future[T]) -> T:
+async def shielded[T](work: asyncio.Future[T]) -> T:
     """Return the result of `work`. If the caller is cancelled, `work` continues, and its error is left to its owner.
 
     From Python 3.14 on, `asyncio.shield` passes such an error to the loop's exception handler, even if the owner

@@ -17,13 +17,10 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future, InvalidStateError
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from raftstore.errors import ConfigError, Unavailable
 from raftstore.types import Reason
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 log = logging.getLogger("raftstore.node")
 
@@ -80,7 +77,7 @@ class DaemonExecutor(Executor):
         self._unfinished: set[Future[Any]] = set()
         self._jobs: SimpleQueue[tuple[Future[Any], Callable[[], object]] | None] = SimpleQueue()
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue a call. Only one thread may submit. Raises NoThreadError if there is no thread to make the call."""
         if self._threads <= len(self._unfinished) and self._threads < self._threads_max:
             try:
@@ -109,7 +106,7 @@ class DaemonExecutor(Executor):
             del job  # The result may be large, and the next job may be a long time coming.
 
 
-def fulfil(done: Future[T], function: Callable[[], T]) -> None:
+def fulfil[T](done: Future[T], function: Callable[[], T]) -> None:
     """Call `function` and pass its result or its error to `done`, unless that was cancelled."""
     if done.set_running_or_notify_cancel():
         try:
@@ -118,7 +115,7 @@ def fulfil(done: Future[T], function: Callable[[], T]) -> None:
             done.set_exception(problem)
 
 
-async def in_thread(name: str, function: Callable[[], T]) -> T:
+async def in_thread[T](name: str, function: Callable[[], T]) -> T:
     """Call a blocking function on a new thread, as `asyncio.to_thread` does on the default executor."""
     executor = DaemonExecutor(name)
     try:
@@ -172,7 +169,7 @@ class LoopThread:
             raise
         self.thread = thread
 
-    def submit(self, work: Coroutine[object, None, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[object, None, T]) -> Future[T]:
         """Run a coroutine on the loop. Its future fails with Unavailable if the loop ends first."""
         try:
             done = asyncio.run_coroutine_threadsafe(work, self.loop)

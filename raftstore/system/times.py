@@ -243,7 +243,7 @@ def _zone(name: str) -> tzinfo | None:
 
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise _AmbiguousTimeError(
             "names a time zone that is unknown on this machine. Write one like Europe/Berlin"
         ) from None

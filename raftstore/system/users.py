@@ -50,7 +50,7 @@ def is_superuser() -> bool:
 def _has_rights_over_all_files() -> bool:
     try:
         status = RESERVE.lend(Path("/proc/self/status").read_bytes)
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return False
     effective = re.search(rb"^CapEff:\s*([0-9a-f]+)$", status, re.MULTILINE)
     return effective is not None and int(effective[1], 16) & _OVER_ALL_FILES == _OVER_ALL_FILES

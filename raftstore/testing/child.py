@@ -105,7 +105,7 @@ def _can_run_a_command(words: tuple[str, ...]) -> bool:
     """Test it, because `setpriv` lacks some options on BusyBox and on old systems."""
     try:
         return subprocess.run([*words, "true"], capture_output=True, timeout=EXIT_WAIT_S).returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
 
 

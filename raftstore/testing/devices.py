@@ -35,7 +35,7 @@ def _kernel_has_wireguard() -> bool:
     """Try to create a device in a throwaway network namespace. This also loads the kernel module."""
     try:
         run("ip", "link", "add", "probe", "type", "wireguard", within=["unshare", "--net"])
-    except (CommandError, OSError):
+    except CommandError, OSError:
         return False
     return True
 

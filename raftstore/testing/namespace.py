@@ -12,13 +12,10 @@ import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from raftstore.system.programs import CommandError, run
 from raftstore.testing.child import ChildProcess, kill_all
 from raftstore.testing.waiting import WaitFailed, wait_until
-
-T = TypeVar("T")
 
 READY_WAIT_S = 5.0
 READY_POLL_S = 0.002
@@ -61,7 +58,7 @@ class Namespace(ChildProcess):
         """Write these files below /proc/sys/net."""
         self.run("sh", "-ec", "\n".join(f"echo {value} > /proc/sys/net/{name}" for name, value in settings.items()))
 
-    def inside(self, function: Callable[[], T]) -> T:
+    def inside[T](self, function: Callable[[], T]) -> T:
         """Call a function on this host. A socket that it creates there can be used in any thread."""
 
         def work() -> T:

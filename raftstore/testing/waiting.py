@@ -11,9 +11,7 @@ import contextlib
 import inspect
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar, cast
-
-T = TypeVar("T")
+from typing import cast
 
 PATIENCE_S = 60.0  # Only a failing wait takes this long. It is generous because the machine may be busy.
 POLL_S = 0.005
@@ -27,7 +25,7 @@ class WaitFailed(Exception):  # noqa: N818 - says what happened
     """
 
 
-async def until(
+async def until[T](
     ask: Callable[[], Awaitable[T | None] | bool],
     what: str = "",
     *,
@@ -56,7 +54,7 @@ async def until(
     raise error(_timeout_message(what or ask, within_s))
 
 
-def wait_until(
+def wait_until[T](
     ask: Callable[[], T | None],
     what: str = "",
     *,

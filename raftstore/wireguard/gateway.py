@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raftstore.config import WireguardTable
 from raftstore.errors import Unavailable
@@ -69,8 +69,6 @@ INSPECTION = "the inspection of its machine"
 CLIENT_STATES = ("connected", "idle", "never_seen", "refused", "disabled")
 
 log = logging.getLogger("raftstore.gateway")
-
-T = TypeVar("T")
 
 
 class WireguardGateway(Gateway, DataPath):
@@ -163,7 +161,7 @@ class WireguardGateway(Gateway, DataPath):
         address = self._engine.mode.status().get("address")
         return address is not None and address.get("held_ms", 0) >= FIRST_DAY_AFTER_MS
 
-    def _do(self, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
+    def _do[T](self, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
         call = asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
         call.add_done_callback(self._note_done)
         return call

@@ -74,6 +74,6 @@ class ExpectedKeys:
 def _expected_by(entry: bytes) -> str | None:
     try:
         key = orjson.loads(entry)["server_key"]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     return key if isinstance(key, str) else None

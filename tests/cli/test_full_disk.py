@@ -73,7 +73,7 @@ async def save_until_it_fails(client: Client) -> int:
         value = str(number).encode().ljust(VALUE_BYTES)
         try:
             session = await client.set_value("alice", expected_version=session.state_version, value=value)
-        except (Unavailable, OutcomeUnknown, NoAnswer, Unreachable):
+        except Unavailable, OutcomeUnknown, NoAnswer, Unreachable:
             return number - 1
     raise AssertionError("the log has not needed another segment")
 

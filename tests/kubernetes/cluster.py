@@ -130,7 +130,7 @@ class Cluster:
                 try:
                     api.request("GET", "/v1/status")
                     return api.getresponse().status == HTTPStatus.OK
-                except (ssl.SSLError, ConnectionError):
+                except ssl.SSLError, ConnectionError:
                     return False
 
         return tuple(pod.name for pod in self.wait_until_ready() if accepts(pod))

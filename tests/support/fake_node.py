@@ -294,7 +294,7 @@ class FakeNode(SessionOps):
         finally:
             self.readers -= 1
 
-    async def snapshot(self, *, consistency: str = "linearizable") -> AsyncGenerator[bytes, None]:
+    async def snapshot(self, *, consistency: str = "linearizable") -> AsyncGenerator[bytes]:
         if self.failure is not None:
             raise self.failure
         yield consistency.encode()

@@ -220,7 +220,7 @@ class Stranger:
     async def _read(self) -> bytes:
         try:
             return await self.reader.read(65_536)
-        except (OSError, ssl.SSLError):
+        except OSError, ssl.SSLError:
             return b""
 
     def write(self, frame_type: FrameType, payload: bytes) -> None:

@@ -228,6 +228,6 @@ def _is_first(pid):
     """Return whether this process is PID 1 in its machine. Its children start in the same cgroup."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return next(line for line in status.splitlines() if line.startswith("NSpid:")).split()[-1] == "1"

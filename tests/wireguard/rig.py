@@ -8,7 +8,7 @@ import threading
 from collections.abc import Coroutine
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from jepsen_like.tunnel.user import (
     ARRIVES_S,
@@ -31,9 +31,6 @@ from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.kernel.source_routes import SourceRoutes
 from raftstore.wireguard.kernel.virtual_ip import SharedIp
 
-T = TypeVar("T")
-Part = TypeVar("Part", "Gateway", "User", "SlowPath")
-
 
 def sh(host: Namespace, script: str) -> str:
     """Run a script on a host, and return what it prints."""
@@ -48,7 +45,7 @@ class Loop:
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         host.inside(self._thread.start)  # A new thread stays in the namespace of the thread that starts it.
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(ARRIVES_S)
 
     def close(self) -> None:
@@ -171,7 +168,7 @@ class GatewayRig:
         self._stack = stack
 
     @staticmethod
-    def add(stack: contextlib.ExitStack, part: Part) -> Part:
+    def add[Part: ("Gateway", "User", "SlowPath")](stack: contextlib.ExitStack, part: Part) -> Part:
         stack.callback(part.close)
         return part
 

@@ -118,7 +118,7 @@ class EtcdCluster(BenchCluster):
                 http.get(f"http://127.0.0.1:{self.clients[node]}/{what}") as answer,
             ):
                 return await answer.text()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
     async def syncs(self) -> int | None:

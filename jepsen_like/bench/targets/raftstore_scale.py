@@ -12,7 +12,7 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future as ThreadFuture
-from typing import Any, TypeVar
+from typing import Any
 
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.targets.raftstore_embedded import Embedded
@@ -31,8 +31,6 @@ ID_LENGTH = 32
 BINDING = Binding("t" + "0" * (ID_LENGTH - 1), "udp", "198.51.100.7:51820")
 TTL_MS = 360_000_000  # longer than any trial
 START_WAIT_MS = 120_000
-
-T = TypeVar("T")
 
 
 class LoopMonitor:
@@ -103,7 +101,7 @@ class WatchedWorker(StorageWorker):
 
     monitor: LoopMonitor
 
-    async def on_its_loop(self, task: Callable[[], T]) -> T:
+    async def on_its_loop[T](self, task: Callable[[], T]) -> T:
         """Run `task` on the node's event loop, and return its result."""
         done: ThreadFuture[T] = ThreadFuture()
         self._post(lambda: done.set_result(task()))

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster
@@ -19,8 +19,6 @@ from jepsen_like.cluster.installation import Installation
 from raftstore.system.clock import SystemClock
 from raftstore.testing.child import EXIT_WAIT_S
 from raftstore.testing.waiting import until
-
-T = TypeVar("T")
 
 AGREE_WAIT_S = 60.0
 
@@ -100,7 +98,7 @@ class TrialCluster:
 
         return await self.until(agreed_leader, "all nodes are ready, linked, and agree on a leader")
 
-    async def until(self, ask: Callable[[], Awaitable[T | None]], what: str) -> T:
+    async def until[T](self, ask: Callable[[], Awaitable[T | None]], what: str) -> T:
         """Return the first truthy result. Raises BenchFailed, which names `what`, if that takes too long."""
         return await until(ask, what, within_s=AGREE_WAIT_S, poll_s=POLL_S, error=BenchFailed)
 

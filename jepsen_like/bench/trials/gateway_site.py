@@ -16,7 +16,6 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.cluster.installation import Installation
@@ -32,8 +31,6 @@ from raftstore.testing.network import PORT, SERVER_KEY, GatewayNetwork
 from raftstore.types import Binding
 from raftstore.wireguard.clients.keys import ProbeKeys, public_key
 
-T = TypeVar("T")
-
 CLIENTS_MAX = 30_000  # Their range has room for a few more.
 ENDPOINTS_AT_ONCE = 16
 TIMEOUT_S = 600.0  # for a command, and for all clients to arrive in devices
@@ -46,7 +43,7 @@ def client_name(number: int) -> str:
     return f"client-{number}"
 
 
-async def until(ask: Callable[[], Awaitable[T | None]], what: str) -> T:
+async def until[T](ask: Callable[[], Awaitable[T | None]], what: str) -> T:
     """Wait like the tunnel trials, but raise BenchFailed if that takes too long."""
     return await waiting.until(ask, what, BenchFailed)
 

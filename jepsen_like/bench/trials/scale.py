@@ -24,7 +24,7 @@ from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from jepsen_like.bench import processes
 from jepsen_like.bench.caller_process import BenchFailed, CallerProcesses
@@ -46,8 +46,6 @@ EXPIRY_WALK_S = 0.5  # how long callers work before the trial rechecks how many 
 PHASE_S = 300.0  # how long a single request may take beyond the usual time
 WALK_S = 2.0  # how long callers work before the trial checks whether the other work is done
 NO_SWEEPS = {"freeze_timeout_ms": 3_600_000, "reattach_window_ms": 36_000_000}
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -155,7 +153,7 @@ class ScaleRun:
         await self._said(asyncio.gather(*(one(node) for node in last)), lambda: f"{sum(self.shares.values()):,} made")
         return sum(self.shares.values()) - before, (self._cluster.now_ns() - begun_ns) / 1e9
 
-    async def _said(self, work: Awaitable[T], progress: Any) -> T:
+    async def _said[T](self, work: Awaitable[T], progress: Any) -> T:
         """Wait for the work, and print progress periodically."""
         task = asyncio.ensure_future(work)
         try:
@@ -273,7 +271,7 @@ class ScaleRun:
         self.shares[giver] = 0
         return {**found, "before": before, "meanwhile": load, **stalls(await self._watched())}
 
-    async def _meanwhile(self, work: Awaitable[T], callers: int, of: tuple[str, ...]) -> tuple[T, dict[str, Any]]:
+    async def _meanwhile[T](self, work: Awaitable[T], callers: int, of: tuple[str, ...]) -> tuple[T, dict[str, Any]]:
         """Run callers at these nodes until the work is done. Returns the results of the work and of the callers."""
         task = asyncio.ensure_future(work)
         parts = []

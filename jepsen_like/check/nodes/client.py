@@ -169,7 +169,7 @@ class ProbedClient:
                 session = await self._sessions.session(self.session_id)
         except InvalidArgument:
             session = None
-        except (RaftstoreError, TimeoutError):  # The next read checks the pending pongs.
+        except RaftstoreError, TimeoutError:  # The next read checks the pending pongs.
             return None
         if session is None:
             raise CouldNotCheck(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jepsen_like.opening.handles.messages import Sight, fields_of
 from jepsen_like.opening.handles.script import Script
@@ -15,8 +15,6 @@ from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
 from raftstore import Reason, Session
 from raftstore.client.reading import session_from
-
-T = TypeVar("T")
 
 SLOW_RELEASE_S = 0.4  # far longer than a move takes
 
@@ -164,7 +162,7 @@ class Client:
             self._last_value = None
         return handle
 
-    async def _call(self, text: str, call: Awaitable[T]) -> T:
+    async def _call[T](self, text: str, call: Awaitable[T]) -> T:
         began_s = time.monotonic()
         try:
             return await call
@@ -281,7 +279,7 @@ NewProof = Callable[[Client], Proof]
 PROOFS: tuple[NewProof, ...] = (Client.counter, Client.token)
 
 
-async def outcome_of(call: Awaitable[T]) -> T | Refusal:
+async def outcome_of[T](call: Awaitable[T]) -> T | Refusal:
     """Return the result of a call, or its refusal."""
     try:
         return await call

@@ -163,7 +163,7 @@ async def paused_node(script: Script) -> None:
     await exodus.gather()
     async with script.paused(node) as lost_s:
         races = (
-            race(client, list(map(Racer, exodus.survivors, proofs)), rules.LOST_NODE)
+            race(client, list(map(Racer, exodus.survivors, proofs, strict=True)), rules.LOST_NODE)
             for proofs, client in contested.items()
         )
         await exodus.leave(lost_s, *races)

@@ -50,7 +50,7 @@ async def racing_reconnects(script: Script) -> None:
             await client.wait_for_release()
             await client.handle.ask("hurry_release")
 
-        await race(client, list(map(Racer, servers, proofs)), rules.ONE_HANDLE, let_go)
+        await race(client, list(map(Racer, servers, proofs, strict=True)), rules.ONE_HANDLE, let_go)
 
     for servers in ((stage.second, stage.third), (stage.neighbor, stage.second), (stage.third, stage.home)):
         await together(*(play(servers, proofs) for proofs in PAIRS_OF_PROOFS))

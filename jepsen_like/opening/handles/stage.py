@@ -7,7 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from jepsen_like.cluster.cluster import READY_WAIT_S, ClusterError
 from jepsen_like.cluster.local_nodes import LocalNodes
@@ -20,8 +20,6 @@ from raftstore.members import Setting
 from raftstore.testing.child import kill_all
 from raftstore.testing.files import CONFIG_NAME
 from raftstore.testing.waiting import until
-
-T = TypeVar("T")
 
 NODES = ("n1", "n2", "n3")
 LEASE_S = 3.0  # Three scenes wait for one. It still outlasts an election when its renewal is due.
@@ -216,7 +214,7 @@ class Stage:
         await _insist_on(is_applied_everywhere, "a change of the settings")
 
 
-async def _insist_on(call: Callable[[], Awaitable[T]], what: str) -> T:
+async def _insist_on[T](call: Callable[[], Awaitable[T]], what: str) -> T:
     """Repeat a call that a cluster refuses while it recovers from a fault."""
     refusals = (Refusal, RaftstoreError)
     return await until(call, what, within_s=READY_WAIT_S, poll_s=POLL_S, forgiven=refusals, error=ClusterError)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from jepsen_like.opening.scenes import Missed, Take
 from jepsen_like.opening.store.stage import Change, Refusal, Stage
@@ -29,7 +29,6 @@ OUR_REASONS = (None, WORD, "MIGRATION", "FAILOVER", "LATE_COMMIT")
 OF_SLOW_MACHINES = (Reason.NODE_NOT_LIVE, Reason.REQUEST_EXPIRED, Reason.NOT_RELEASED)
 
 Outcome = Session | Rejected | Unavailable | OutcomeUnknown
-T = TypeVar("T")
 
 
 class Calls:
@@ -207,7 +206,7 @@ class Calls:
             await asyncio.sleep(ROUND_PAUSE_S)
         return False
 
-    async def _recorded(self, what: str, session_id: str, call: Awaitable[T]) -> T:
+    async def _recorded[T](self, what: str, session_id: str, call: Awaitable[T]) -> T:
         began_s = time.monotonic()
         try:
             answer = await call

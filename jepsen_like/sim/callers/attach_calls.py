@@ -88,7 +88,7 @@ class AttachCall:
         end: dict[str, Any] = {}
         try:
             return await _noting(end, self._watched_node(rng).attach(self._session_id, **self._arguments))
-        except (Rejected, Unavailable, OutcomeUnknown):
+        except Rejected, Unavailable, OutcomeUnknown:
             return None
         finally:
             if self._entry["looked"]:

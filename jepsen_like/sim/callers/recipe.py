@@ -51,7 +51,7 @@ def follow_recipe(
             except Rejected:
                 # It has changed since, for example because `attach` knows a newer address.
                 return
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(0.5)  # The same version makes a second attempt safe.
 
     node.on_release(lambda session: drop(session.session_id))

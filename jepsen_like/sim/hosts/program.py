@@ -254,7 +254,7 @@ class Server(ABC):
             if chance < 2 * RELEASE_FAILS:
                 watched.has_raised = True
                 raise OSError("the device is busy")
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             if self.options.release_veto:
                 self.failed_releases.add(handle.session_id)
             entry |= {"outcome": "fail", "until": self._world.scheduler.now}

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
@@ -29,9 +29,6 @@ from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from jepsen_like.sim.workers.clients import WorkerLoad
 from jepsen_like.sim.workers.program import WorkerProgram
 from raftstore.store.ownership.sweep import OWNER_LOST
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 WAYS = ("kill", "kill", "stop", "pause", "stalled node", "paused node", "killed node")
 BYSTANDERS = 6  # how many clients go to other workers
@@ -44,7 +41,7 @@ SETTLE_MAX_NS = 40_000 * MS  # more than twice the time that the dearest callbac
 ARRIVALS_MAX = 3
 
 
-def _costing(loop: SimLoop, cost_ms: int, step: Callable[P, T]) -> Callable[P, T]:
+def _costing[**P, T](loop: SimLoop, cost_ms: int, step: Callable[P, T]) -> Callable[P, T]:
     def spend_and_run(*args: P.args, **kwargs: P.kwargs) -> T:
         loop.spend(cost_ms * MS)
         return step(*args, **kwargs)

@@ -17,7 +17,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raftstore.cli.demo.verdicts import ACCEPTED, Call, Promise, Trail
 from raftstore.client import NoAnswer, Unreachable
@@ -40,7 +40,6 @@ PASSING_TEXTS = (*PASSING_REASONS, Reason.DEADLINE_PASSED, "outcome unknown", NO
 
 Scene = Callable[[], Awaitable[None]]
 Printer = Callable[[str], None]  # prints one line
-T = TypeVar("T")
 
 
 class DemoFailed(RaftstoreError):  # noqa: N818 - says what happened
@@ -56,7 +55,7 @@ def is_disturbance(problem: RaftstoreError) -> bool:
     return isinstance(problem, OutcomeUnknown | NoAnswer)
 
 
-async def timed(work: Awaitable[T]) -> tuple[T, Call]:
+async def timed[T](work: Awaitable[T]) -> tuple[T, Call]:
     """Return the result of a request, and when it was made."""
     sent_s = time.monotonic()
     result = await work
@@ -225,7 +224,7 @@ class Demo(ABC):
         self._ports += 1
         return Binding(f"t{self._ports}", "udp", f"198.51.100.7:{self._ports}")
 
-    async def until(self, ask: Callable[[], Awaitable[T]], what: str, holds: Callable[[T], object] = bool) -> T:
+    async def until[T](self, ask: Callable[[], Awaitable[T]], what: str, holds: Callable[[T], object] = bool) -> T:
         """Poll until the answer satisfies `holds`, and return it. Raises DemoFailed after WAIT_S."""
 
         async def fitting_answers() -> list[T]:

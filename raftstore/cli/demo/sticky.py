@@ -33,7 +33,7 @@ class StickyDemo(Demo):
             await self._reattach_all(sessions[GUESTS:])
 
         back = [await outcome_of(self.clients[victim].get(session.session_id)) for session in lost]
-        survivors = sum(map(_has_survived, lost, back))
+        survivors = sum(map(_has_survived, lost, back, strict=True))
         self.say(f"{victim} is restarted, and still has {survivors} of its {len(lost)} sessions.")
         evidence = f"{survivors} of {len(lost)} sessions have the expected owner, epoch and version"
         self.note("When it comes back, its sessions do, too.", survivors == len(lost), evidence)

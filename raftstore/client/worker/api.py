@@ -8,7 +8,7 @@ import os
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Self, TypeVar
+from typing import Self
 
 from raftstore.client.worker.dial import dial
 from raftstore.client.worker.stop import WORKER_LAST_ANSWER_S
@@ -25,8 +25,6 @@ from raftstore.system.interpreter_exit import ExitStop
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.system.threads import LoopThread, NoThreadError
 from raftstore.types import Reason
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftstore.worker")
 
@@ -186,7 +184,7 @@ class BlockingWorkerHost(BlockingHost):
     async def _begin(self) -> None:
         self._worker.begin()
 
-    def _run(self, work: Coroutine[object, None, T]) -> T:
+    def _run[T](self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the worker's loop, in the caller's context, and block until it finishes."""
         if not self._calls.is_running:
             work.close()

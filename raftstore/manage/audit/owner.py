@@ -68,7 +68,8 @@ def find_owner(
         findings = {trail.paths[0]: finding for trail, finding in trails.each(examine)}
         are_separate = is_sticky(cluster)
         if are_separate is None:
-            are_separate = len(trails.found) > 1 and all(map(_is_about_one_node, trails.found, findings.values()))
+            are_about_one = (_is_about_one_node(trail, findings[trail.paths[0]]) for trail in trails.found)
+            are_separate = len(trails.found) > 1 and all(are_about_one)
         best = _best(list(findings.values()), session_id, are_separate=are_separate)
         if not are_separate and len(findings) > 1:
             _refuse_contradictions(trails, findings, best, session_id)

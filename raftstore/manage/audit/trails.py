@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, TypeVar
+from typing import IO, TYPE_CHECKING
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
@@ -27,7 +27,6 @@ from raftstore.store.audit.read import PIECE_BYTES, DamagedFileError, Trail, lis
 if TYPE_CHECKING:
     from raftstore.client import Client
 
-T = TypeVar("T")
 
 # The copies must leave this much free in the temporary directory, or the command asks for another TMPDIR.
 SPARE_BYTES_MIN = 32 << 20
@@ -43,7 +42,7 @@ class Trails:
     heads: dict[str, str] = field(default_factory=dict)  # the signed head that each node returned
     through_api: bool = False
 
-    def each(self, work: Callable[[Trail], T]) -> list[tuple[Trail, T]]:
+    def each[T](self, work: Callable[[Trail], T]) -> list[tuple[Trail, T]]:
         """Run `work` on each trail. A node that fails meanwhile is marked absent, and the others still count."""
         results = []
         for trail in self.found:

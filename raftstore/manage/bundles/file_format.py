@@ -204,7 +204,7 @@ def _entries(archive: bytes) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
 def _bundle_of(members: dict[str, bytes]) -> Bundle:
     try:
         manifest = json.loads(members.pop(MANIFEST))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         manifest = None
     match manifest:
         case {"cluster": str(cluster), "node": str(node_id), "made_ms": int(made_ms)} if (

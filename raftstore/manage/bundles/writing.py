@@ -143,5 +143,5 @@ def _beside(config: ClusterConfig) -> Iterator[Bundle]:
 def _is_stale(config: ClusterConfig, bundle: Bundle) -> bool:
     try:
         return bundle != _collect(config, bundle.node_id)
-    except (RaftstoreError, OSError):
+    except RaftstoreError, OSError:
         return True

@@ -71,7 +71,7 @@ def missing_hosts(node: NodeConfig) -> list[str]:
     """
     try:
         names = certificates_in(node.cert)[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (TransportError, x509.ExtensionNotFound):
+    except TransportError, x509.ExtensionNotFound:
         return hosts_of(node)
     return [host for host in hosts_of(node) if not _is_named(host, names)]
 

@@ -21,7 +21,7 @@ def read_views(config: ClusterConfig, file: Path | IO[bytes]) -> Views:
     refuse_undecodable(text, source)
     try:
         found = {entry["node"]: _view_of(entry) for entry in json.loads(text)["nodes"]}
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise ConfigError(f"{source} is not the output of `raftstore status --output json`.") from None
     views = {node_id: found.pop(node_id, Unanswered(f"{source} does not list it")) for node_id in config.node_ids}
     return views | dict.fromkeys(found, Unanswered(NOT_IN_FILE))

@@ -80,13 +80,13 @@ def prepare(
         lines = _new_table(config, wanted, public_address)
         try:
             _append(file, lines)
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             steps.append("\n       ".join([f"Add this node to {file}:", *lines]))
     if not (config.tls_dir / f"{node_id}.pem").exists():
         try:
             config = ClusterConfig.load(file)  # which names the node now
             certify(after_revocations(read_ca(config, progress=progress), revoked), config, node_id)
-        except (RaftstoreError, OSError):
+        except RaftstoreError, OSError:
             renewal = shell_command("raftstore cert renew", node_id)
             steps.append(f"On the machine with ca.key, issue its certificate: {renewal}")
     command = offer_bundle(file, node_id)

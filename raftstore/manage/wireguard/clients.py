@@ -281,7 +281,7 @@ async def _has_ended_as_client(client: Client, name: str) -> bool:
     """Return whether the session with this id ended because its client was removed, disabled or expired."""
     try:
         session = await client.get(name, consistency="local")
-    except (Rejected, InvalidArgument):
+    except Rejected, InvalidArgument:
         return False
     return session.state is SessionState.TERMINATED and session.reason in ("REMOVED", "DISABLED", "CLIENT_EXPIRED")
 

@@ -25,7 +25,7 @@ def login_address() -> Host | None:
     connection = os.environ[_VARIABLE] if _VARIABLE in os.environ else _connection_of_ancestors()
     try:
         address = ip_address(connection.split()[0])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
     return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
 

@@ -160,7 +160,7 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     if auto_keys(gateways):
         try:
             gateways = with_interface(gateways, lan_interface(gateways, kernel.links()))
-        except (ConfigError, CommandError, OSError):  # The export may run on a machine outside the LAN.
+        except ConfigError, CommandError, OSError:  # The export may run on a machine outside the LAN.
             remarks.append(f'Replace "{AUTO}" in the PostUp and PostDown lines with the LAN interface of the server.')
     for remark in remarks:
         progress(remark)

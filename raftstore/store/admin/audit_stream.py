@@ -89,7 +89,7 @@ class AuditStream(Handlers):
             ends_regularly = last is None or sent >= last
         except TimeoutError:  # A regular end would wait for the stalled caller.
             pass
-        except (ConnectionError, Unavailable):  # The caller is gone, or the node stopped.
+        except ConnectionError, Unavailable:  # The caller is gone, or the node stopped.
             response.force_close()
             ends_regularly = follow
         finally:

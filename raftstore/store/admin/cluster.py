@@ -160,7 +160,7 @@ class ClusterHandlers(Handlers):
                     await response.write(piece)
                     stall.reschedule(asyncio.get_running_loop().time() + SNAPSHOT_STALL_MAX_S)
                     await self._turns.next()
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             caller.hang_up()  # A regular end would wait for a stalled caller.
         except Exception:
             if response.prepared:  # It is too late for an error response, whose bytes would follow those of the file.

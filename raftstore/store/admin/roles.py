@@ -12,7 +12,7 @@ import logging
 import os
 import pwd
 from contextlib import suppress
-from typing import Final, NamedTuple, Protocol, Self, TypeVar, cast
+from typing import Final, NamedTuple, Protocol, Self, cast
 
 from aiohttp import web
 
@@ -73,9 +73,6 @@ class _Node(Protocol):
     def asked_by(self, name: str) -> Self: ...
 
 
-N = TypeVar("N", bound=_Node)
-
-
 def socket_user(info: ExtraInfo) -> ApiUser:
     """Return the user who opened a connection to the Unix socket in `api`."""
     return ApiUser(local_user(peer_user_id(info("socket"))), OPERATOR)
@@ -90,7 +87,7 @@ def caller_of(request: web.Request) -> ApiConnection:
     return cast("ApiConnection", connection)
 
 
-def asked(node: N, request: web.Request) -> N:
+def asked[N: _Node](node: N, request: web.Request) -> N:
     """Return a view of the node that attributes changes to this request's caller in the audit trail."""
     return node.asked_by(caller_of(request).user.name)
 

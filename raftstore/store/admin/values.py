@@ -121,7 +121,7 @@ def _session_value(name: str, value: Any) -> bytes:
     """Decode a session's value. The node checks the length."""
     try:
         return b64decode(value, validate=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument(name, "must be a Base64 string") from None
 
 

@@ -222,7 +222,7 @@ class AuditFileWriter:
             try:
                 self._file = self._disk.open(str(self._path))
                 is_intact = self._file.size() >= self._durable_bytes  # otherwise the cut would fill it with zeros
-            except (FileNotFoundError, NameLostError):
+            except FileNotFoundError, NameLostError:
                 is_intact = False
             if is_intact:
                 self._cut()

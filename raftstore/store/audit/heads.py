@@ -123,7 +123,7 @@ class _Signers:
             if text not in self._known:
                 self._known[text] = text, self._vouched_for(text, place)
             signature = bytes.fromhex(fields["signature"])
-        except (ValueError, x509.InvalidVersion):
+        except ValueError, x509.InvalidVersion:
             raise _unsigned(place, "its certificate or its signature is damaged") from None
         head["certificate"], cert = self._known[text]
         if not is_signed(cert, signature, _signed_bytes(head)):

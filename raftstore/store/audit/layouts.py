@@ -64,7 +64,7 @@ class Layout:
             values["incarnation"] = int(values["incarnation"][:16], 16)
             values["from_state"] = _STATE_CODES[values["from_state"]]
             values["to_state"] = _STATE_CODES[values["to_state"]]
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             return None
         event = tuple(values.values())
         return event if all(type(value) in (int, str, NoneType) for value in event) else None

@@ -41,7 +41,7 @@ and TTLs.
 from __future__ import annotations
 
 from collections.abc import Callable, KeysView, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftstore.members import LEVEL_SERVED
 from raftstore.protocol import ops
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from raftstore.store.core.core import Core
 
 # Compiled code accepts only a real `Core` for an argument of that type, but unit tests pass a smaller stand-in.
-AnyCore: TypeAlias = "Core | Any"
+type AnyCore = Core | Any
 
 EPOCH_BITS: Final = 64  # more than any epoch has
 EPOCH_MASK: Final = (1 << EPOCH_BITS) - 1

@@ -11,7 +11,7 @@ import copy
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Self, cast, overload
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
@@ -23,13 +23,10 @@ from raftstore.system.interpreter_exit import ExitStop
 from raftstore.system.threads import LoopThread
 from raftstore.types import Reason
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 LAST_ANSWERS_S = 5.0  # how long a stop waits for calls in progress, and then for callbacks, before proceeding
 
 
-def _waits(
+def _waits[**P, T](
     method: Callable[Concatenate[Node, P], Coroutine[object, None, T]],
 ) -> Callable[Concatenate[BlockingNode, P], T]:
     """Wrap a coroutine method of `Node` in a method that blocks the calling thread."""
@@ -41,7 +38,7 @@ def _waits(
     return call
 
 
-def _same(method: Callable[Concatenate[Node, P], T]) -> Callable[Concatenate[BlockingNode, P], T]:
+def _same[**P, T](method: Callable[Concatenate[Node, P], T]) -> Callable[Concatenate[BlockingNode, P], T]:
     """Wrap a thread-safe method of `Node` in a method that calls it directly."""
 
     @functools.wraps(method)
@@ -51,7 +48,7 @@ def _same(method: Callable[Concatenate[Node, P], T]) -> Callable[Concatenate[Blo
     return call
 
 
-def _registers(method: Callable[Concatenate[Node, P], None]) -> Callable[Concatenate[BlockingNode, P], None]:
+def _registers[**P](method: Callable[Concatenate[Node, P], None]) -> Callable[Concatenate[BlockingNode, P], None]:
     """Wrap a method of `Node` that registers a callback, so that `hide_loop` applies to that callback."""
     register: Callable[..., None] = method
 
@@ -115,7 +112,7 @@ class BlockingNode:
         """The configuration that this node was created with."""
         return self._node.config
 
-    def _run(self, work: Coroutine[object, None, T]) -> T:
+    def _run[T](self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the loop for calls, in the caller's context, and block until it finishes."""
         if not self._calls.is_running:
             work.close()
@@ -246,5 +243,5 @@ class BlockingNode:
     on_table_changed = _registers(Node.on_table_changed)
 
 
-async def _next(items: AsyncIterator[T], end: T) -> T:
+async def _next[T](items: AsyncIterator[T], end: T) -> T:
     return await anext(items, end)

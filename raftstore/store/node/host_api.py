@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import TypeVar
 
 from raftstore.errors import InvalidArgument
 from raftstore.store.node.blocking import BlockingNode
@@ -19,8 +18,6 @@ from raftstore.store.node.node import Node
 from raftstore.store.node.serving.plain_callbacks import HIDE_LOOP, wrapped_if_plain
 from raftstore.store.node.serving.window import run_one_by_one
 from raftstore.types import Session
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftstore.callbacks")
 
@@ -195,5 +192,5 @@ class BlockingSessionHost(BlockingHost):
         make_handle = partial(BlockingSessionHandle, node._run)
         self._host = _Host(node._node, make_handle, Options(ttl_ms, keep_alive, on_arrival, on_release, release_veto))
 
-    def _run(self, work: Coroutine[object, None, T]) -> T:
+    def _run[T](self, work: Coroutine[object, None, T]) -> T:
         return self._node._run(work)

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from uvloop import new_event_loop
 
@@ -74,7 +74,6 @@ from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 if TYPE_CHECKING:
     from raftstore.store.admin.server import AdminServer
 
-T = TypeVar("T")
 START_TIMEOUT_MS = 30_000  # how long `Node.start` and `async with node` wait for the lease by default
 ASKED_BY = ops.Word("asked_by")
 STOPPED_BEFORE_ANSWER = Answer(False, Reason.NODE_STOPPING)  # what a caller gets if the node's loop ends first
@@ -302,7 +301,7 @@ class Node(Caller):
             detail = "is not running; start it first"
         return Unavailable(Reason.NODE_STOPPING, f"{self.node_id} {detail}")
 
-    def _call(self, function: Callable[[Runtime], T]) -> T:
+    def _call[T](self, function: Callable[[Runtime], T]) -> T:
         """Call a quick function of the running node on its own thread, and return the result."""
         runtime = self._opened()
         return self._bridge.call(lambda: function(runtime))
@@ -513,7 +512,7 @@ class Node(Caller):
                 raise problem
         return runtime
 
-    async def snapshot(self, *, consistency: str = "linearizable") -> AsyncGenerator[bytes, None]:
+    async def snapshot(self, *, consistency: str = "linearizable") -> AsyncGenerator[bytes]:
         """Iterate over the bytes of a backup file that holds the state of the whole cluster.
 
         `raftstore snapshot restore` creates a new cluster from the file. Read it to the end promptly, because until

@@ -142,7 +142,7 @@ def time_of(wall_ms: object) -> str:
         return ""
     try:
         moment = datetime.fromtimestamp(wall_ms // 1000, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return ""
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{wall_ms % 1000:03d}Z"
 

@@ -148,7 +148,7 @@ def _parse(entry: bytes) -> GatewayReport | None:
     try:
         found = orjson.loads(entry)
         fields = found["run"], found["well_since_ms"], found["has_gate"], found["clients"], found.get("released_ms", 0)
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     if tuple(map(type, fields)) != (str, int, bool, str, int):
         return None

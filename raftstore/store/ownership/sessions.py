@@ -222,7 +222,7 @@ class Sessions:
         """
         expected = len(self._packed) + len(ids)
         self._packed.update(zip(ids, bodies, strict=True))
-        self._packed_sum += sum(map(_term, ids, bodies))
+        self._packed_sum += sum(map(_term, ids, bodies, strict=True))
         return len(self._packed) == expected
 
     def in_state(self, state: int) -> list[SessionRecord]:

@@ -185,5 +185,5 @@ def _decode(path: str, copy: bytes) -> tuple[int, HardState] | None:
 def _unpack(body: bytes) -> object:
     try:
         return msgpack.unpackb(body, raw=False)
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None

@@ -32,7 +32,7 @@ class OwnedDisk(OsDisk):
         try:
             with located(path) as place:
                 os.stat(place.name, dir_fd=place.directory, follow_symlinks=place.directory is None)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True
 

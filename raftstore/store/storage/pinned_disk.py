@@ -275,7 +275,7 @@ def _try_pin(path: str) -> _Pin | None:
 def _look_up(pins: list[_Pin]) -> _Found:
     try:
         is_same = all(_pin(pin.path) == pin for pin in pins)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return _Found.NOTHING
     except OSError:
         return _Found.NO_CHANGE

@@ -227,7 +227,7 @@ def _load_ca(ca: Issued) -> _Issuer:
         cert, *others = ca.certificates
         key = serialization.load_pem_private_key(ca.key_pem, password=None)
         name = cert.subject
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise TransportError("the CA's certificate or key is damaged") from None
     if not isinstance(key, SigningKey) or not belongs_to(key, cert):
         raise TransportError(

@@ -7,14 +7,11 @@ expired.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 INTERMEDIATES_MAX = 8  # Further CAs after a certificate are ignored, so it may be rejected as not signed.
-
-_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 
 def chain_to(authorities: Sequence[x509.Certificate], shown: Sequence[x509.Certificate]) -> list[x509.Certificate]:
@@ -48,7 +45,7 @@ def has_signed(ca: x509.Certificate, cert: x509.Certificate) -> bool:
     """Return whether `cert` names `ca` as its issuer, and bears its signature."""
     try:
         cert.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 
@@ -57,15 +54,15 @@ def is_root(cert: x509.Certificate) -> bool:
     """Return whether the certificate is its own issuer. Old roots have signatures that can no longer be verified."""
     try:
         return cert.subject == cert.issuer
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
 
 
-def extension_of(cert: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+def extension_of[Extension: x509.ExtensionType](cert: x509.Certificate, kind: type[Extension]) -> Extension | None:
     """Return an extension of the certificate, or None if it has none of this kind that can be read."""
     try:
         return cert.extensions.get_extension_for_class(kind).value
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError, TypeError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError, TypeError:
         return None
 
 

@@ -368,6 +368,6 @@ def _bad_field(hello: Hello) -> str | None:
 def _unpack(payload: bytes) -> list[Any] | None:
     try:
         fields = msgpack.unpackb(payload, use_list=True, strict_map_key=True, max_ext_len=0)
-    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+    except ValueError, TypeError, RecursionError, msgpack.UnpackException:
         return None
     return fields if type(fields) is list else None

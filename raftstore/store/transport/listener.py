@@ -304,7 +304,7 @@ class Listener:
         while taken < self._limits.accepts_at_once_max:
             try:
                 sock, source = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 break
             except OSError as problem:
                 if problem.errno in SHORTAGE:

@@ -104,7 +104,7 @@ def signing_key(block: Block) -> SigningKey:
     """
     try:
         key = serialization.load_pem_private_key(block.pem(), password=None, unsafe_skip_rsa_key_validation=True)
-    except (ValueError, TypeError, InternalError):
+    except ValueError, TypeError, InternalError:
         raise TransportError(f"{block.place}: this private key is damaged (copy the file again)") from None
     except UnsupportedAlgorithm:
         key = None
@@ -131,7 +131,7 @@ def _certificate(block: Block) -> x509.Certificate:
         raise _misplaced(block, "a plain certificate")
     try:
         return x509.load_der_x509_certificate(block.der)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise TransportError(f"{block.place}: this certificate is damaged (copy the file again)") from None
 
 

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, padding, rsa
 from cryptography.x509.oid import PublicKeyAlgorithmOID
 
-SigningKey: TypeAlias = (
-    ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
-)
+type SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
 
 _HASH = hashes.SHA256()  # Signed heads do not name their hash, so this stays the same for all curves and releases.
 
@@ -21,7 +17,7 @@ def belongs_to(key: SigningKey, cert: x509.Certificate) -> bool:
     """Return whether this is the private key of the certificate."""
     try:
         return cert.public_key() == key.public_key()
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return False
 
 
@@ -46,7 +42,7 @@ def is_signed(cert: x509.Certificate, signature: bytes, data: bytes) -> bool:
             key.verify(signature, data)
         else:
             return False
-    except (ValueError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

@@ -107,7 +107,7 @@ def clients_in(entries: Mapping[str, bytes], prefix: str = CLIENTS) -> dict[str,
     for name in (name.removeprefix(prefix) for name in entries if name.startswith(prefix)):
         try:
             found[name] = _with_label(ClientEntry.read(entries[prefix + name]), entries.get(LABELS + name))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise unreadable(name) from None
     return found
 

@@ -34,7 +34,7 @@ def expiry_of(entries: Mapping[str, bytes], name: str) -> Expiry | None:
     try:
         fields = orjson.loads(value)
         is_valid = fields["key"] == orjson.loads(client)["key"] and 0 < int(fields["at"]) <= EXPIRY_MAX_S
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     return (
         Expiry(fields["key"], int(fields["at"]), has_disabled and CLIENTS + name not in entries) if is_valid else None

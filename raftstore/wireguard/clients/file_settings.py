@@ -37,7 +37,7 @@ def for_files(gateways: WireguardTable, entries: Mapping[str, bytes], **changes:
         return _with_values(changed, {key: stored[key] for key in FILE_KEYS if key in stored.keys() - changes.keys()})
     except InvalidArgument as refusal:
         why = str(refusal).rstrip(".")
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         why = "they are unreadable"
     raise CommandError(
         f"the cluster's settings for client files cannot be used: {why}. Change them with `raftstore "

@@ -115,7 +115,7 @@ class PresharedKeySeal:
         """Return the preshared key. Raises CommandError if it was sealed with a different key, or was modified."""
         try:
             return b64encode(self._seal.open(b64decode(sealed, validate=True), client_key)).decode()
-        except (raftstore.sealing.SealError, ValueError):
+        except raftstore.sealing.SealError, ValueError:
             advice = "use the key file that the client was added with, or the one that `rotate-key` has created since"
             raise CommandError(f"the client's preshared key cannot be decrypted; {advice}") from None
 

@@ -188,7 +188,7 @@ class Roster:
             for network in map(ip_network, entry.networks):
                 if not any(ip_address(text).version == network.version for text in entry.addresses):
                     self._unaddressed[network] = whose
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise unreadable(name) from None
         self._names[name] = whose
 

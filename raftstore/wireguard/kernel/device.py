@@ -8,7 +8,6 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
-from typing import Generic, TypeVar
 
 from raftstore.config import Address, WireguardTable
 from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
@@ -31,8 +30,6 @@ NO_PRESHARED_KEY = "A" * 43 + "="  # WireGuard treats 32 zero bytes as no key.
 _NONE = "(none)"
 _KEEPALIVE = "persistent-keepalive"
 _ANY_KEEPALIVE_S = 25
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,7 +262,7 @@ def _section(peer: Peer) -> str:
     return "".join(f"{line}\n" for line in lines)
 
 
-class Batches(Generic[T]):
+class Batches[T]:
     """Collects items while earlier ones are being processed, so that many clients need only a few commands."""
 
     def __init__(self, work: Callable[[list[T]], Awaitable[None]]) -> None:

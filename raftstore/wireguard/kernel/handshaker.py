@@ -158,7 +158,7 @@ class Handshaker:
         if self._senders is None and self._may_hear_senders:
             try:
                 self._senders = SenderWatch(self._settings.outer, self._settings.port)
-            except (GateError, OSError):  # Handshakes then run in arrival order.
+            except GateError, OSError:  # Handshakes then run in arrival order.
                 self._may_hear_senders = False
 
     def _repeat(self, handshakes: list[Handshake]) -> None:

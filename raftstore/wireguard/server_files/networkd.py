@@ -51,7 +51,7 @@ def drop_ins_of(path: Path) -> list[Path]:
     folder = path.with_name(f"{path.name}.d")
     try:
         names = sorted(os.listdir(folder))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return [folder / name for name in names if name.endswith(".conf") and not name.startswith(".")]
 

@@ -28,7 +28,7 @@ def descendants() -> set[int]:
         if entry.name.isdigit():
             try:
                 parent = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
-            except (OSError, ProcessLookupError):
+            except OSError, ProcessLookupError:
                 continue
             children.setdefault(parent, []).append(int(entry.name))
     found: set[int] = set()

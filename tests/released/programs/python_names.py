@@ -21,7 +21,7 @@ def resolve(dotted):
     try:
         found = getattr(pkgutil.resolve_name(parent), last, MISSING) if parent else MISSING
         return pkgutil.resolve_name(dotted) if found is MISSING else found
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return MISSING
 
 
@@ -47,7 +47,7 @@ def how_it_is_used(function):
 def signature_facts(path, function):
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # It has the constructor of a built-in class.
+    except TypeError, ValueError:  # It has the constructor of a built-in class.
         return
     if inspect.isroutine(function):
         yield (*path, how_it_is_used(function))

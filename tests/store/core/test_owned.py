@@ -148,7 +148,7 @@ def test_a_ttl_that_ended_before_the_clock_started_is_expired() -> None:
 class Meanwhile(str):
     """A session id that lets another thread run just before `owns` reads the list of sessions."""
 
-    def __new__(cls, session_id: str, act: Callable[[], object]) -> "Meanwhile":
+    def __new__(cls, session_id: str, act: Callable[[], object]) -> Meanwhile:
         made = super().__new__(cls, session_id)
         made.act = act
         return made

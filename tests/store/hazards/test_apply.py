@@ -173,7 +173,7 @@ def test_h13_a_large_entry_raises_in_the_stock_follower(stock):
             while c.queues["A", "B"]:
                 try:
                     c.deliver("A", "B", 1)
-                except (pickle.UnpicklingError, EOFError, IndexError, KeyError, ValueError):
+                except pickle.UnpicklingError, EOFError, IndexError, KeyError, ValueError:
                     raised += 1
             c.deliver("B", "A")
             c.tick("A")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -21,8 +21,6 @@ from tests.store.node.one_node import PATIENCE_S, blocking_node, config_in
 from tests.support.virtual_cluster import BINDING
 
 pytestmark = pytest.mark.real_clock
-
-T = TypeVar("T")
 
 
 @pytest.fixture
@@ -47,27 +45,27 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftstore.store.node.blocking.LAST_ANSWERS_S", 0.1)
 
 
-def into(future: Future[T], work: Callable[[], T]) -> None:
+def into[T](future: Future[T], work: Callable[[], T]) -> None:
     try:
         future.set_result(work())
     except Exception as problem:
         future.set_exception(problem)
 
 
-def ends(work: Callable[[], T]) -> T:
+def ends[T](work: Callable[[], T]) -> T:
     """Return the result of a call, and fail if it hangs."""
     done: Future[T] = Future()
     threading.Thread(target=into, args=(done, work), daemon=True).start()
     return done.result(PATIENCE_S)
 
 
-def begin_callback(node: BlockingNode, work: Callable[[], T]) -> Future[T]:
+def begin_callback[T](node: BlockingNode, work: Callable[[], T]) -> Future[T]:
     done: Future[T] = Future()
     node._node._runtime.dispatcher.notify(into, done, work)
     return done
 
 
-def in_callback(node: BlockingNode, work: Callable[[], T]) -> T:
+def in_callback[T](node: BlockingNode, work: Callable[[], T]) -> T:
     """Run `work` as a callback, after those that are due, and return its result."""
     return begin_callback(node, work).result(PATIENCE_S)
 

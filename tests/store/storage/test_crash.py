@@ -134,7 +134,7 @@ def test_what_is_readable_after_a_failed_sync_is_durable_once_recovered() -> Non
         disk.fail_at = call
         try:
             run_until_power_loss(disk, script())
-        except (OSError, StorageError, AssertionError):  # `receive` asserts that the snapshot was stored.
+        except OSError, StorageError, AssertionError:  # `receive` asserts that the snapshot was stored.
             failures += 1
         disk = disk.kill()
         _, found = open_store(disk)

@@ -54,7 +54,7 @@ async def connects_with_http(server, client):
     try:
         async with Client(f"https://127.0.0.1:{runner.addresses[0][1]}", client) as node:
             return (await node.status())["node"] == "vpn-1"
-    except (NoAnswer, Unreachable):
+    except NoAnswer, Unreachable:
         return False
     finally:
         await runner.cleanup()

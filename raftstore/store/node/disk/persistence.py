@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import DirectoryInUseError, FormatError, StorageError, Unavailable
@@ -59,8 +59,6 @@ from raftstore.system.tasks import shielded
 from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftstore.node")
 
@@ -155,7 +153,7 @@ class Persistence:
                 if not has_logged:
                     log.warning("%s is waiting for %s, which is %s", node.node_id, self._directory, problem.holder)
                     has_logged = True
-            except (StorageError, OSError):
+            except StorageError, OSError:
                 if not (reopens_left and isinstance(self.files, PinnedDisk) and self.files.has_changed):
                     raise
                 reopens_left -= 1  # A volume was just mounted. The node has not acted yet, so it can use it.
@@ -207,7 +205,7 @@ class Persistence:
         self.bytes_since_snapshot = sum(len(entry[0]) for entry in recovered.entries)
         return machine
 
-    def _in_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def _in_thread[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         return self._loop.run_in_executor(self._node.file_threads, work)
 
     def _open_store(self) -> tuple[Store, StoredState]:

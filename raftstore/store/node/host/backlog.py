@@ -7,11 +7,8 @@ import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from itertools import islice
-from typing import Generic, TypeVar
 
 from raftstore.store.node.intake.throttle import Throttle
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftstore.node")
 
@@ -20,7 +17,7 @@ BACKLOG_WORKERS_MAX = 256
 SLICE_HANDLES_MAX = 256  # How many handles one step on an event loop goes through. The others wait for the next.
 
 
-async def in_slices(handles: Iterable[T]) -> AsyncIterator[T]:
+async def in_slices[T](handles: Iterable[T]) -> AsyncIterator[T]:
     """Iterate, and let the event loop do its other work after each slice."""
     for count, handle in enumerate(handles, 1):
         yield handle
@@ -28,7 +25,7 @@ async def in_slices(handles: Iterable[T]) -> AsyncIterator[T]:
             await asyncio.sleep(0)
 
 
-def run_in_slices(handles: Iterable[T], step: Callable[[T], object], then: Callable[[], object]) -> None:
+def run_in_slices[T](handles: Iterable[T], step: Callable[[T], object], then: Callable[[], object]) -> None:
     """Call `step` for each item, and finally `then`. The first slice runs now, and one more in each loop iteration."""
     remaining = iter(handles)
     some = list(islice(remaining, SLICE_HANDLES_MAX))
@@ -43,7 +40,7 @@ def run_in_slices(handles: Iterable[T], step: Callable[[T], object], then: Calla
         then()
 
 
-class Backlog(Generic[T]):
+class Backlog[T]:
     """Calls `work(session)` for each session that is added, in order. Only one event loop uses it.
 
     Many sessions may be in progress, but only a few begin in each iteration of the loop. Work that has a deadline can

@@ -27,7 +27,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.protocol import ops
@@ -53,8 +52,6 @@ from raftstore.store.ownership.ungated import Hold, hold_of, is_held
 from raftstore.system.shell import quoted
 from raftstore.system.wording import is_a_witness
 from raftstore.types import Reason
-
-R = TypeVar("R")
 
 SWEEP_TIMEOUT_MS = 500  # for the empty sweep that makes the log pass a tombstone's fence
 
@@ -216,7 +213,7 @@ class End(PatientCall[bool]):
     def _end_request(self, release: Released) -> Request:
         return self._request(ops.end, release.version, self._reason, release.incarnation)
 
-    async def _ask_owner(self, record: SessionRecord, ask: Ask[R]) -> R:
+    async def _ask_owner[R](self, record: SessionRecord, ask: Ask[R]) -> R:
         async with self._room_at(record.owner):
             return await super()._ask_owner(record, ask)
 

@@ -7,7 +7,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
@@ -37,8 +37,6 @@ from raftstore.store.node.intake.session_lists import peek_session
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.serving.window import ReleaseWindow
 from raftstore.types import Binding, Reason, Session, SessionState
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftstore.node")
 
@@ -201,7 +199,7 @@ class HandleHolder(ABC):
             slot.give_back()
         return Page(found, found[-1].session_id if len(found) == PAGE_SESSIONS_MAX else None)
 
-    async def _read(self, read: Callable[..., Awaitable[T]], session_id: str, time: CallTime) -> T:
+    async def _read[T](self, read: Callable[..., Awaitable[T]], session_id: str, time: CallTime) -> T:
         """Call `read(timeout_ms=...)` in its turn, and repeat it during an election."""
         slot = Slot(self.bindings.slots)
         sleepers = self.bindings.sleepers
@@ -249,7 +247,7 @@ class HandleHolder(ABC):
         await refuse_inside_release(self._runtime.dispatcher, session_id)
         try:
             return await time.write(self._run(binder, session_id, binding, time), session_id)
-        except (asyncio.CancelledError, OutcomeUnknown):
+        except asyncio.CancelledError, OutcomeUnknown:
             self._runtime.post(binder.abandon)
             raise
 

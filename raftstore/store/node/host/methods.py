@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from typing import Any, NamedTuple, Protocol, TypeVar, overload
+from typing import Any, NamedTuple, Protocol, overload
 
 from raftstore.protocol.ending import life_of
 from raftstore.store.node.host.arguments import Verified, checked_session
 from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
 from raftstore.types import Binding, ListedSession, Session
-
-T = TypeVar("T")
 
 
 class Page(NamedTuple):
@@ -258,7 +256,7 @@ class BlockingHost(ABC):
     _host: Calls
 
     @abstractmethod
-    def _run(self, work: Coroutine[object, None, T]) -> T:
+    def _run[T](self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the host's event loop, and block until it finishes."""
 
     @property

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from raftstore.store.node.host import backlog
 
-T = TypeVar("T")
 
-
-class Notes(Generic[T]):
+class Notes[T]:
     """At most one note for each session. It is kept for as long as `is_needed(session_id, note)` is true.
 
     That must become false when the session ends, at the latest, so the number of sessions bounds the notes.

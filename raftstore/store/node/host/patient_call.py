@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from raftstore.errors import Rejected, Unavailable
 from raftstore.protocol import ops
@@ -22,13 +22,11 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 QueueFor = Callable[[Slot, int, Rank], Awaitable[None]]  # waits for a slot, as `Slot.take` does
 
 
-class PatientCall(Claim[T]):
+class PatientCall[T](Claim[T]):
     """One call on the node's event loop. It waits out elections and the leases of lost owners until it times out."""
 
     def __init__(self, node: Caller, bindings: Bindings, request: HandOverRequest, queue_for: QueueFor) -> None:
@@ -88,7 +86,7 @@ class PatientCall(Claim[T]):
         """Return the context for a wait that another node or program can prolong."""
         return self._slot.lent(self._left_ms)
 
-    async def _ask_owner(self, record: SessionRecord, ask: Ask[R]) -> R:
+    async def _ask_owner[R](self, record: SessionRecord, ask: Ask[R]) -> R:
         """Ask the owner for a hand-over, within the limit for that owner.
 
         A hand-over is work for the owner, whose lease must not wait behind thousands of them.
@@ -147,7 +145,7 @@ class PatientCall(Claim[T]):
                 return None
             return await self._proceed()
 
-    async def _steps(self, step: Callable[[SessionRecord | None], Awaitable[R | None]]) -> R | None:
+    async def _steps[R](self, step: Callable[[SessionRecord | None], Awaitable[R | None]]) -> R | None:
         """Repeat `step` with the current record until it has a result. Returns None if there is an `_obstacle`."""
         while True:
             record = self._record()

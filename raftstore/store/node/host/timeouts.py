@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.store.node.host.arguments import ANSWER_GRACE_MS
 from raftstore.store.node.intake.bridge import BridgeCall
 from raftstore.store.node.moves.caller import Caller
 from raftstore.types import Reason
-
-T = TypeVar("T")
 
 _NS_PER_MS = 1_000_000
 
@@ -53,21 +50,21 @@ class CallTime:
         """Whether the call has timed out."""
         return self._clock.now_ns() >= self._until_ns
 
-    async def read(self, work: Coroutine[object, None, T]) -> T:
+    async def read[T](self, work: Coroutine[object, None, T]) -> T:
         """Run a read on the node's loop. Raises Unavailable if the node does not answer."""
         try:
             return await self._run(work)
         except NodeSilentError as silence:
             raise Unavailable(Reason.OVERLOADED, str(silence)) from None
 
-    async def write(self, work: Coroutine[object, None, T], session_id: str) -> T:
+    async def write[T](self, work: Coroutine[object, None, T], session_id: str) -> T:
         """Run a write on the node's loop. Raises OutcomeUnknown if the node does not answer."""
         try:
             return await self._run(work)
         except NodeSilentError as silence:
             raise OutcomeUnknown(self._node._runtime.op_id(0), session_id=session_id, detail=str(silence)) from None
 
-    async def _run(self, work: Coroutine[object, None, T]) -> T:
+    async def _run[T](self, work: Coroutine[object, None, T]) -> T:
         node, loop = self._node, asyncio.get_running_loop()
         if loop is node._bridge.loop:
             return await work
@@ -78,7 +75,7 @@ class CallTime:
         finally:
             self._timer.cancel()
 
-    def _check_silence(self, call: BridgeCall[T]) -> None:
+    def _check_silence[T](self, call: BridgeCall[T]) -> None:
         node = self._node
         if self._clock.now_ns() - node._runtime.core.last_tick_ns >= ANSWER_GRACE_MS * _NS_PER_MS:
             call.give_up(NodeSilentError(f"{node.node_id} has not answered, because its event loop is blocked"))

@@ -15,14 +15,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 from raftstore.errors import OutcomeUnknown
 from raftstore.store.core.proposals import Request, Ticket
 from raftstore.store.node.host.notes import Notes
 from raftstore.store.node.intake.admission import Admission
-
-T = TypeVar("T")
 
 _UNDECIDED = (OutcomeUnknown, asyncio.CancelledError)
 
@@ -36,7 +33,7 @@ class UndecidedWrites:
         self._landed: dict[str, asyncio.Event] = {}  # for each session with writes in flight that a call waits for
         self._in_doubt: Notes[int] = Notes(self._is_open)  # the version that a write of unknown outcome expects
 
-    async def track(self, ticket: Ticket, proposal: Awaitable[T]) -> T:
+    async def track[T](self, ticket: Ticket, proposal: Awaitable[T]) -> T:
         """Await the coroutine that proposes this write."""
         session_id = ticket.request.field("session_id")
         tickets = self._in_flight.setdefault(session_id, [])

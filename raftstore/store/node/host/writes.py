@@ -149,7 +149,7 @@ class HandleWrites:
         """Run the call that ends a handle. It has ended afterwards, even if the node's loop has not seen the call."""
         try:
             await time.write(work, entry.session_id)
-        except (OutcomeUnknown, asyncio.CancelledError):
+        except OutcomeUnknown, asyncio.CancelledError:
             if entry.handle:
                 entry.handle._end(reason)
             self._runtime.post(partial(self._abandon, entry))

@@ -28,13 +28,12 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future as ThreadFuture
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raftstore.errors import Unavailable
 from raftstore.system.threads import LoopThread, fulfil, loop_has_ended
 from raftstore.types import Reason
 
-T = TypeVar("T")
 Task = Callable[[], object]
 Deliver = Callable[[Any], None]
 
@@ -89,7 +88,7 @@ class Inbox:
             self._then()
 
 
-def settle(future: asyncio.Future[T], result: T) -> None:
+def settle[T](future: asyncio.Future[T], result: T) -> None:
     """Give a caller its result, unless it was cancelled."""
     if not future.done():
         future.set_result(result)
@@ -132,13 +131,13 @@ class Bridge:
         """Whether the loop's thread belongs to a parent process."""
         return self._thread is not None and self._thread.is_forked
 
-    async def run(self, work: Coroutine[object, None, T]) -> T:
+    async def run[T](self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the node's loop and return its result. Raises Unavailable if that loop ends first."""
         if self.loop is asyncio.get_running_loop():
             return await work
         return await BridgeCall(self, work).run()
 
-    async def ask(
+    async def ask[T](
         self, begin: Callable[[Deliver], object], if_it_ends: T, future: asyncio.Future[T] | None = None
     ) -> T:
         """Call `begin(deliver)` on the node's loop, and return whatever it later passes to `deliver`.
@@ -163,7 +162,7 @@ class Bridge:
         finally:
             del self._waiting[future]
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call a quick function on the node's thread, and block until it returns. Any thread may use this.
 
         The node's state may only be accessed on that thread. Raises Unavailable if the thread does not run the function
@@ -187,7 +186,7 @@ class Bridge:
             problem = f"the node's event loop has not responded for {CALL_WAIT_S:g} s; find out what is blocking it"
             raise Unavailable(Reason.OVERLOADED, problem) from None
 
-    def _answer(self, caller_loop: asyncio.AbstractEventLoop, future: asyncio.Future[T], result: T) -> None:
+    def _answer[T](self, caller_loop: asyncio.AbstractEventLoop, future: asyncio.Future[T], result: T) -> None:
         """Queue a caller's answer, to be sent with the rest of the batch on the next iteration of the node's loop."""
         if not self._answers:
             self.loop.call_soon(self.send_answers)
@@ -221,7 +220,7 @@ class Bridge:
                 future.get_loop().call_soon_threadsafe(settle, future, answer)
 
 
-class BridgeCall(Generic[T]):
+class BridgeCall[T]:
     """One coroutine's trip from a caller's loop to the node's and back. It runs in a copy of the caller's context."""
 
     __slots__ = ("_bridge", "_context", "_has_finished", "_problem", "_result", "_task", "_work")
@@ -284,7 +283,7 @@ class BridgeCall(Generic[T]):
         """
         try:
             self._result = await self._work
-        except (GeneratorExit, KeyboardInterrupt, SystemExit):  # The loop is ending, and that answers the caller.
+        except GeneratorExit, KeyboardInterrupt, SystemExit:  # The loop is ending, and that answers the caller.
             raise
         except BaseException as problem:
             self._problem = problem
@@ -300,7 +299,7 @@ class BridgeCall(Generic[T]):
     def discard(self) -> None:
         """Close the coroutines, which will never finish. Any thread may call this."""
         self._bridge._calls.pop(self, None)
-        for coroutine in (self._work,) if self._task is None else (self._work, self._task.get_coro()):
+        for coroutine in filter(None, (self._work, self._task and self._task.get_coro())):
             with contextlib.suppress(RuntimeError, ValueError):  # Its clean-up needs the loop, or it is being closed.
                 coroutine.close()
 

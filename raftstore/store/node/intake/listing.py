@@ -14,7 +14,6 @@ import asyncio
 import heapq
 from collections.abc import Callable
 from itertools import islice, takewhile
-from typing import TypeVar
 
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.protocol.ops import Choice
@@ -30,8 +29,6 @@ from raftstore.store.ownership.sweep import as_swept
 from raftstore.store.ownership.transitions import standing
 from raftstore.system.threads import DaemonExecutor
 from raftstore.types import ListedSession, Reason, Session, SessionState, listed
-
-T = TypeVar("T")
 
 LIST_LIMIT_MAX = 1_000  # sessions in one page
 LISTINGS_MAX = 32  # concurrent session listings; further ones are refused with OVERLOADED
@@ -101,7 +98,7 @@ class Listings:
         """Return a page of the sessions that have not ended. The caller bounds how many such calls run at once."""
         return await self._scan(_if_living, limit, start_of_page(after, prefix) or "", prefix or "")
 
-    async def _scan(
+    async def _scan[T](
         self,
         select: Callable[[StateMachine, SessionRecord], T | None],
         limit: int,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from itertools import islice
-from typing import TypeVar
 
 from raftstore.errors import Rejected, Unavailable
 from raftstore.store.node.intake.admission import Admission
@@ -18,8 +17,6 @@ from raftstore.types import Reason, Session, SessionState, with_value
 SESSIONS_AT_ONCE = 1_024  # how many sessions one procedure handles concurrently, leaving room for callers
 SCAN_BATCH = 512  # how many sessions are scanned before yielding to callers' operations
 MOVABLE = (SessionState.ATTACHED, SessionState.RECOVERING)
-
-T = TypeVar("T")
 
 
 def living(node: Admission, session_id: str, owner: str) -> SessionRecord | None:
@@ -54,7 +51,9 @@ async def living_sessions(node: Admission, owner: str) -> AsyncIterator[SessionR
         frozen.release()
 
 
-async def for_each(sessions: Collection[T], work: Callable[[T], Awaitable[bool]], at_once: int | None = None) -> bool:
+async def for_each[T](
+    sessions: Collection[T], work: Callable[[T], Awaitable[bool]], at_once: int | None = None
+) -> bool:
     """Run `work` on each session or batch, with up to `at_once` (default SESSIONS_AT_ONCE) running concurrently.
 
     That many tasks share the sessions. A task stops when its work returns False, and this function then returns False

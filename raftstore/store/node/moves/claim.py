@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.protocol import ops
@@ -29,15 +28,13 @@ from raftstore.store.ownership.transitions import standing, succession
 from raftstore.store.ownership.ungated import hold_of
 from raftstore.types import Binding, Reason, Session, SessionState
 
-T = TypeVar("T")
-R = TypeVar("R")
-Ask = Callable[[SessionRecord, int], Awaitable[R]]  # a method of `Fetch`
+type Ask[R] = Callable[[SessionRecord, int], Awaitable[R]]  # a method of `Fetch`
 
 AGAIN_S = 0.05  # how long a call waits between checks, for example of whether the owner's lease has expired
 TIMER_SLACK_MS = 3  # how long before the deadline a read can time out, because timeouts and timers are rounded
 
 
-class Claim(ABC, Generic[T]):
+class Claim[T](ABC):
     """One call that brings a session here. `request` is what it sends to an owner, without deadline and epoch."""
 
     def __init__(self, node: Caller, request: HandOverRequest) -> None:
@@ -151,10 +148,10 @@ class Claim(ABC, Generic[T]):
         )
         return await self._propose(step)
 
-    async def _ask_owner(self, record: SessionRecord, ask: Ask[R]) -> R:
+    async def _ask_owner[R](self, record: SessionRecord, ask: Ask[R]) -> R:
         return await ask(record, self._left_ms())
 
-    async def _propose(self, step: Awaitable[R]) -> R:
+    async def _propose[R](self, step: Awaitable[R]) -> R:
         try:
             return await step
         except (Rejected, Unavailable) as refusal:

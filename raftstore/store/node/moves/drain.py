@@ -313,7 +313,7 @@ class Drain(DrainBase):
         settled = [str(session_id) for session_id, _ in candidates]
         try:
             await self._bulk.execute(target, candidates)
-        except (Rejected, Unavailable):
+        except Rejected, Unavailable:
             return []  # Nothing has happened, so each session is retried individually.
         except OutcomeUnknown as unknown:
             progress["failed"] += len(settled)
@@ -533,7 +533,7 @@ class StickyDrain(DrainBase):
         self._node.is_draining = True
         try:
             await self._node.execute(requests.make(ops.drain))
-        except (Rejected, Unavailable):
+        except Rejected, Unavailable:
             self._node.is_draining = self._has_begun  # A drain that was refused has no later effect.
             raise
         self._has_begun = True

@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Awaitable, Callable
 from functools import partial
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any
 
 from raftstore.errors import InvalidArgument
 from raftstore.store.node.serving.plain_callbacks import PlainCallback
@@ -22,11 +22,10 @@ from raftstore.system.stack import level_of_caller
 
 log = logging.getLogger("raftstore.callbacks")
 
-Callback = TypeVar("Callback", bound=Callable[..., object])
 FAILED = "A callback in your program raised an exception. The node keeps running."
 
 
-def checked(callback: Callback, name: str, *arguments: str) -> Callback:
+def checked[Callback: Callable[..., object]](callback: Callback, name: str, *arguments: str) -> Callback:
     """Return the callback. Raises InvalidArgument if calling it would not run it.
 
     `name` is what the program registers it as, and `arguments` are the names of what it will get. A callback that
@@ -59,7 +58,7 @@ def _why_call_fails(callback: Callable[..., object], arguments: tuple[str, ...])
         return None
     try:
         signature = inspect.signature(callback, follow_wrapped=False)
-    except (TypeError, ValueError):  # Many builtins have no signature.
+    except TypeError, ValueError:  # Many builtins have no signature.
         return None
     try:
         signature.bind(*arguments)

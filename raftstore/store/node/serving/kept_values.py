@@ -153,7 +153,7 @@ class KeptValues:
         request.is_upkeep = request.is_own_version = True
         try:
             await node.execute(request)
-        except (Rejected, Unavailable, OutcomeUnknown):  # The next attempt finds the cause in the record or the node.
+        except Rejected, Unavailable, OutcomeUnknown:  # The next attempt finds the cause in the record or the node.
             return None
         return _Fate.SAVED
 

@@ -163,7 +163,7 @@ def salvaged(line: bytes) -> Message | None:
     """Return a garbled line as a message if its structure is intact. Its strings may be damaged."""
     try:
         message = json.loads(line.decode(errors="replace"), strict=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return message if type(message) is dict else None
 
@@ -178,5 +178,5 @@ def decoded(message: Message, field: str) -> bytes | None:
     text = message.get(field)
     try:
         return None if text is None else b64decode(text, validate=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument(field, "must be a Base64 string: standard, padded, and on one line") from None
