@@ -30,8 +30,8 @@ UNEXPLAINED_SHARE_MAX = 1 / 3  # how much of a large one may be garbage
 OWNED_SESSION_BLOCKS = 24
 STORED_SESSION_BLOCKS = 4
 
-# These versions have a single young generation, and `gc.collect(1)` visits old objects too.
-_IS_INCREMENTAL = (3, 14) <= sys.version_info < (3, 14, 5)
+# Earlier versions have a single young generation, and `gc.collect(1)` visits old objects too.
+_IS_INCREMENTAL = sys.version_info < (3, 14, 5)
 _YOUNG_GENERATIONS = 0 if _IS_INCREMENTAL else 1  # the argument of `gc.collect` that covers all young generations
 _NEVER = 2**31 - 1
 

@@ -4,9 +4,9 @@ Python exits in three steps: it shuts all executors down, waits for the threads 
 `atexit` handlers, newest first. A stop belongs in the last step, in the place of its object's creation. The program's
 threads may serve until then, and its newer handlers may still use the object, or stop it with options of their own.
 
-But the callbacks of a stop may need an executor, as `asyncio.to_thread` does, and Python 3.12 starts no thread for an
-`atexit` handler. So a stop runs before the first step if it would be the next thing to happen anyway: no other thread
-is at work, and no handler is newer. Python has no public hook for that moment, so this uses that of the executors.
+But the callbacks of a stop may need an executor, as `asyncio.to_thread` does. So a stop runs before the first step
+if it would be the next thing to happen anyway: no other thread is at work, and no handler is newer. Python has no
+public hook for that moment, so this uses that of the executors.
 """
 
 from __future__ import annotations

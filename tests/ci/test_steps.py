@@ -94,5 +94,5 @@ def test_contributing_says_when_to_run_each_deep_step():
 def test_nothing_else_stands_in_for_the_newest_python(program, monkeypatch):
     monkeypatch.setattr(machine, "NEWEST_PYTHON", program)
     assert program in machine.newest_python()
-    assert f"3.11 to {machine.NEWEST}" in (ROOT / "README.md").read_text()
+    assert f"3.14 or {machine.NEWEST}" in (ROOT / "README.md").read_text()
     assert f"python install {machine.NEWEST}" in (ROOT / ".github/workflows/nightly.yml").read_text()

@@ -95,8 +95,7 @@ class Node(Caller):
 
     After a fork the node survives in the parent only. In the child no handle is live, and calls raise
     `Unavailable`. Your main thread may return, and you may stop the node in `atexit`, provided that you have imported
-    raftstore before. Python 3.12 cannot start threads that late, so only `stop` works there. A `Gateway` needs the main
-    thread.
+    raftstore before. A `Gateway` needs the main thread.
 
     With `insecure`, the nodes talk to each other without TLS. This works only on loopback addresses.
 

@@ -1,7 +1,6 @@
 """A calendar of session ids, from which `DueIndex` takes the earliest, and can remove any other in constant time.
 
-Its memory depends on the ids that it holds now, and not on how many have passed through. The ids are in dicts of
-strings, which Python's garbage collector does not track up to 3.13. A full pass therefore visits slots, but no ids.
+Its memory depends on the ids that it holds now, and not on how many have passed through.
 """
 
 from __future__ import annotations

@@ -123,7 +123,6 @@ class Dialer:
     async def _pause(self, delay_ms: float) -> None:
         """Wait until the delay has passed or `wake` is called."""
         with contextlib.suppress(TimeoutError):
-            # In Python 3.11 asyncio.wait_for can lose a cancellation, and then `stop` would have no effect.
             async with asyncio.timeout(delay_ms / 1000):
                 await self._woken.wait()
         self._woken.clear()

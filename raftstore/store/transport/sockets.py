@@ -74,7 +74,7 @@ class Resolver:
     on when its caller gives up. Later callers share it, and `last_known` keeps its answer, however late that is.
 
     The threads are daemons. Otherwise the process could not exit before the name server has answered. They stay until
-    `close`, because Python 3.12 starts no threads during shutdown, when a node may still have to reconnect.
+    `close`, so that a node can still reconnect when its process can start no further thread.
     """
 
     def __init__(self, timeout_s: float) -> None:

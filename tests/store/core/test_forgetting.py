@@ -5,8 +5,6 @@ import sys
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
 from raftstore.config.tables import LimitsTable
 from raftstore.protocol import ops
 from raftstore.store.core.leader import LeaderDuties
@@ -174,13 +172,3 @@ def test_the_index_drops_a_tombstone_that_another_leader_has_forgotten_early():
     cluster.visit(2)
     cluster.apply([(ops.sweep, [("s0", 2)])])
     assert [one for one in cluster.index_objects() if isinstance(one, str)] == ["s1"]
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="This Python tracks every dict.")
-def test_the_garbage_collector_visits_no_id_in_the_index():
-    cluster = Cluster()
-    cluster.visit(10)
-    cluster.log_in(10)
-    gc.collect()
-    tracked = [one for one in cluster.index_objects() if gc.is_tracked(one)]
-    assert not [one for one in gc.get_referents(*tracked) if isinstance(one, str)]

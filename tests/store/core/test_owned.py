@@ -1,7 +1,6 @@
 """`owns`, which gateways call for every packet: what makes it true, and everything that makes it false."""
 
 import gc
-import sys
 from collections.abc import Callable
 
 from raftstore.store.core.lease import Owned
@@ -135,7 +134,6 @@ def test_the_garbage_collector_does_not_traverse_owned_sessions() -> None:
         owned.grant(f"s{number}", 2**53 - 1, FAR_NS + number)
     assert owned.epoch("s999") == 2**53 - 1
     assert not any(map(gc.is_tracked, gc.get_referents(owned._held)))
-    assert sys.version_info >= (3, 14) or not gc.is_tracked(owned._held)  # From 3.14 on, every dict is tracked.
 
 
 def test_a_ttl_that_ended_before_the_clock_started_is_expired() -> None:

@@ -66,7 +66,6 @@ def refuse_threads():
     threading.Thread.start = refuse
 """
 LATE = pytest.mark.parametrize("late", ["after_main", "atexit.register"])
-STARTS_LATE_THREADS = pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="3.12 starts no threads so late")
 
 
 def output_of(program: str, directory: Path, *, first: str = "") -> list[str]:
@@ -84,7 +83,6 @@ def output_of(program: str, directory: Path, *, first: str = "") -> list[str]:
 
 @pytest.mark.real_clock
 @LATE
-@STARTS_LATE_THREADS
 def test_a_blocking_node_starts_after_the_main_thread_has_returned(tmp_path: Path, late: str) -> None:
     """Python has shut its executors down by then. The node and its API are imported only then, too."""
     assert output_of(f"{late}(lambda: stop_blocking(start_blocking()))", tmp_path) == ["released alice", "stopped"]
@@ -92,7 +90,6 @@ def test_a_blocking_node_starts_after_the_main_thread_has_returned(tmp_path: Pat
 
 @pytest.mark.real_clock
 @LATE
-@STARTS_LATE_THREADS
 def test_a_node_starts_after_the_main_thread_has_returned(tmp_path: Path, late: str) -> None:
     """The API also answers the requests that it hands to a thread."""
     program = f"""
@@ -116,7 +113,6 @@ def test_a_node_starts_after_the_main_thread_has_returned(tmp_path: Path, late: 
     ],
 )
 def test_a_stop_in_atexit_needs_no_new_thread(tmp_path: Path, program: str) -> None:
-    """Python 3.12 would refuse one."""
     assert output_of(f"{program}\natexit.register(refuse_threads)", tmp_path)[-1] == "stopped"
 
 

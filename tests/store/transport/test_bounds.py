@@ -432,7 +432,7 @@ def test_a_node_recovers_from_running_out_of_descriptors(pki: Pki) -> None:
 
 
 async def test_a_second_lookup_needs_no_new_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.12 refuses new threads at its shutdown, while the node may still have to reconnect."""
+    """A process may run out of threads while its node still has to reconnect."""
 
     def start(_thread: threading.Thread) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")

@@ -184,7 +184,7 @@ def test_without_memfd_plain_files_still_work(files, monkeypatch):
 
 
 def test_our_certificates_pass_the_strict_checks_of_newer_pythons(files):
-    """`ssl.create_default_context` enables them since 3.13, and programs pass such contexts to the client."""
+    """`ssl.create_default_context` enables them, and programs pass such contexts to the client."""
     contexts = server_context(files), client_context(files)
     for context in contexts:
         context.verify_flags |= ssl.VERIFY_X509_STRICT

@@ -299,7 +299,7 @@ class BridgeCall[T]:
     def discard(self) -> None:
         """Close the coroutines, which will never finish. Any thread may call this."""
         self._bridge._calls.pop(self, None)
-        for coroutine in filter(None, (self._work, self._task and self._task.get_coro())):
+        for coroutine in filter(None, (self._work, None if self._task is None else self._task.get_coro())):
             with contextlib.suppress(RuntimeError, ValueError):  # Its clean-up needs the loop, or it is being closed.
                 coroutine.close()
 

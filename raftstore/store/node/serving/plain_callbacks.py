@@ -47,7 +47,7 @@ def _loop_hidden() -> Iterator[None]:
     """Let this thread appear to run no event loop. These are the functions that asyncio offers to other loops."""
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
-    if task is not None:  # From Python 3.14 on, a thread has one current task, which would keep `asyncio.run` out.
+    if task is not None:  # A thread has one current task, which would keep `asyncio.run` out.
         asyncio._leave_task(loop, task)
     asyncio._set_running_loop(None)
     try:

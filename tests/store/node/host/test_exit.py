@@ -35,7 +35,6 @@ def start(on_release=lambda handle: b"last"):
     binding = raftstore.Binding("t", "udp", "203.0.113.9:1")
     return server, host.login("alice", binding=binding, value=b"first", timeout_ms=30_000)
 """
-NEEDS_LATE_THREADS = pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 3), reason="it starts no thread so late")
 
 
 @pytest.fixture
@@ -74,7 +73,6 @@ async def test_an_exit_saves_the_last_values(outcome_of):
 
 
 @both_hosts
-@NEEDS_LATE_THREADS
 async def test_a_callback_can_use_executors_during_the_exit(outcome_of):
     program = """
         pool = ThreadPoolExecutor(1)
@@ -128,7 +126,6 @@ async def test_the_exit_of_a_forked_child_stops_nothing(outcome_of):
 
 @both_hosts
 async def test_a_child_of_multiprocessing_stops_the_host_that_it_has_started(outcome_of):
-    """Up to Python 3.12, such a child calls no `atexit` handlers."""
     program = """
         child = multiprocessing.get_context("fork").Process(target=start)
         child.start()
