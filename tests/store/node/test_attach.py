@@ -79,6 +79,8 @@ async def test_a_program_without_on_release_is_notified_that_its_session_is_take
         owner.on_fenced(lambda *news: heard.append(news))
         await owner.attach("s", binding=HOME, create=True)
         await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS, create=True)
+        assert not owner.owns("s")
+        await until(lambda: heard)  # The owner learns of the take from the log.
         assert heard == [("s", 1, "MIGRATION")]
         for session_id, caller in (("t", owner), ("u", owner.asked_by("alice"))):
             session = await owner.attach(session_id, binding=HOME, create=True)
