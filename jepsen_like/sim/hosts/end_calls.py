@@ -34,5 +34,5 @@ def ends_recorded(world: World) -> AbstractContextManager[None]:
 
 
 def _ask(asked: list[object], ask: Callable[..., Any], request: HandOverRequest, owner: str, left_ms: int) -> Any:
-    asked.append([owner, request.deadline_ms])
+    asked.append([owner, request.deadline_ms, request.number])
     return ask(request, owner, left_ms)

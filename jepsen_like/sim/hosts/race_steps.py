@@ -46,19 +46,20 @@ def _run(process: Process, run: Callable[..., Any], binder: Binder, *more: Any) 
 
 def _give_up(process: Process, give_up: Callable[..., Any], request: Request, *more: Any) -> Any:
     if request.op is ops.freeze and request.deadline_ms is not None:
-        _record_hand_over(process, request.field("session_id"), request.field("to"), request.deadline_ms)
+        _record_hand_over(process, request.field("session_id"), request.field("to"), request.deadline_ms, None)
     return give_up(request, *more)
 
 
 def _begin_releasing(process: Process, begin: Callable[[str], None], session_id: str) -> None:
     begin(session_id)
     for asker in process.runtime.open_releases.get(session_id).askers.values():
-        _record_hand_over(process, session_id, asker.node_id, asker.request.deadline_ms)
+        _record_hand_over(process, session_id, asker.node_id, asker.request.deadline_ms, asker.request.number)
 
 
-def _record_hand_over(process: Process, session_id: str, to: str, deadline_ms: int | None) -> None:
+def _record_hand_over(process: Process, session_id: str, to: str, deadline_ms: int | None, number: int | None) -> None:
     entry = process.runtime.bindings.index.live.get(session_id)
-    fields = {"to": to, "deadline": deadline_ms, "has_handle": entry is not None and entry.handle.reason is None}
+    has_handle = entry is not None and entry.handle.reason is None
+    fields = {"to": to, "deadline": deadline_ms, "number": number, "has_handle": has_handle}
     version = process.core.replica.machine.sessions[session_id].state_version
     record_event(process, "host_hand_over", session_id, state_version=version, **fields)
 
@@ -111,7 +112,7 @@ class _ReconnectRecorder:
         return [one["state_version"] for one in verified] if is_known else []
 
     async def _ask(self, ask: Callable[..., Any], request: HandOverRequest, owner: str, *more: Any) -> Any:
-        self._fields["asked"].append([owner, request.deadline_ms])
+        self._fields["asked"].append([owner, request.deadline_ms, request.number])
         response = await ask(request, owner, *more)
         if isinstance(response, Released) and response.last_value is not None:
             self._lent[response.version] = response.last_value

@@ -136,6 +136,8 @@ def _note_request(load: SimLoad, process: Process, request: Request) -> tuple[Ta
     if request.binds and process.core.replica.machine.level < ops.RELEASE_LEVEL:
         asked.pop(ops.NEW_EPOCH.name, None)  # The node leaves it out.
         process.early_bindings.add((asked["session_id"], asked.get("expected_version", 0) + 1))
+    if request.is_in_release and process.core.is_stopping:
+        asked["is_of_a_stop"] = True
     return load.note_call(process, load.known_as(asked["session_id"]), kind, asked, process.rng)
 
 

@@ -74,6 +74,13 @@ def test_a_node_that_receives_nothing_leaves_no_caller_in_doubt(
     assert quorumless.check(numbered(healed, *history), TEST).valid == "not checked"
 
 
+@pytest.mark.parametrize(("asked", "valid"), [({}, False), ({"is_of_a_stop": True}, "not checked")])
+def test_only_a_stop_may_propose_a_value_although_its_node_receives_nothing(asked, valid) -> None:
+    deaf = at(1_000, "info", "deaf", node="n1", value=True)
+    invoke, unknown = op(8_000, 8_400, "info", 1, f="set_value", error="DEADLINE_PASSED")
+    assert quorumless.check(numbered(deaf, invoke | {"value": asked}, unknown), TEST).valid == valid
+
+
 def test_how_fast_the_minority_refuses_is_reported() -> None:
     """The checker always reports the time, but judges it only if the test has a limit."""
     history = numbered(lost(0), *op(5_000, 5_002, "fail", 1), *op(6_000, 6_040, "fail", 2), *op(1, 900, "fail", 3))

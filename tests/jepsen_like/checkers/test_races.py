@@ -20,7 +20,7 @@ def reconnect(binding, node, outcome, *, read=1, counter=None, token=None, reaso
     proof = {"counter": counter, "token": token}
     result = {"outcome": outcome, "reason": reason, "until": 5_000 * MS}
     seen = {"read": read, "first_read": read, "incarnation": incarnation, "has_snapshots": False}
-    return event(5, "host_reconnect", node, binding=binding, asked=[["n1", DEADLINE]], **seen, **proof, **result)
+    return event(5, "host_reconnect", node, binding=binding, asked=[["n1", DEADLINE, 1]], **seen, **proof, **result)
 
 
 def conflict(node="n2", *, counter=2, **options):
@@ -37,8 +37,10 @@ def bound(version, binding, node):
     return transition(version, node, "reconnect", detail=binding)
 
 
-def hand_over(ms, version=2):
-    return event(ms, "host_hand_over", "n1", to="n2", deadline=DEADLINE, state_version=version, has_handle=True)
+def hand_over(ms, version=2, number=1):
+    return event(
+        ms, "host_hand_over", "n1", to="n2", deadline=DEADLINE, number=number, state_version=version, has_handle=True
+    )
 
 
 def errors_of(*events):
@@ -58,6 +60,8 @@ AFTER_A_WINNER = {
     ),
     "a turn at the same node": ([reconnect("next", "n1", "ok", counter=2), bound(3, "next", "n1")], set()),
     "an eviction": ([WITH_A_TOKEN, hand_over(25)], {WINNER_EVICTED}),
+    "an eviction below level 5": ([WITH_A_TOKEN, hand_over(25, number=None)], {WINNER_EVICTED}),
+    "a login whose request has the same deadline": ([WITH_A_TOKEN, hand_over(25, number=2)], set()),
     "an eviction after a save": ([WITH_A_TOKEN, transition(3, "n1", "set_value"), hand_over(35, 3)], {WINNER_EVICTED}),
     "a late eviction with a token": ([WITH_A_TOKEN, hand_over(1_021)], {WINNER_EVICTED}),
     "a late binding with a token": (
@@ -87,7 +91,7 @@ def test_what_may_follow_a_reconnect_that_has_won(case):
 
 def test_a_request_to_another_owner_evicts_nobody():
     """A login's request can have the same deadline."""
-    loser = WITH_A_TOKEN | {"value": WITH_A_TOKEN["value"] | {"asked": [["n3", DEADLINE]]}}
+    loser = WITH_A_TOKEN | {"value": WITH_A_TOKEN["value"] | {"asked": [["n3", DEADLINE, 1]]}}
     assert errors_of(*WON, loser, hand_over(25)) == set()
 
 
