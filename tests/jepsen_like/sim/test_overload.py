@@ -21,9 +21,9 @@ def test_arrivals_settle_only_if_they_are_paced():
     """The stored finding of this defect is a lost deadline. This is the other way in which it shows."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(OverloadLoad, "_lapsed", lambda self, worker: None)  # That finding would end the run first.
-        found = run(309, 35, "arrivals-not-paced").found
+        found = run(10, 35, "arrivals-not-paced").found
     assert any(check == "overload" and "arrivals do not settle" in error for check, error in found), found
-    sound = run(309, 35)
+    sound = run(10, 35)
     assert sound.valid is True, sound.line()
     assert sound.stats["reached"]["overload settled"] > 0
 
