@@ -58,7 +58,8 @@ def _findings(listing: Event, key: str, story: SessionHistory) -> Iterator[Findi
         if shown["state"] == "TERMINATED":
             yield ENDED, f"{words} showed {key}, which had ended"
     for handle in story.handles:
-        if _was_live_throughout(handle, listing) and not _has_ended(story, handle, listing):
+        is_over = _has_ended(story, handle, listing) or _is_expiring(story, handle, listing)
+        if _was_live_throughout(handle, listing) and not is_over:
             yield MISSING, LOOKED
             yield NOT_LOST, LOOKED
             if shown is None:
@@ -83,6 +84,17 @@ def _has_ended(story: SessionHistory, handle: Handle, listing: Event) -> bool:
         and story.life_at(one["value"]["state_version"]) == story.life_of(handle)
         for one in story.transitions
     )
+
+
+def _is_expiring(story: SessionHistory, handle: Handle, listing: Event) -> bool:
+    """Whether the node has ended the handle, and only the sweep is still to come. A slow worker learns that late.
+
+    Allowed by docs/reference/hosts.md, "How long a session lasts": "Every session ends when its TTL expires."
+    """
+    if handle.ended_at_node is None or handle.ended_at_node["index"] > listing["index"]:
+        return False
+    following = (one["value"] for one in story.transitions if one["index"] > listing["index"])
+    return bool(next(following, {}).get("reason") == "TTL_EXPIRED")
 
 
 def _has_rotted(listing: Event, key: str, faults: Sequence[Event]) -> bool:

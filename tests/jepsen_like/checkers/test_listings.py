@@ -15,6 +15,10 @@ def transition(ms, name, to_state="ATTACHED"):
     return event(ms, "transition", state_version=ms, event=name, to_state=to_state)
 
 
+def expiry(ms):
+    return event(ms, "transition", state_version=ms, event="Expired", to_state="TERMINATED", reason="TTL_EXPIRED")
+
+
 def handle(ms, until=None):
     yield event(ms, "host_made", state_version=ms)
     yield event(ms, "handle_opened", handle="h", live=True, made=ms, state_version=ms)
@@ -39,6 +43,8 @@ def verdict(events, shown, **asked):
         ([], {"state": "TERMINATED"}, ENDED),
         (list(handle(2)), None, MISSING),
         ([*handle(2), transition(40, "Terminated", "TERMINATED")], None, MISSING),
+        ([*handle(2), expiry(40)], None, MISSING),
+        ([*handle(2), event(20, "host_ended", made=2), transition(35, "Renewed"), expiry(40)], None, MISSING),
         (list(handle(2, 40)), {"is_owner_lost": True}, NOT_LOST),
     ],
 )
@@ -53,6 +59,7 @@ def test_a_wrong_listing_is_convicted(events, shown, kind):
         (list(handle(20)), None),
         (list(handle(2, 20)), {"is_owner_lost": True}),
         ([*handle(2), transition(20, "Terminated", "TERMINATED")], None),
+        ([*handle(2), event(20, "host_ended", made=2), expiry(40)], None),
     ],
 )
 def test_a_change_during_the_call_may_show_or_not(events, shown):
