@@ -31,6 +31,8 @@ ENDED = "a listing showed a session that had ended"
 MISSING = "a listing lacked a session that was being served"
 NOT_LOST = "a listing called the owner of a live handle lost"
 
+CLOCKS_APART_NS = 100_000_000  # Each node estimates cluster time, so two may see an expiry this far apart.
+
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all recorded listings. "not checked" if there are none."""
@@ -87,11 +89,11 @@ def _has_ended(story: SessionHistory, handle: Handle, listing: Event) -> bool:
 
 
 def _is_expiring(story: SessionHistory, handle: Handle, listing: Event) -> bool:
-    """Whether the node has ended the handle, and only the sweep is still to come. A slow worker learns that late.
+    """Whether the node ends the handle by now, and only the sweep is still to come. A slow worker learns that late.
 
     Allowed by docs/reference/hosts.md, "How long a session lasts": "Every session ends when its TTL expires."
     """
-    if handle.ended_at_node is None or handle.ended_at_node["index"] > listing["index"]:
+    if handle.ended_at_node is None or handle.ended_at_node["time"] > listing["time"] + CLOCKS_APART_NS:
         return False
     following = (one["value"] for one in story.transitions if one["index"] > listing["index"])
     return bool(next(following, {}).get("reason") == "TTL_EXPIRED")

@@ -175,12 +175,14 @@ class Transitions:
         for line in filter(is_transition, map(event_as_dict, events)):
             reported = {name: line[name] for name in RECORDED_FIELDS}
             record = machine.sessions.get(line["session_id"])
-            if record is not None and record.state_version == line["state_version"]:  # The entry may change it again.
+            if record is not None and record.state_version != line["state_version"]:
+                record = None  # The entry has changed it again.
+            if record is not None:
                 reported["value"] = None if record.value is None else record.value.decode()
                 reported["expires_at_ms"] = record.expires_at_ms
             if (line["op"], line["reason"]) == ("take", "TRANSFER"):  # The event names the former owner instead.
-                result = machine.result_of(line["node"], int(line["incarnation"], 16), line["seq"])
-                binding = to_session(result[1]).binding
+                taken = record or machine.result_of(line["node"], int(line["incarnation"], 16), line["seq"])[1]
+                binding = to_session(taken).binding
                 assert binding is not None
                 reported["detail"] = binding.transport_id
             value = {"cluster": cluster, **reported}

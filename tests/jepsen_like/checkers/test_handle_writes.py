@@ -167,6 +167,13 @@ def test_an_older_reconnect_may_overtake_a_last_value_only_if_its_process_does_n
     assert errors_of(RELEASE, MOVED, LATE_BINDING, *events, before=[EARLY_PROPOSAL]) == wanted
 
 
+def test_a_late_takeover_ends_the_duty_to_save_a_last_value():
+    takeover = transition(40, 2, "OwnerChanged", "take", value="key", reason="FAILOVER", incarnation="2")
+    detach = transition(50, 3, "Detached", "detach", "RECOVERING", value="key", reason="LATE_COMMIT", incarnation="2")
+    comes_back = transition(60, 4, "OwnerChanged", "take", value="key", reason="TRANSFER")
+    assert errors_of(RELEASE, MOVED, takeover, detach, comes_back) == []
+
+
 @pytest.mark.parametrize("before", [[], [EARLY_PROPOSAL]], ids=["alone", "after a stale proposal"])
 def test_a_reconnect_that_is_newer_than_the_handle_must_follow_its_last_value(before):
     proposal = event(35, "host_hands_on", state_version=1)
