@@ -12,10 +12,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: debian:12
+      image: python:3.14-slim-bookworm
       options: --init --privileged # The tests create network namespaces, and load eBPF programs.
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git procps python3-venv
+      - run: apt-get update && apt-get install -y ca-certificates git procps
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # The tests run released commits.

@@ -15,17 +15,17 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
-      image: debian:12
+      image: python:3.14-slim-bookworm
       options: --init --privileged # The tests create network namespaces, and boot containers.
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git procps python3-venv
+      - run: apt-get update && apt-get install -y ca-certificates git procps
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # The tests run released commits.
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
-      - run: python3 -m venv /opt/uv && /opt/uv/bin/pip install uv && /opt/uv/bin/uv python install 3.14
-      - run: NEWEST_PYTHON=$(/opt/uv/bin/uv python find 3.14) .ci/deep --fresh --without kubernetes --without docker
+      - run: python3 -m venv /opt/uv && /opt/uv/bin/pip install uv && /opt/uv/bin/uv python install 3.15
+      - run: NEWEST_PYTHON=$(/opt/uv/bin/uv python find 3.15) .ci/deep --fresh --without kubernetes --without docker
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
