@@ -30,7 +30,7 @@ _PROPERTIES = "ActiveState,SubState,UnitFileState,Job,NRestarts,InvocationID,Nee
 
 _HEADER = "# `raftstore install` has written this file. Put your own settings into: systemctl edit raftstore@\n"
 _PLAIN_WORD = re.compile(r"[\w/.:@+=,-]+", re.ASCII)
-_REINSTALL = "/usr/bin/python3 -m venv /opt/raftstore && /opt/raftstore/bin/pip install WHEEL"
+_REINSTALL = '"Deployment" in the manual shows how.'
 
 
 class ServiceState(NamedTuple):
@@ -191,13 +191,13 @@ def _check_programs(machine: Machine, options: RunOptions) -> None:
     for path in (machine.python, *machine.libraries):
         if hidden := machine.hidden_part(path):
             raise InstallError(
-                f"This raftstore needs {path}, but the service cannot see {hidden}. Install it elsewhere, with the "
-                f"system's Python: {_REINSTALL}"
+                f"This raftstore needs {path}, but the service cannot see {hidden}. Install it elsewhere, such as in "
+                f"/opt/raftstore, with a Python from /opt or /usr. {_REINSTALL}"
             )
     if re.search(r"""["'\\$]""", str(machine.python)):
         raise InstallError(
             f"systemd cannot run {machine.python}, because of a quote, backslash or dollar sign. Install raftstore "
-            f"elsewhere: {_REINSTALL}"
+            f"elsewhere, such as in /opt/raftstore. {_REINSTALL}"
         )
     for program in filter(None, (options.hook, options.announce)):
         if hidden := machine.hidden_part(Path(program)):

@@ -377,7 +377,7 @@ def test_programs_that_the_sandbox_hides_are_refused(desk, host, place):
     refused(host, desk.bundle(), "cannot see", options=RunOptions(hook=f"{host.root}/{place}/hook"))
     host.machine.python.parent.mkdir(parents=True)
     host.machine.python.symlink_to(host.root / place / "python3")
-    refused(host, desk.bundle(), "cannot see .* Install it elsewhere")
+    refused(host, desk.bundle(), "cannot see .* Install it elsewhere.* a Python from /opt or /usr")
 
 
 def test_options_are_quoted_and_kept(desk, host):
