@@ -14,6 +14,7 @@ from pathlib import Path
 
 from raftstore.testing.child import ChildProcess
 from raftstore.testing.waiting import wait_until
+from tests.places import base_image
 from tests.places.podman_site import NUMBERS, OWN_DIRECTORIES, PATIENCE_S, bash, succeeded
 from tests.wireguard.documented import ROOT
 from tests.wireguard.example_network import ExampleNetwork
@@ -34,7 +35,7 @@ FETCH_ENGINE = """
     mv root/usr/libexec/docker/cli-plugins made
 """
 MAKE_BASE = r"""
-    mmdebstrap --variant=minbase --dpkgopt=force-unsafe-io --format=tar \
+    mmdebstrap --variant=minbase --dpkgopt=force-unsafe-io --format=tar --include="$libraries" \
         --customize-hook="chroot \$1 apt-get install -qy --download-only --no-install-recommends $packages" \
         --customize-hook='mkdir $1/debs; mv $1/var/cache/apt/archives/*.deb $1/debs' \
         --customize-hook='cd $1/debs; for deb in *%*; do mv $deb $(echo $deb | tr % -); done' \
@@ -91,17 +92,16 @@ def cached(name, script):
 
 
 def make_base(directory):
-    """Return a tar file that stands in for Debian's image, with the packages and the wheels for the build."""
-    lists = re.findall(r"--no-install-recommends[\s\\]+([^\\\n]+)", (ROOT / "deploy/Containerfile").read_text())
-    without_wheels = cached("docker-base", f"packages='{' '.join(lists)}'{MAKE_BASE}")
-    # The wheels are for the image's Python, which is that of this machine's Debian. The tests may run on another.
-    pip = f"{shlex.quote(sys.executable)} -m pip --python /usr/bin/python3"
+    """Return a tar file that stands in for Python's image, with the packages and the wheels for the build."""
+    lists = re.findall(r"--no-install-recommends[\s\\]+([^\\\n]+)", base_image.CONTAINERFILE)
+    without_wheels = cached("docker-base", f"libraries={base_image.LIBRARIES} packages='{' '.join(lists)}'{MAKE_BASE}")
     script = f"""
-        {pip} wheel --quiet --use-pep517 --wheel-dir {directory}/wheels . hatchling
+        {shlex.quote(sys.executable)} -m pip wheel --quiet --wheel-dir {directory}/wheels . hatchling
         cd {directory}; rm wheels/raftstore-*
         cp {shlex.quote(str(without_wheels))} base.tar; tar --append --file base.tar wheels
     """
     succeeded(bash(script, []))
+    base_image.add_python(directory / "base.tar")
     return directory / "base.tar"
 
 

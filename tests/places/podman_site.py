@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 from raftstore.testing.waiting import wait_until
+from tests.places import base_image
 from tests.wireguard.documented import ROOT
 from tests.wireguard.example_network import ExampleNetwork
 from tests.wireguard.rig import sh
@@ -37,16 +38,16 @@ tmp_dir = "/var/lib/containers/tmp"
 [network]
 network_config_dir = "{directory}/networks"
 """
-MAKE_BASE = """
+MAKE_DEBIAN = """
     release=$(. /etc/os-release && echo "$VERSION_CODENAME")
-    base=${XDG_CACHE_HOME:-$HOME/.cache}/raftstore/base-$release.tar
+    base=${XDG_CACHE_HOME:-$HOME/.cache}/raftstore/base-$release-$packages.tar
     if [ ! -e "$base" ]; then
         mirror=$(apt-get indextargets --format '$(REPO_URI)' "Origin: Debian" "Codename: $release" | grep -m 1 ^http)
         mkdir -p "$(dirname "$base")"
-        mmdebstrap --variant=minbase --dpkgopt=force-unsafe-io "$release" "$base.$$.tar" "$mirror"
+        mmdebstrap --variant=minbase --dpkgopt=force-unsafe-io --include="$packages" "$release" "$base.$$.tar" "$mirror"
         mv "$base.$$.tar" "$base"
     fi
-    podman import --quiet "$base" localhost/base
+    cp "$base" "$archive"
 """
 # Podman keeps a cache there, wherever its storage is, and these tests add its runtime state.
 OWN_STATE = "mkdir -p /var/lib/containers; mount -t tmpfs tmpfs /var/lib/containers"
@@ -152,7 +153,10 @@ class Builder:
         self.store = directory / "podman" / "root"
         self._wheels = directory / "wheels"
         self._within = ["unshare", "--mount", "env", *own_podman(directory / "podman")]
-        succeeded(self._attempt(MAKE_BASE))
+        archive = directory / "base.tar"
+        self.type(f"packages={base_image.LIBRARIES} archive={archive}{MAKE_DEBIAN}")
+        base_image.add_python(archive)
+        self.type(f"podman import --quiet {base_image.SETTINGS} {archive} localhost/base; rm {archive}")
 
     def _attempt(self, script):
         return bash(f"{OWN_STATE}\n{script}", self._within)
@@ -165,12 +169,14 @@ class Builder:
         return trial.stderr.strip() or "no message" if trial.returncode else None
 
     def build(self):
-        # The wheels are for the image's Python, which is that of this machine's Debian. The tests may run on another.
-        pip = f"{shlex.quote(sys.executable)} -m pip --python /usr/bin/python3"
-        succeeded(self._attempt(f"{pip} wheel --quiet --use-pep517 --wheel-dir {self._wheels} . hatchling"))
-        offline = f"--volume {self._wheels}:/wheels:ro --build-arg PIP_NO_INDEX=1 --build-arg PIP_FIND_LINKS=/wheels"
+        offline = f"{self.fetch_wheels('. hatchling')} --build-arg PIP_NO_INDEX=1 --build-arg PIP_FIND_LINKS=/wheels"
         options = f"--layers=false --network host --build-arg BASE=localhost/base {offline}"
-        succeeded(self._attempt(BUILD_IMAGE.replace("build", f"build {options}")))
+        self.type(BUILD_IMAGE.replace("build", f"build {options}"))
+
+    def fetch_wheels(self, requirements):
+        """Return the option with which a container finds their wheels in /wheels."""
+        self.type(f"{shlex.quote(sys.executable)} -m pip wheel --quiet --wheel-dir {self._wheels} {requirements}")
+        return f"--volume {self._wheels}:/wheels:ro"
 
 
 class PodmanHosts(ExampleNetwork):

@@ -16,8 +16,10 @@ import pytest
 from raftstore.system.programs import which
 from raftstore.testing.devices import make_device
 from raftstore.testing.waiting import wait_until
+from tests.places import base_image
 from tests.places.docker_site import CHECKOUT, DockerHosts, make_base
 from tests.places.podman_site import IS_HEALTHY, PATIENCE_S, blocks
+from tests.support.python_copy import PREFIX
 from tests.wireguard.documented import ROOT
 from tests.wireguard.rig import sh
 
@@ -30,11 +32,12 @@ GATEWAYS, WITNESS, FORWARD, START = blocks("containers.md", "With Docker")
 BUILD = GATEWAYS.splitlines()[1]
 ROUTER = "10.0.0.254"
 GATE = "{ tc filter show dev eth0 ingress; ls /sys/fs/bpf; } | grep raftstore"
-# The image has the same virtual environment that the manual creates, for the same Python.
-INSTALL_RAFTSTORE = """
-    container=$(docker create raftstore)
-    docker cp "$container:/opt/raftstore" /opt; docker rm --volumes "$container"
-    ln -s /opt/raftstore/bin/raftstore /usr/local/bin/
+[INSTALL] = blocks("deploy.md", "Install raftstore")
+INSTALL_RAFTSTORE = f"""
+    tar --extract --file /run/shared/base.tar --directory / ./{PREFIX}
+    export PIP_NO_INDEX=1 PIP_FIND_LINKS=/run/shared/wheels
+    cd {CHECKOUT}
+    {INSTALL}
 """
 
 
@@ -50,8 +53,8 @@ def site(stack, tmp_path):
     made = DockerHosts(stack, tmp_path)
     if why := made.why_no_engines():
         pytest.skip(f"Docker does not start on this machine: {why}")
-    made.type("vpn-1", f"docker import /run/shared/{base.name} debian:12-slim")
-    trial = made.attempt("vpn-1", "docker run --rm --pull never debian:12-slim true")
+    made.type("vpn-1", f"docker import {base_image.SETTINGS} /run/shared/{base.name} {base_image.NAME}")
+    trial = made.attempt("vpn-1", f"docker run --rm --pull never {base_image.NAME} true")
     if trial.returncode:
         pytest.skip(f"Docker cannot run a container on this machine: {trial.stderr}")
     return made

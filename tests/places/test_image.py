@@ -30,6 +30,8 @@ pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(1_200)]
 INIT, START, _, ADD_LAPTOP, _, MOVE = blocks("first-vpn.md", "Set up")
 SECRET = re.search(r"^    (--secret .*\n.*)", (ROOT / "docs/run/containers.md").read_text(), re.MULTILINE)[1]
 START_OVER = re.search(r"    raftstore uninstall\n(    .*\n)+", (ROOT / "docs/run/deploy.md").read_text())[0]
+ADD_BOTO3 = re.search("`RUN (.*boto3)`", (ROOT / "docs/run/containers.md").read_text())[1]
+RUN_ALONE = "unshare --net podman run --rm --network host"
 ROUTER = "10.0.0.254"
 STATE = "podman inspect --format '{{.State.Status}} {{.RestartCount}} {{.State.ExitCode}}' raftstore"
 GATE = "{ tc filter show dev eth0 ingress; ls /sys/fs/bpf; } | grep raftstore"
@@ -57,8 +59,8 @@ AllowedIPs = 10.0.0.0/24
 
 
 @pytest.fixture(scope="module")
-def images(tmp_path_factory):
-    """Build the image, and return the store that has it."""
+def builder(tmp_path_factory):
+    """A Podman that has built the image."""
     if missing := [program for program in ("podman", "runc", "mmdebstrap", "jq") if which(program) is None]:
         pytest.skip(f"not installed: {', '.join(missing)}")
     if os.geteuid() != 0:
@@ -70,15 +72,15 @@ def images(tmp_path_factory):
             if why := builder.why_no_containers():
                 pytest.skip(f"Podman cannot run a container on this machine: {why}")
             builder.build()
-            yield builder.store
+            yield builder
     finally:
         shutil.rmtree(directory)
 
 
 @pytest.fixture
-def site(images, stack, tmp_path):
+def site(builder, stack, tmp_path):
     stack.callback(shutil.rmtree, tmp_path)
-    made = PodmanHosts(stack, tmp_path, images)
+    made = PodmanHosts(stack, tmp_path, builder.store)
     made.type("vpn-1", INIT)
     return made
 
@@ -104,6 +106,27 @@ def client_downloads(site, file):
     device = make_device(site.client)
     site.download(connect(site, device, file), ROUTER)
     device.remove()
+
+
+def test_a_command_compiles_no_module(builder):
+    log = builder.type(f"{RUN_ALONE} --read-only --env PYTHONVERBOSE=1 localhost/raftstore --version 2>&1")
+    sources = re.findall("# code object from '?([^'\n]*)", log)
+    assert sources and [source for source in sources if not source.endswith(".pyc")] == []
+
+
+def test_the_announce_programs_start_in_the_image(builder):
+    """Each gets past its imports. The stand-in for the base has no pip yet."""
+    script = f"""
+        python3 -m ensurepip; {ADD_BOTO3}
+        for cloud in aws hetzner; do
+            raftstore example announce-$cloud >/tmp/announce; chmod +x /tmp/announce
+            /tmp/announce 2>&1 | tail -n 1
+        done
+    """
+    settings = "--env PIP_NO_INDEX=1 --env PIP_FIND_LINKS=/wheels --env AWS_EC2_METADATA_DISABLED=true"
+    options = f"{builder.fetch_wheels('boto3')} {settings} --user 0 --entrypoint sh"
+    *_, aws, hetzner = builder.type(f"{RUN_ALONE} {options} localhost/raftstore -ec '{script}'").splitlines()
+    assert (aws, hetzner) == ("usage: /tmp/announce ADDRESS", "/tmp/announce: FLOATING_IP_ID is not set")
 
 
 def test_a_vpn_in_containers_is_set_up_and_maintained_as_the_manual_says(site):

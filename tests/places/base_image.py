@@ -1,0 +1,24 @@
+"""What turns a minimal Debian from mmdebstrap into a stand-in for Python's official image, which needs a registry."""
+
+import re
+import shutil
+import subprocess
+
+from tests.support.python_copy import PREFIX, STANDARD_LIBRARY, copy_python, link
+from tests.wireguard.documented import ROOT
+
+CONTAINERFILE = (ROOT / "deploy/Containerfile").read_text()
+NAME = re.search("ARG BASE=(.*)", CONTAINERFILE)[1]
+LIBRARIES = "libpython3-stdlib"  # It depends on what a Python that was built on this Debian needs, and has no program.
+# An option of `import`. The entry point must not get the base's command as its argument.
+SETTINGS = """--change 'CMD ["python3"]'"""
+
+
+def add_python(archive):
+    """Append the Python of the tests to this tar file, with links from where the official image has its own."""
+    root = archive.with_name("python")
+    copy_python(root)
+    link(root, "usr/local/bin/python3", root / PREFIX / "bin/python3")
+    link(root, f"usr/local/lib/{STANDARD_LIBRARY.name}", root / PREFIX / "lib" / STANDARD_LIBRARY.name)
+    subprocess.run(["tar", "--append", "--file", archive, "--directory", root, "./opt", "./usr"], check=True)
+    shutil.rmtree(root)
