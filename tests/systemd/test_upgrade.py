@@ -1,19 +1,25 @@
 """An installed gateway keeps its data through an upgrade, and on a volume.
 
-Each cluster has one node, so the client can only come from that node's own disk.
+In a cluster of one node, the client can only come from that node's own disk.
 """
 
 import contextlib
+import json
+import re
 import shutil
 
 import pytest
 
 from tests.released.trees import unpack
 from tests.systemd.machines import until
+from tests.systemd.office import GUIDE
 from tests.systemd.two_cards import GATEWAY_OPTIONS, TwoCards
 
 RELEASED = "c71e050"  # the last release that kept its data in /etc, and whose unit had no reserve
 INSTALL = "raftstore install /root/made/vpn-1.bundle"
+PAGE = GUIDE.with_name("upgrading.md").read_text()
+UPGRADE, ROLL_BACK = re.findall(r"( +raftstore drain .*?) +raftstore status\n", PAGE, re.DOTALL)
+HOLD_LEVEL = re.search(r"\[Service\]\n.*\n", PAGE)[0]
 
 
 @pytest.fixture
@@ -21,6 +27,18 @@ def site(tmp_path):
     with contextlib.ExitStack() as stack:
         site = TwoCards(stack, tmp_path, gateways=1)
         site.power_on()
+        yield site
+
+
+@pytest.fixture
+def released_site(tmp_path):
+    """Three gateways with 0.10.0 on Debian's Python. In place of a checkout, pip finds the new release's wheel."""
+    with contextlib.ExitStack() as stack:
+        site = TwoCards(stack, tmp_path, gateways=3)
+        site.power_on()
+        for machine in site.gateways:
+            machine.type("rm -r /opt/raftstore; mv /opt/released /opt/raftstore")
+            machine.write("/etc/pip.conf", "[global]\nno-index = 1\nfind-links = /wheels\n")
         yield site
 
 
@@ -65,6 +83,54 @@ def test_an_installation_of_an_earlier_release_is_upgraded(site, tmp_path_factor
     until(lambda: "SIGHUP" in machine.journal(), "the node gets the signal")
     site.wait_for_packets()
     assert (machine.of_unit("MainPID"), machine.of_unit("ActiveState")) == (pid, "active")
+
+
+def restart_node(site, number, commands):
+    """Type the manual's commands for this node, and wait until the cluster is whole and serves its client."""
+    desk = site["vpn-1"]
+    for_node = commands.replace("vpn-2", f"vpn-{number}").replace("10.0.0.2", f"10.0.0.{number}")
+    desk.type(for_node.replace("./raftstore", "raftstore"))
+    site[f"vpn-{number}"].wait_state("active")
+    until(lambda: desk.succeeds("raftstore status"), "the cluster is whole again")
+    site.wait_for_packets()
+
+
+def runs_on_debians_python(machine):
+    return machine.type(f"readlink /proc/{machine.of_unit('MainPID')}/exe").startswith("/usr/bin/")
+
+
+def protocol_level(machine):
+    return json.loads(machine.type("raftstore config show -o json"))["level"]
+
+
+def test_a_cluster_on_debians_python_is_upgraded_and_rolled_back_as_the_manual_says(released_site):
+    site, desk = released_site, released_site["vpn-1"]
+    hold = "/etc/systemd/system/raftstore@.service.d/override.conf"
+    site["vpn-3"].write(hold, HOLD_LEVEL)
+    desk.type(f"""
+        raftstore init made --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3 {GATEWAY_OPTIONS}
+        cd made
+        for number in 1 2 3; do ssh 10.0.0.$number raftstore install - < vpn-$number.bundle; done
+        raftstore bootstrap
+    """)
+    until(lambda: desk.succeeds("raftstore status"), "the cluster is whole")
+    desk.type("raftstore wireguard add alice >alice.conf")
+    site.client.start_wg_quick(desk.type("cat alice.conf"))
+    site.wait_for_packets()
+    assert all(map(runs_on_debians_python, site.gateways))
+
+    for number in (1, 2, 3):
+        restart_node(site, number, UPGRADE)
+    assert not any(map(runs_on_debians_python, site.gateways))
+    assert protocol_level(desk) == 4
+
+    restart_node(site, 2, ROLL_BACK)
+    assert runs_on_debians_python(site["vpn-2"])
+
+    restart_node(site, 2, UPGRADE)
+    site["vpn-3"].type(f"rm {hold}; systemctl daemon-reload; systemctl restart raftstore@vpn-3")
+    until(lambda: protocol_level(desk) == 5, "the level rises")
+    site.wait_for_packets()
 
 
 def test_the_unit_waits_for_its_volume_and_stays_down_on_a_copy(site):
