@@ -2,7 +2,7 @@
 
 import re
 import shutil
-import subprocess
+import tarfile
 
 from tests.support.python_copy import PREFIX, STANDARD_LIBRARY, copy_python, link
 from tests.wireguard.documented import ROOT
@@ -20,5 +20,8 @@ def add_python(archive):
     copy_python(root)
     link(root, "usr/local/bin/python3", root / PREFIX / "bin/python3")
     link(root, f"usr/local/lib/{STANDARD_LIBRARY.name}", root / PREFIX / "lib" / STANDARD_LIBRARY.name)
-    subprocess.run(["tar", "--append", "--file", archive, "--directory", root, "./opt", "./usr"], check=True)
+    links = [path for path in root.glob("usr/**") if path.is_symlink()]  # Podman refuses a directory that comes twice.
+    with tarfile.open(archive, "a") as tar:
+        for path in (root / PREFIX, *links):
+            tar.add(path, f"./{path.relative_to(root)}")
     shutil.rmtree(root)
