@@ -100,7 +100,7 @@ def runs_on_debians_python(machine):
 
 
 def protocol_level(machine):
-    return json.loads(machine.type("raftstore config show -o json"))["level"]
+    return json.loads(machine.type("raftstore config show -o json"))["settings"]["level"]
 
 
 def test_a_cluster_on_debians_python_is_upgraded_and_rolled_back_as_the_manual_says(released_site):
