@@ -38,6 +38,7 @@ INSTALL_RAFTSTORE = f"""
     export PIP_NO_INDEX=1 PIP_FIND_LINKS=/run/shared/wheels
     cd {CHECKOUT}
     {INSTALL}
+    cd
 """
 
 
