@@ -18,12 +18,13 @@ jobs:
       image: python:3.14-slim-bookworm
       options: --init --privileged # The tests create network namespaces, and boot containers.
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git procps
+      - run: apt-get update && apt-get install -y ca-certificates curl git procps
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # The tests run released commits.
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
+      - uses: dtolnay/rust-toolchain@stable # On Python 3.15, pip builds orjson for this Debian.
       - run: python3 -m venv /opt/uv && /opt/uv/bin/pip install uv && /opt/uv/bin/uv python install 3.15
       - run: NEWEST_PYTHON=$(/opt/uv/bin/uv python find 3.15) .ci/deep --fresh --without kubernetes --without docker
       - if: failure()
