@@ -211,6 +211,8 @@ class WorkerProgram(Server):
     def _opened(self, watched: Watched) -> dict[str, Any]:
         remote = self._worker._held.remotes[watched.handle]
         is_orphan = remote.link is not self._worker._link
+        if is_orphan:
+            watched.connection = None
         (self._orphans if is_orphan else self._covered).append(watched)
         self._opened_at[watched.handle.session_id] = self._world.scheduler.now
         made = self._made(watched.handle, remote.number)

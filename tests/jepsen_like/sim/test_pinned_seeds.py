@@ -23,6 +23,7 @@ OPTIONS = {
     "workers-and-stalls": Options(extras=("short-stalls", "workers")),
     "workers-and-clones": Options(extras=("workers", "clone")),
     "workers-and-claims": Options(extras=("workers", "claims")),
+    "awkward-host": Options(extras=("host",)),
     "awkward-workers": Options(extras=("workers",)),
     "claims": Options(extras=("claims",)),
     "awkward-claims": Options(extras=("host", "claims")),
@@ -42,7 +43,7 @@ LEFT_OUT = {
     "varied-workers": "with_heavy_writes",
 }
 # All other kinds have failed without these clients.
-WITH_AWKWARD_CLIENTS = ("ends", "workers-and-ends", "awkward-workers", "awkward-claims")
+WITH_AWKWARD_CLIENTS = ("ends", "workers-and-ends", "awkward-host", "awkward-workers", "awkward-claims")
 # The kind of run, its seed, and the fault that it guards against.
 PRODUCT_FAULTS = (
     ("mix", 151890350, "A lease with the default terms let a new cluster have two owners."),
@@ -84,14 +85,15 @@ FALSE_ALARMS = {
     "varied-workers": (710000154, 710000163, 710000205, 710000325, 710000326),
     "write-heavy-host": (733000368, 843231059),
     "write-heavy-workers": (732000212, 841231010, 842231015, 844231016, 759627271),
-    "awkward-workers": (812189, 812191),
+    "awkward-workers": (812189, 812191, 8200025, 8200039, 8200230, 8200236),
+    "awkward-host": (8200104, 8200124),
     "workers-and-stalls": (791231289,),
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
     "claims": (791233323, 913370055),
     "awkward-claims": (729658148,),
     "ends": (280129044,),
-    "workers-and-ends": (280129165, 353886392),
+    "workers-and-ends": (280129165, 353886392, 8200088),
     "gateway": (
         1375, 1471, 1500, 1548, 8100832, 8100940, 8500751, 8500782, 11771691, 52063094, 100070037, 132287272,
         157998551, 227981007, 244290434, 831231340,
