@@ -19,9 +19,11 @@ class News:
         self.expired: dict[str, int] = {}
         self._bindings: dict[str, int] = {}  # the epoch of each session whose current binding has been owned
 
-    def bound(self, session_id: str) -> None:
+    def bound(self, session_id: str, epoch: int) -> None:
         """Record a new binding, which allows `owns()` to become true once without a callback."""
         self._bindings.pop(session_id, None)
+        if session_id in self.expired:  # The binding may have raised the epoch, and `on_fenced` names the last one.
+            self.expired[session_id] = epoch
 
     def turned_true(self, session_id: str, epoch: int, now: int) -> None:
         """Record that `owns()` became true. A new binding gets no `on_fenced`, which would make the program drop it."""

@@ -49,8 +49,8 @@ RELEASE_FAILS = 0.02  # probability that an embedder's release fails, and also t
 LATE_CHECK_S = 0.005
 FENCE_MAX_NS = 1_000 * MS  # how soon an embedder must be notified of a lost session
 LONE_ANSWER_MAX_NS = 30 * MS  # virtual disks are slow, so with less a leader would rarely defer a follower
-KIND_AT, SESSION_AT = FIELDS.index("event"), FIELDS.index("session_id")
-BINDING_EVENTS = (EVENT_CODES["Reattached"], EVENT_CODES["Resumed"])  # the bindings that keep the epoch
+KIND_AT, SESSION_AT, EPOCH_AT = map(FIELDS.index, ("event", "session_id", "epoch"))
+BINDING_EVENTS = (EVENT_CODES["Reattached"], EVENT_CODES["Resumed"])  # the bindings that keep the owner
 
 
 class MachineWorld(Protocol):
@@ -534,12 +534,12 @@ class Process:
     def _note_bindings(self, events: list[Event]) -> None:
         for event in events:
             if self.tracker is not None and event[KIND_AT] in BINDING_EVENTS:
-                self.tracker.news.bound(event[SESSION_AT])
+                self.tracker.news.bound(event[SESSION_AT], event[EPOCH_AT])
 
     def _note_answered_binding(self, deliver: Callable[[Answer], object], answer: Answer) -> None:
         """A binding that arrives in a snapshot has no audit event."""
         if self.tracker is not None and answer.decided and answer.reason is None:
-            self.tracker.news.bound(answer.record.session_id)
+            self.tracker.news.bound(answer.record.session_id, answer.record.epoch)
         deliver(answer)
 
     def check_fences(self) -> None:
