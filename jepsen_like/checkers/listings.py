@@ -95,8 +95,8 @@ def _is_expiring(story: SessionHistory, handle: Handle, listing: Event) -> bool:
     """
     if handle.ended_at_node is None or handle.ended_at_node["time"] > listing["time"] + CLOCKS_APART_NS:
         return False
-    following = (one["value"] for one in story.transitions if one["index"] > listing["index"])
-    return bool(next(following, {}).get("reason") == "TTL_EXPIRED")
+    reasons = (one["value"].get("reason") for one in story.transitions if one["index"] > listing["index"])
+    return next(reasons, None) == "TTL_EXPIRED"
 
 
 def _has_rotted(listing: Event, key: str, faults: Sequence[Event]) -> bool:
