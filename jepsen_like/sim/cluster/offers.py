@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftstore import IS_COMPILED
 from raftstore.protocol import ops
 from raftstore.store.core.proposals import Ticket
 from raftstore.store.node.serving.open_releases import OpenRelease
@@ -28,7 +29,8 @@ class Offers:
         core, releases = process.core, process.runtime.open_releases
         self._offer, releases.offer = releases.offer, self._record_offer
         self._join, releases.join = releases.join, self._count_join
-        self._submit, core.submit = core.submit, self._check_proposal
+        if not IS_COMPILED:  # A compiled core cannot be patched.
+            self._submit, core.submit = core.submit, self._check_proposal
 
     def _record_offer(self, release: OpenRelease, version: int) -> None:
         self._offer(release, version)

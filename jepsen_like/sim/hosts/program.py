@@ -295,6 +295,10 @@ class Server(ABC):
         Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the node."
         """
         for handle in [handle for handle, returned_at in self.last_values.items() if returned_at < since]:
+            # Allowed by docs/reference/hosts.md, "While a session is released": "From the end of the old handle until
+            # the new node has taken the session, the owner holds it back."
+            if self.process.runtime.open_releases.is_offered(handle.session_id):
+                continue
             del self.last_values[handle]
             if self.connection is not None and self._all[handle].connection is self.connection:
                 self._world.reached["last value due"] += 1
