@@ -50,7 +50,8 @@ def imported_by(*arguments: str) -> set[str]:
 
 def libraries(modules: set[str]) -> set[str]:
     """The modules that belong neither to Python nor to raftstore."""
-    return modules - sys.stdlib_module_names - {"raftstore"}
+    unlisted = {"_missing_stdlib_info"}  # Python 3.15 generates it when it is built.
+    return modules - sys.stdlib_module_names - unlisted - {"raftstore"}
 
 
 @pytest.mark.parametrize("option", ["--version", "--help"])
