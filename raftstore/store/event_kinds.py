@@ -103,8 +103,8 @@ OTHER_KINDS: Mapping[str, Severity] = {
     # fills in the missing events from its log.
     "AUDIT_WRITER_DIED": Severity.TICKET,
     # After all nodes had been stopped, the wall clock was behind the last entry, or more than `clock_resume_max_ms`
-    # ahead. Or a voter reported a cluster time that is years ahead. Fix NTP. The downtime did not count toward TTLs. If
-    # a voter was wrong, check the memory of the other nodes.
+    # ahead. Or a voter reported a cluster time that is years ahead. Check NTP. The downtime did not fully count toward
+    # TTLs. If a voter was wrong, check the memory of the other nodes.
     "CLOCK_NOT_RESUMED": Severity.TICKET,
     # Less than `disk_free_min_bytes` is free. See "The disk is full or failing".
     "DISK_SHORT": Severity.TICKET,

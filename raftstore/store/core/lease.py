@@ -107,25 +107,27 @@ class ClusterClock:
         return self._anchor_ms + (now_ns - self._anchor_ns) // 1_000_000
 
     def resume_jump_ms(self, last_wall_ms: int, clock_resume_max_ms: int) -> tuple[int, str | None]:
-        """Return how far cluster time may jump after all nodes were down, and a warning if it may not jump.
+        """Return how far cluster time may jump after all nodes were down, and a warning if that is too little.
 
         No monotonic clock measured the outage, so its length comes from the wall clock. This is the only place where
-        the wall clock decides anything. If it shows a time before the last entry, or more than `clock_resume_max_ms`
-        after it, cluster time continues without a jump.
+        the wall clock decides anything. If it shows a time before the last entry, cluster time continues without a
+        jump. An outage counts up to `clock_resume_max_ms`, so a longer one never ends fewer sessions.
         """
         if last_wall_ms <= 0:
             return 0, None
         passed_ms = self._clock.wall_ms() - last_wall_ms
         if passed_ms < 0:
-            problem = f"{-passed_ms} ms before the last log entry, so the length of the outage is unknown"
-        elif passed_ms > clock_resume_max_ms:
-            problem = f"{passed_ms} ms after the last log entry, which exceeds {clock_resume_max_ms=}"
-        else:
-            return passed_ms, None
-        return 0, (
-            f"the wall clock of this node is {problem}; cluster time resumes without a jump, so sessions live longer "
-            "by the length of the outage; check the clocks of all nodes"
-        )
+            return 0, (
+                f"the wall clock of this node is {-passed_ms} ms before the last log entry, so the length of the "
+                "outage is unknown, and it does not count toward the TTLs of sessions; check the clocks of all nodes"
+            )
+        if passed_ms > clock_resume_max_ms:
+            return clock_resume_max_ms, (
+                f"the wall clock of this node is {passed_ms} ms after the last log entry, but only "
+                f"{clock_resume_max_ms=} counts toward the TTLs of sessions; if the outage was shorter, check the "
+                "clocks of all nodes"
+            )
+        return passed_ms, None
 
 
 class Owned:

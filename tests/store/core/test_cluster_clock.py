@@ -27,13 +27,13 @@ def test_time_advances_from_the_anchor_by_local_monotonic_time() -> None:
         (1_700_000_000_000, 0, 0, None),
         (1_700_000_000_000, 60_000, 60_000, None),
         (1_700_000_000_000, DAY_MS, DAY_MS, None),
-        (1_700_000_000_000, DAY_MS + 1, 0, "clock_resume_max_ms=86400000"),
+        (1_700_000_000_000, DAY_MS + 1, DAY_MS, "clock_resume_max_ms=86400000"),
         (1_700_000_000_000, -1, 0, "before the last log entry"),
         (0, 60_000, 0, None),
     ],
 )
 def test_the_jump_after_a_stop(last_wall_ms: int, passed_ms: int, jump_ms: int, notice: str | None) -> None:
-    """Cluster time jumps by the elapsed wall time, unless that is too long or negative."""
+    """Cluster time jumps by the elapsed wall time, up to the limit, and never backward."""
     clock = FakeClock()
     clock.wall = 1_700_000_000_000 + passed_ms
     jump, message = ClusterClock(clock).resume_jump_ms(last_wall_ms, DAY_MS)

@@ -234,13 +234,13 @@ def test_no_jump_when_a_voter_of_the_election_knew_the_time() -> None:
     assert rig.raft.proposed[0][2] == 0
 
 
-def test_a_stop_beyond_the_bound_is_reported() -> None:
-    """Cluster time does not jump."""
+def test_a_stop_beyond_the_bound_counts_up_to_it() -> None:
+    """Otherwise a session that has expired after 23 hours would be alive after 25."""
     rig = Rig()
     rig.replica_rig.cluster_clock.is_live = False
     rig.replica_rig.clock.wall += 86_400_001
     assert rig.duties.propose()
-    assert rig.raft.proposed[0][2] == 0 and rig.reports == ["CLOCK_NOT_RESUMED"]
+    assert rig.raft.proposed[0][2] == 86_400_000 and rig.reports == ["CLOCK_NOT_RESUMED"]
 
 
 def test_timestamps_never_go_back() -> None:
