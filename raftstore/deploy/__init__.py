@@ -43,6 +43,7 @@ FILES = {
     "openvpn/hook": "A program for --hook, which blocks OpenVPN clients.",
     "openvpn/client-connect": "For OpenVPN's option of that name.",
     "openvpn/client-disconnect": "For OpenVPN's option of that name.",
+    "openvpn/check-password": "Runs your password check without blocking OpenVPN.",
     **PROGRAMS,
 }
 

@@ -15,7 +15,9 @@ FAULTS = {
     "all is killed": "kill -KILL 0",  # the script's own process group
 }
 WRITES = ("echo", "printf")
-PROGRAMS = "awk cat curl cut find grep head hostname id ln logger mv nc od rm sed seq sleep stat timeout touch tr wc"
+PROGRAMS = """
+awk cat curl cut date find flock grep head hostname id ln logger mv nc od rm sed seq sleep stat timeout touch tr wc
+"""
 
 # Each step becomes a function, which numbers its calls with empty files. Any other program is not found.
 PRELUDE = """

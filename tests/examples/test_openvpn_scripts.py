@@ -32,12 +32,14 @@ class Gateway:
         self.directory = directory
         self.program = program
         self.verdict = directory / "verdict"
+        self.config = directory / "config"
         self.note = directory / f"openvpn.sock@1234.{CLIENT['daemon_pid']}"
         self.environment = CLIENT | {
             "PATH": f"{directory}:/usr/bin:/bin",
             "OPENVPN_SOCKET": f"{directory}/openvpn.sock",
             "RAFTSTORE_SOCKET": f"{directory}/vpn-1.sock" if program == "curl" else "",
             "client_connect_deferred_file": str(self.verdict),
+            "client_connect_config_file": str(self.config),
         }
         for script in ("client-connect", "client-disconnect"):
             shutil.copy(SCRIPTS / script, directory)
@@ -64,18 +66,20 @@ class Gateway:
     def begin_again(self) -> str:
         for path in self.directory.glob("*.calls"):
             path.unlink()
-        self.verdict.write_text("")  # OpenVPN creates it.
+        self.verdict.write_text("")  # OpenVPN creates both.
+        self.config.write_text("")
         return ""
 
-    def run(self, script: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    def run(self, script: str, *arguments: str | Path, **variables: str) -> subprocess.CompletedProcess[str]:
         """Run a script as OpenVPN does. Reading its standard error also waits for its background part."""
         self.begin_again()
-        command, environment = [self.directory / script], self.environment | variables
+        command, environment = [self.directory / script, *arguments], self.environment | variables
         return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
 
     def may_admit(self, connect: subprocess.CompletedProcess[str]) -> bool:
-        """OpenVPN may read the verdict for the first time after all is done. Then only a 2 keeps the client out."""
-        return connect.returncode == 0 and not self.verdict.read_text().startswith("2")
+        """OpenVPN may read the verdict for the first time after all is done. Then a 0 refuses nobody."""
+        is_disabled = "disable" in self.config.read_text().split()
+        return connect.returncode == 0 and not self.verdict.read_text().startswith("2") and not is_disabled
 
 
 @pytest.mark.parametrize("fault", FAULTS)

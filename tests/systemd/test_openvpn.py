@@ -102,7 +102,7 @@ def test_the_steps_lead_to_a_client_that_survives_failovers(site):
     status, shown = site["vpn-1"].type("raftstore status"), printed("NODE")
     assert status.splitlines()[0].split() == shown.splitlines()[0].split()
     assert status.count("yes: not probed") == shown.count("yes: not probed")
-    site.laptop.write("/root/alice.conf", printed("client"))
+    site.laptop.write("/root/alice.conf", printed("client\n"))
     site.follow("openvpn --config")
     site.repeat("ping")
     assert site.wait_served() == "vpn-1"
@@ -133,7 +133,7 @@ def test_keepalived_moves_the_address_away_from_a_gateway_that_admits_nobody(sit
         site[name].write("/etc/keepalived/keepalived.conf", printed("global_defs"))
     site.follow("keepalived")
     assert site.blocks == []
-    site.laptop.write("/root/alice.conf", re.sub(r"(remote .*\n)+", f"remote {VIRTUAL_IP} 1194\n", printed("client")))
+    site.laptop.write("/root/alice.conf", re.sub(r"(remote .*\n)+", f"remote {VIRTUAL_IP} 1194\n", printed("client\n")))
     site.laptop.type(start_client)
 
     as_operator = "ssh 10.0.0.1 raftstore {} --config gw/cluster.conf --node $(cat /etc/hostname)"
