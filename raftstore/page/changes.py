@@ -16,7 +16,13 @@ from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress
-from raftstore.manage.wireguard.changing import apply_change, client_change, draft_change, set_wireguard_client
+from raftstore.manage.wireguard.changing import (
+    about_still_disabled,
+    apply_change,
+    client_change,
+    draft_change,
+    set_wireguard_client,
+)
 from raftstore.manage.wireguard.clients import (
     about_expiry,
     add_wireguard_client,
@@ -75,6 +81,7 @@ class Result(NamedTuple):
     ticket: str | None = None  # if the file is not in effect until this is committed
     file_name: str | None = None
     expires_ms: int | None = None  # the new date, which the browser states in its own time zone
+    stays_disabled: bool = False  # despite a new date
 
 
 Explain = Callable[[RaftstoreError | OSError], Result]  # describes an error as the commands do
@@ -106,6 +113,9 @@ class Changes:
         if result.expires_ms:
             in_utc = about_expiry(order.name, result.expires_ms // 1_000)
             notes = [note for note in notes if note != in_utc]
+        if (reminder := about_still_disabled(order.name)) in notes:  # It names a command, and the page has a switch.
+            notes.remove(reminder)
+            result = result._replace(stays_disabled=True)
         return result._replace(message=" ".join([result.message, *notes]))
 
 

@@ -144,11 +144,10 @@ class ClientList:
         """Return one page of the selected clients. `missing` nodes cannot act."""
         find = selection.find
         found = [_updated(client, missing, trail) for client in self._by_name.values()]
-        if find in nodes:
-            found = [client for client in found if client.gateway == find]
-        elif find:
-            search = Search(find)
-            found = [client for client in found if self.matches(client.client, search)]
+        search = Search(find)
+        named = {name for name in self._by_name if find and self.matches(name, search)}
+        if find:
+            found = [client for client in found if client.client in named or client.gateway == find]
         can_start = any(node not in missing for node in nodes)
         since_s = time.monotonic() - STARTING_MAX_S
         starting = {name for name, at_s in self._sessionless_since_s.items() if can_start and at_s > since_s}
@@ -159,6 +158,7 @@ class ClientList:
             if len(found) > CLIENTS_SHOWN_MAX:
                 found.sort(key=lambda client: client.state != "connected")
             found.sort(key=lambda client: len(URGENT_STATES) if client.client in starting else _urgency(client))
+            found.sort(key=lambda client: client.client not in named)  # A gateway's clients could bury its namesake.
         last_page = max(len(found) - 1, 0) // CLIENTS_SHOWN_MAX
         skip = min(selection.skip, last_page * CLIENTS_SHOWN_MAX)  # Clients may have been removed.
         return {
@@ -176,6 +176,7 @@ class ClientList:
         return {
             "id": client.client,
             "label": self.label(client.client),
+            "stored_label": client.label,
             "addresses": client.addresses,
             "gateway": client.gateway,
             "endpoint": _endpoint(client),

@@ -3,6 +3,7 @@ const DISCARD = { question: "Discard what you typed?", consequence: "It has not 
 const ACTIONS = { disable: "Disable", enable: "Enable", "replace-key": "Replace key" };
 
 let edited = null; // the client in the editor, or null for a new one
+let savingAction = null; // what the Save button does after saving
 let savedFields = null; // the values that need no saving, or null while the editor is closed
 
 const twoDigits = (number) => String(number).padStart(2, "0");
@@ -16,24 +17,32 @@ function dayOf(ms) {
 // Where the clocks skip midnight, this is the first moment after the jump.
 const startOf = (day) => new Date(`${day}T00:00`).getTime();
 
+// A text field drops line breaks, so it shows these symbols in their place.
+const LINE_BREAKS = { "\n": "\u240a", "\r": "\u240d" };
+const breaksIn = (label) => Object.entries(LINE_BREAKS).filter(([character]) => label.includes(character));
+const withSymbols = (label) => breaksIn(label).reduce((text, [character, symbol]) => text.replaceAll(character, symbol), label);
+const withBreaks = (typed, stored) => breaksIn(stored).reduce((text, [character, symbol]) => text.replaceAll(symbol, character), typed);
+
 const typedFields = () => Object.fromEntries(new FormData($("edit-form")));
 const isUnsaved = () => savedFields !== null && (JSON.stringify(typedFields()) !== JSON.stringify(savedFields) || $("edit-expires").validity.badInput);
 
+// A `hint` says why the client's switch has opened the editor. Saving then enables the client.
 function openEditor(client, hint = "") {
   if (isChanging) return;
   edited = client;
+  savingAction = hint ? "enable" : null;
   $("edit-form").reset();
   $("edit-heading").textContent = client?.id ?? "Add a client";
-  $("save").textContent = client ? "Save" : "Add";
+  $("save").textContent = hint ? "Save and enable" : client ? "Save" : "Add";
   showText("edit-hint", hint);
   $("name-field").hidden = $("more-fields").hidden = Boolean(client);
   $("more-fields").open = false;
   $("edit-name").value = client?.id ?? "";
-  $("edit-label").value = client?.label ?? "";
+  $("edit-label").value = withSymbols(client?.stored_label ?? "");
   $("edit-expires").value = dayOf(client?.expires_ms);
   $("actions").hidden = !client;
   $("disable").hidden = !client || isWithdrawn(client);
-  $("enable").hidden = client?.state !== "disabled"; // A new date enables an expired client.
+  $("enable").hidden = Boolean(hint) || client?.state !== "disabled"; // A new date enables an expired client.
   noteSaved();
   openDialog($("edit"));
   if (hint) $("edit-expires").focus();
@@ -59,7 +68,7 @@ function closeEditor() {
 function editorsOrder() {
   const { name, label, expires, addresses, public_key: publicKey, has_preshared: hasPreshared, preshared_key: presharedKey } = typedFields();
   const order = { action: edited ? "update" : "add", name: name.trim() };
-  if (label !== savedFields.label) order.label = label;
+  if (label !== savedFields.label) order.label = withBreaks(label, edited?.stored_label ?? "");
   if (expires !== savedFields.expires) order.expires = expires ? `@${startOf(expires) / 1000}` : "never";
   if (addresses.trim()) order.addresses = addresses;
   if (publicKey.trim()) order.public_key = publicKey;
@@ -96,7 +105,7 @@ function restoreFocus() {
 guard($("edit"), () => isUnsaved() && DISCARD, closeEditor);
 $("add").addEventListener("click", () => openEditor(null));
 $("edit-form").addEventListener("input", showFields);
-$("edit-form").addEventListener("submit", (event) => { event.preventDefault(); submit(null); });
+$("edit-form").addEventListener("submit", (event) => { event.preventDefault(); submit(savingAction); });
 $("enable").addEventListener("click", () => submit("enable"));
 $("disable").addEventListener("click", () => submit("disable"));
 $("replace-key").addEventListener("click", () => submit("draft-key"));

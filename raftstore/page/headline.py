@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from raftstore.config import ClusterConfig
@@ -19,6 +20,19 @@ MAY_BE_DOWN = {
     Cause.HOLDER_FAILS_PROBE,
     Cause.CONNTRACK_FULL,
     Cause.CLIENTS_UNANSWERED,
+}
+
+# The messages' hints at options of the commands, and what the page says instead.
+_WITHOUT_OPTIONS = {
+    WAITS_LONGER: "",
+    RULE_OUT_SLOWNESS: "check the network too",
+    ", and use --network for networks": "",
+    "choose a free one with --address": "type a free one",
+}
+# How advice begins that would repeat the headline of a VPN, and how it begins instead.
+_WITHOUT_HEADLINE = {
+    "No node has a majority, so the VPN is down and the cluster": "No node has a majority, so the cluster",
+    "The VPN may be down, because no gateway": "No gateway",
 }
 
 _RECOVER = "rebuild the cluster from a surviving node. `raftstore recover --help` explains how."
@@ -62,7 +76,7 @@ def summary(views: Views, config: ClusterConfig) -> Summary:
         headline, _, advice = sentence.partition(". ")
     else:
         headline = "The VPN is starting" if sentence == STILL_STARTING else _about_vpn(views, causes)
-        advice = sentence.removeprefix(f"{headline}. ") if causes else ""
+        advice = _replaced(sentence.removeprefix(f"{headline}. "), _WITHOUT_HEADLINE) if causes else ""
     if not causes:
         return Summary(headline, advice, "healthy", last_resort)
     cuts_off_clients = sentence != STILL_STARTING and causes & {*MAY_BE_DOWN, Cause.SESSIONS_WAIT}
@@ -72,7 +86,13 @@ def summary(views: Views, config: ClusterConfig) -> Summary:
 
 def without_options(text: str) -> str:
     """Return a message of the commands without its hints at their options, which the page's reader cannot pass."""
-    return text.replace(WAITS_LONGER, "").replace(RULE_OUT_SLOWNESS, "check the network too")
+    return _replaced(text, _WITHOUT_OPTIONS)
+
+
+def _replaced(text: str, replacements: Mapping[str, str]) -> str:
+    for old, new in replacements.items():
+        text = text.replace(old, new)
+    return text
 
 
 def _without_manual(advice: str) -> tuple[str, tuple[str, ...]]:

@@ -87,6 +87,7 @@ async function change(orders, cutsOff = false) {
     messages.push(result.outcome === "unknown" ? aboutUnknown(order, result.message, isCutOff) : result.message);
     if (result.outcome !== "done") break;
     if (order.action === "update") noteSaved();
+    if (result.stays_disabled && order === orders.at(-1)) messages.push("It is still disabled. To let it connect, use its switch.");
   }
   setChanging(false);
   ask();

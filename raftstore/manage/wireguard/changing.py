@@ -200,14 +200,18 @@ async def apply_change(
         written = await change_table(client, announced_edit)
     if change.expires_at is not None:
         progress(about_expiry(name, change.expires_at))
-    if DISABLED + name in written:
-        enable = shell_command("raftstore wireguard enable", name)
-        progress(f"{name} is still disabled. To let it connect, run: {enable}")
+    if DISABLED + name in written or (change.expires_at is not None and edit.stays_disabled):
+        progress(about_still_disabled(name))
     if CLIENTS + name in written:
         settings = {} if edit.applied is None else dict(edit.applied.settings)
         lease_ms = settings.get("timing.lease_ttl_ms", cluster.config.timing.lease_ttl_ms)
         progress(f"The gateways serve {name} again within {int(lease_ms) / 1_000:g} s.")
     return edit.result()
+
+
+def about_still_disabled(name: str) -> str:
+    """Return the reminder that a change has not enabled this client."""
+    return f"{name} is still disabled. To let it connect, run: {shell_command('raftstore wireguard enable', name)}"
 
 
 class _ClientEdit:
@@ -221,6 +225,7 @@ class _ClientEdit:
         self._basis = basis
         self._secret = change.preshared_key
         self._all_clients: dict[str, ClientEntry] = {}
+        self.stays_disabled = False
 
     async def prepare(self, client: Client) -> Mapping[str, bytes]:
         """Fetch what the checks and the configuration need, and return the table's entries."""
@@ -255,10 +260,11 @@ class _ClientEdit:
         self._all_clients[name] = entry
         expiry = expiry_of(entries, name)
         is_revived = change.expires_at is not None and expiry is not None and expiry.has_disabled
+        self.stays_disabled = CLIENTS + name not in entries and not is_revived
         dated = storing(entries, name, _changed_expiry(expiry, entry, change.expires_at))
         if entry._replace(label=previous.label) == previous and not is_revived:
             return dated | ({} if entry == previous else {LABELS + name: pack_label(entry)})
-        place = (CLIENTS if CLIENTS + name in entries or is_revived else DISABLED) + name
+        place = (DISABLED if self.stays_disabled else CLIENTS) + name
         own = (CLIENTS + name, DISABLED + name, LABELS + name)
         others = {each: value for each, value in entries.items() if each not in own}
         _admit(Roster(others, self._cluster.config, self._hosts), name, entry)
