@@ -9,7 +9,7 @@ from raftstore.config.tables import FLOATING
 from raftstore.doctor.report import Check, Verdict
 from raftstore.members import WITNESS
 from raftstore.system import conntrack
-from raftstore.wireguard.kernel.firewall import list_firewall
+from raftstore.system.firewall.listing import list_firewall
 
 NAME = "conntrack"
 SHOWN_BY = "the gateway's conntrack check"  # Only a WireGuard gateway has one.

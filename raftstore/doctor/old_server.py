@@ -11,12 +11,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from raftstore.config import WireguardTable
+from raftstore.system.firewall.listing import list_firewall
 from raftstore.system.programs import run
 from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Impact
-from raftstore.wireguard.kernel.firewall.checks import findings_of, list_firewall
+from raftstore.wireguard.kernel.firewall.checks import findings_of, unread_findings
 from raftstore.wireguard.kernel.firewall.forecast import Forecast
 from raftstore.wireguard.server_files.hiding import shown
 from raftstore.wireguard.server_files.model import Command, Server
@@ -71,7 +72,7 @@ class OldServer:
         return [
             *(finding if finding.problem in known else self._after_the_stop(finding) for finding in found),
             *(self._unforeseen((at_start | at_stop)[text]) for text in dict.fromkeys(forecast.unforeseen)),
-            *unread,
+            *unread_findings(unread),
         ]
 
     def _after_the_stop(self, finding: Finding) -> Finding:

@@ -8,20 +8,18 @@ from collections.abc import Callable, Collection
 from raftstore.config import WireguardTable
 from raftstore.gateway.checks import HealthCheck
 from raftstore.store.node.gateway_api import Fitness
+from raftstore.system.firewall.iptables import has_legacy_tables
+from raftstore.system.firewall.listing import LISTED_CHARS_PER_S, list_firewall
+from raftstore.system.firewall.model import Packet
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.findings import Finding, Impact
-from raftstore.wireguard.kernel.firewall import firewall_findings, list_firewall
-from raftstore.wireguard.kernel.firewall.iptables import has_legacy_tables
-from raftstore.wireguard.kernel.firewall.model import Packet
+from raftstore.wireguard.kernel.firewall import firewall_findings
 from raftstore.wireguard.kernel.notifications import Subject
 
 CONFIRM_AFTER_S = 1.0  # A firewall may briefly drop everything while it is being loaded.
 # A probe may have passed just before a rule was added. After this many more reads, a later probe has hit the rule.
 REFUTING_READS = 7
-# fail2ban changes a large firewall constantly. So the pause after a check grows by one second per this many characters
-# of the listing (about 75 rules), until only the sweeps remain.
-LISTED_CHARS_PER_S = 25_000
 
 
 class FirewallWatch:

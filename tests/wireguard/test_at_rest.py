@@ -142,7 +142,7 @@ def test_a_firewall_and_a_router_that_appear_later_are_noticed_without_a_sweep(b
 def test_a_large_firewall_is_parsed_in_a_child_process_and_read_less_often(bench, monkeypatch):
     gateway = bench.gateway
     bench.start()
-    monkeypatch.setattr("raftstore.wireguard.kernel.firewall.nftables._rules", None)  # This process cannot parse now.
+    monkeypatch.setattr("raftstore.system.firewall.nftables._rules", None)  # This process cannot parse now.
     bans = "".join(f"ip saddr 198.18.{n // 256}.{n % 256} drop\n" for n in range(2_000))
     chain = f"chain in {{\ntype filter hook input priority 0; policy drop\n{bans}}}"
     gateway.host.run("nft", "-f", "-", text=f"table inet bans {{\n{chain}\n}}")

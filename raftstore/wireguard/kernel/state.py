@@ -11,34 +11,32 @@ from collections.abc import Iterable, Sequence
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
-    IPv4Network,
     IPv6Address,
     IPv6Interface,
-    IPv6Network,
     ip_interface,
-    ip_network,
 )
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import orjson
 
 from raftstore.system import apparmor, error_texts
+from raftstore.system.ip_stack import EVERYWHERE as EVERYWHERE
+from raftstore.system.ip_stack import SETTINGS as SETTINGS
+from raftstore.system.ip_stack import TABLES as TABLES
+from raftstore.system.ip_stack import Network as Network
+from raftstore.system.ip_stack import covers as covers
+from raftstore.system.ip_stack import ip_versions as ip_versions
+from raftstore.system.ip_stack import setting as setting
 from raftstore.system.programs import FLAGS, CommandError, NotReadyYet, ask_device, run
 from raftstore.wireguard.kernel.netlink import dump, read_attributes
 
 Address = IPv4Address | IPv6Address
-Network = IPv4Network | IPv6Network
 
 MARK = 82  # identifies a gateway's own proxy entries, forwarding sysctls and rules
 MAIN_TABLE = 254
 LOCAL_TABLE = 255
-EVERYWHERE: dict[int, Network] = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
 # systemd-networkd removes all routes and rules that it does not manage, except those with this protocol.
 KEPT = "protocol kernel"
-
-SETTINGS = Path("/proc/sys/net")
-TABLES = Path("/proc/thread-self/net")
 
 _KERNEL_PROTOCOL = "2"
 _IFF_UP = 0x1
@@ -168,19 +166,6 @@ def ip_batch(version: int, lines: Iterable[str], ignore: Sequence[str] = ()) -> 
         run("ip", f"-{version}", *(["-force"] if ignore else []), "-batch", "-", text=text, ignore=ignore)
 
 
-def ip_versions() -> tuple[int, ...]:
-    """Return the IP versions that the kernel supports."""
-    return (4, 6) if (SETTINGS / "ipv6").exists() else (4,)
-
-
-def setting(name: str) -> int | None:
-    """Return a sysctl by its path under /proc/sys/net, or None if it does not exist."""
-    try:
-        return int((SETTINGS / name).read_text())
-    except FileNotFoundError:
-        return None
-
-
 def settings_like(pattern: str) -> list[str]:
     """Return the names of the sysctls that match a pattern such as "ipv6/conf/*/forwarding"."""
     return sorted(str(path.relative_to(SETTINGS)) for path in SETTINGS.glob(pattern))
@@ -201,8 +186,3 @@ def ensure_setting(name: str, value: int) -> list[str]:
             advice = f"{confinement}; {apparmor.REMEDY}"
         raise CommandError(f"{path} cannot be set to {value} ({problem.strerror}); {advice}") from None
     return [str(path)]
-
-
-def covers(outer: Network, inner: Network) -> bool:
-    """Return whether all addresses of `inner` are in `outer`."""
-    return outer.prefixlen <= inner.prefixlen and inner.network_address in outer

@@ -20,9 +20,9 @@ from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import COMPARE_S
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import GatewayApi, GatewayReport
+from raftstore.system.firewall.model import Packet
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.data_path import KernelPath
-from raftstore.wireguard.kernel.firewall.model import Packet
 from raftstore.wireguard.kernel.probe_peer import ProbeAdmission
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.probe.attempt import Plan

@@ -10,14 +10,14 @@ import pytest
 
 from jepsen_like.tunnel.user import ARRIVES_S
 from raftstore.config import WireguardTable
+from raftstore.system.firewall.iptables import parse_table
+from raftstore.system.firewall.model import Packet
 from raftstore.system.programs import which
 from raftstore.testing.network import CLIENTS, INSIDE
 from raftstore.wireguard.firewall_watch import FirewallWatch
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.findings import Impact
 from raftstore.wireguard.kernel.firewall.checks import findings_in
-from raftstore.wireguard.kernel.firewall.iptables import parse_table
-from raftstore.wireguard.kernel.firewall.model import Packet
 from tests.wireguard.documented import UFW, rules_of_the_page
 
 pytestmark = pytest.mark.real_clock
@@ -302,9 +302,7 @@ def test_the_advice_fixes_the_firewall_behind_a_balancer_with_nat_and_dns(lone, 
 @pytest.fixture
 def only_nft(monkeypatch):
     """The gateway finds no iptables, as in a container whose host has it."""
-    monkeypatch.setattr(
-        "raftstore.wireguard.kernel.firewall.checks.which", lambda name: which(name) if name == "nft" else None
-    )
+    monkeypatch.setattr("raftstore.system.firewall.listing.which", lambda name: which(name) if name == "nft" else None)
 
 
 def advice_with_nat(gateway):

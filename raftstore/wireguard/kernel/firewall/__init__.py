@@ -4,6 +4,7 @@ This needs no traffic, so the result is known before the first client arrives. N
 `checks.py`.
 """
 
-from raftstore.wireguard.kernel.firewall.checks import firewall_findings, list_firewall
+from raftstore.system.firewall.listing import list_firewall
+from raftstore.wireguard.kernel.firewall.checks import firewall_findings
 
 __all__ = ["firewall_findings", "list_firewall"]

@@ -5,96 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
 from ipaddress import collapse_addresses, ip_network
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
-from raftstore.system.priority import without_reserve
-from raftstore.system.programs import CommandError, call_in_child, run, which
+from raftstore.system.firewall.listing import IN_PROCESS_MAX_CHARS, UNREADABLE, Drop, Listing, find_drop
+from raftstore.system.firewall.model import Packet, RuleTable
+from raftstore.system.programs import CommandError, call_in_child
 from raftstore.wireguard.kernel.findings import Finding, Impact
-from raftstore.wireguard.kernel.firewall import iptables, nftables
-from raftstore.wireguard.kernel.firewall.model import Packet, RuleTable
-from raftstore.wireguard.kernel.state import EVERYWHERE, Network, covers, ip_versions, links
-
-# A longer listing, as fail2ban produces, is parsed in a child process. This is about 300 rules.
-IN_PROCESS_MAX_CHARS = 100_000
+from raftstore.wireguard.kernel.state import EVERYWHERE, Network, covers, links
 
 _DNS_PORT = 53
 _POLICY = "to-vpn"  # the name of the firewalld policy in our advice
 _GUIDE = 'see "Firewalls" in the manual to make that permanent'
-# Other versions of these tools may print unexpected output. That must not keep a gateway from serving.
-_UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
-_NFTABLES = 0  # marks an nftables listing, where an iptables listing has its IP version
-# A listing with one of these has a rule that makes the kernel track all connections.
-_TRACKING = (
-    *('"ct":', '"ct count":', '"snat":', '"dnat":', '"masquerade":', '"redirect":'),
-    *("-m conn", "-m state", "-j SNAT", "-j DNAT", "-j MASQUERADE", "-j REDIRECT", "-j NETMAP", "-j CONNMARK"),
-)
-
-
-class Drop(NamedTuple):
-    """Where packets are dropped."""
-
-    table: RuleTable
-    chain: str
-
-    @property
-    def program(self) -> str:
-        """The command that adds rules there. It may exist only on the host, if this runs in a container."""
-        return self.table.program_for(self.chain)
-
-    def __str__(self) -> str:
-        return f"the firewall (chain {self.chain} of {self.program})"
-
-
-class Listing(NamedTuple):
-    """The machine's rules, as printed by its firewall tools."""
-
-    texts: list[tuple[int, str]]  # each with its IP version, or `_NFTABLES`
-    unread: list[Finding]  # one finding, if a tool failed
-
-    @property
-    def size(self) -> int:
-        """The number of characters, which determines the cost of a check."""
-        return sum(len(text) for _, text in self.texts)
-
-    def may_track_connections(self) -> bool:
-        """Return False only if all rules could be read, and none needs conntrack."""
-        listed = {version for version, _ in self.texts}
-        if self.unread or _NFTABLES not in listed or iptables.has_legacy_tables():
-            return True
-        if listed == {_NFTABLES} and '"xt":' in self.texts[0][1]:  # Only `iptables-save` could tell what that is.
-            return True
-        return any(word in text for _, text in self.texts for word in _TRACKING)
-
-    def parse(self) -> tuple[list[RuleTable], list[Finding]]:
-        """Return the tables, and a finding if some cannot be parsed."""
-        tables: list[RuleTable] = []
-        unread = self.unread
-        for version, text in self.texts:
-            try:
-                tables += nftables.parse_tables(text) if version == _NFTABLES else iptables.parse_tables(version, text)
-            except _UNREADABLE as problem:
-                unread = [_unread(problem)]
-        return tables, unread
-
-
-def list_firewall() -> Listing:
-    """List the rules with the installed tools. This takes seconds for very large rulesets."""
-    # iptables comes first. `nft` lists its tables too, but does not fully understand them and must not change them.
-    sources: list[tuple[Sequence[str], int]] = [
-        *((iptables.list_command(version), version) for version in ip_versions()),
-        (nftables.LIST_COMMAND, _NFTABLES),
-    ]
-    texts = []
-    unread = []
-    for command, version in sources:
-        try:
-            if which(command[0]) is not None:
-                texts.append((version, run(*command, within=without_reserve())))
-        except CommandError as problem:
-            unread = [_unread(problem)]
-    return Listing(texts, unread)
 
 
 def firewall_findings(
@@ -110,8 +33,10 @@ def firewall_findings(
     try:
         found = call_in_child(_judge_json, listing.texts, asdict(settings), list(exits), packets)
     except CommandError as problem:
-        return [_unread(problem)]
-    return [Finding(Impact(severity), problem, remedy) for severity, problem, remedy in found] + listing.unread
+        return unread_findings(str(problem) or repr(problem))
+    return [Finding(Impact(severity), problem, remedy) for severity, problem, remedy in found] + unread_findings(
+        listing.unread
+    )
 
 
 def _judge_json(
@@ -121,7 +46,7 @@ def _judge_json(
     keys = {key: tuple(value) if isinstance(value, list) else value for key, value in keys.items()}
     for packet in packets:
         packet.update(source=ip_network(packet["source"]), destination=ip_network(packet["destination"]))
-    found = _judge(Listing(texts, []), WireguardTable(**keys), exits, [Packet(**packet) for packet in packets])
+    found = _judge(Listing(texts), WireguardTable(**keys), exits, [Packet(**packet) for packet in packets])
     return [(finding.severity.value, finding.problem, finding.remedy) for finding in found]
 
 
@@ -129,7 +54,7 @@ def _judge(
     listing: Listing, settings: WireguardTable, exits: Collection[str], passed: Collection[Packet]
 ) -> list[Finding]:
     tables, unread = listing.parse()
-    return findings_of(tables, settings, exits, passed) + unread
+    return findings_of(tables, settings, exits, passed) + unread_findings(unread)
 
 
 def findings_of(
@@ -139,8 +64,8 @@ def findings_of(
     try:
         tables = [table for table in tables if not any(map(table.dropping_chain, passed))]
         return findings_in(tables, settings, exits, _own_addresses(settings))
-    except _UNREADABLE as problem:  # Values in rules are parsed only when a packet reaches them.
-        return [_unread(problem)]
+    except UNREADABLE as problem:  # Values in rules are parsed only when a packet reaches them.
+        return unread_findings(str(problem) or repr(problem))
 
 
 def _own_addresses(settings: WireguardTable) -> list[Network]:
@@ -149,9 +74,10 @@ def _own_addresses(settings: WireguardTable) -> list[Network]:
     return [] if outer is None else [ip_network(address.ip) for address in outer.addresses]
 
 
-def _unread(problem: Exception) -> Finding:
+def unread_findings(error: str) -> list[Finding]:
+    """Return a note about the error in reading the rules, if there was one."""
     remedy = 'check them by hand against "Firewalls" in the manual'
-    return Finding(Impact.NOTE, f"the firewall's rules cannot be read: {problem}", remedy)
+    return [Finding(Impact.NOTE, f"the firewall's rules cannot be read: {error}", remedy)] if error else []
 
 
 def findings_in(
@@ -182,7 +108,7 @@ def _port_findings(
 
     port = settings.port
     packets = [from_outside(settings.outer, to, "udp", port) for to in receivers]
-    if drop := _drop(tables, packets):
+    if drop := find_drop(tables, packets):
         problem = f"{drop} drops client packets to UDP port {port}"
         yield Finding(Impact.UNHEALTHY, problem, f"run {_port_rule(drop, 'udp', port, settings.outer)}; {_GUIDE}")
 
@@ -191,7 +117,7 @@ def _port_findings(
     anywhere = [EVERYWHERE[to.version] for to in receivers]
     devices = (settings.outer, settings.inner)
     packets = [from_outside(device, net, "tcp", port) for device in devices for net in anywhere]
-    if port and (drop := _drop(tables, packets)):
+    if port and (drop := find_drop(tables, packets)):
         problem = f"{drop} drops the health checks for TCP port {port}"
         yield Finding(Impact.WARNS, problem, f"run {_port_rule(drop, 'tcp', port, settings.outer)}; {_GUIDE}")
 
@@ -202,7 +128,7 @@ def _dns_findings(tables: Sequence[RuleTable], settings: WireguardTable) -> Iter
     for server in (ip_network(text) for text in settings.tunnel_addresses if text in settings.dns):
         askers = [clients for clients in ranges if clients.version == server.version]
         queries = [Packet("input", settings.device, "", asker, server, "udp", "new", _DNS_PORT) for asker in askers]
-        if drop := _drop(tables, queries):
+        if drop := find_drop(tables, queries):
             problem = f"{drop} drops the clients' DNS queries to {server.network_address}"
             rules = (
                 _port_rule(drop, protocol, _DNS_PORT, settings.device, only_there=True) for protocol in ("udp", "tcp")
@@ -219,7 +145,7 @@ def _forward_findings(
     beyond = _networks_beyond(settings, clients.version)
 
     def drop_of(ways: Sequence[Packet]) -> Drop | None:
-        return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+        return find_drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
 
     def from_clients(devices: Collection[str], state: str, hosts: Network = anywhere) -> Drop | None:
         return drop_of([Packet("forward", tunnel, to, clients, hosts, "tcp", state, not_to=ranges) for to in devices])
@@ -279,7 +205,7 @@ def _between_gateways_findings(
 
     def drop_of(source: str, target: str) -> Drop | None:
         ways = [Packet("forward", source, target, clients, clients, protocol, "new") for protocol in ("tcp", "udp")]
-        return _drop(tables, ways)
+        return find_drop(tables, ways)
 
     within = drop_of(tunnel, tunnel)
     across = drop_of(tunnel, inner) or drop_of(inner, tunnel)
@@ -304,7 +230,7 @@ def _reach_the_gateway(tables: Sequence[RuleTable], settings: WireguardTable, cl
     ways = [
         Packet("input", settings.device, "", clients, to, "tcp", "new") for to in meant if to.version == clients.version
     ]
-    return bool(ways) and not _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+    return bool(ways) and not find_drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
 
 
 def _client_ranges(settings: WireguardTable, version: int) -> list[Network]:
@@ -318,16 +244,6 @@ def _networks_beyond(settings: WireguardTable, version: int) -> list[Network]:
     within = [ip_network(text) for text in (*settings.clients, *settings.tunnel_addresses, settings.address) if text]
     named = (network for network in map(ip_network, settings.networks) if network.version == version)
     return [network for network in named if not any(covers(known, network) for known in within)]
-
-
-def _drop(tables: Sequence[RuleTable], packets: Sequence[Packet]) -> Drop | None:
-    """Return where the first of these packets is dropped, if all of them are."""
-    with_dnat = {version for table in tables if table.has_dnat for version in table.versions}
-    drops = [
-        next((Drop(table, chain) for table in tables if (chain := table.dropping_chain(packet))), None)
-        for packet in (each._replace(may_be_redirected=each.source.version in with_dnat) for each in packets)
-    ]
-    return drops[0] if drops and all(drops) else None
 
 
 def _is_ufw(drop: Drop) -> bool:

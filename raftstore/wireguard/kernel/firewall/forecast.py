@@ -14,8 +14,8 @@ from ipaddress import ip_network
 from itertools import product
 from typing import NamedTuple
 
-from raftstore.wireguard.kernel.firewall.iptables import VERDICTS, options_in, parse_rule
-from raftstore.wireguard.kernel.firewall.model import RuleTable
+from raftstore.system.firewall.iptables import VERDICTS, options_in, parse_rule
+from raftstore.system.firewall.model import RuleTable
 
 _WITHOUT_RULES = {"echo", "exit", "ip", "logger", "resolvconf", "resolvectl", "sleep", "sysctl", "tc", "true", "wg"}
 _IPTABLES = re.compile(r"(ip6?tables)(-nft|-legacy)?")

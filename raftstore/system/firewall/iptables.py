@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from ipaddress import ip_network
 
-from raftstore.wireguard.kernel.firewall.model import (
+from raftstore.system.firewall.model import (
     Answer,
     Chain,
     FilterRule,
@@ -20,7 +20,7 @@ from raftstore.wireguard.kernel.firewall.model import (
     is_device,
     negated,
 )
-from raftstore.wireguard.kernel.state import TABLES
+from raftstore.system.ip_stack import TABLES
 
 _PROGRAMS = {4: "iptables", 6: "ip6tables"}
 _HOOKS = {"INPUT": "input", "FORWARD": "forward"}

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, summarize_address_range
 from typing import NamedTuple
 
-from raftstore.wireguard.kernel.state import Network, covers
+from raftstore.system.ip_stack import Network, covers
 
 
 class Packet(NamedTuple):

@@ -8,7 +8,7 @@ from functools import partial
 from ipaddress import ip_network
 from typing import Any
 
-from raftstore.wireguard.kernel.firewall.model import (
+from raftstore.system.firewall.model import (
     Answer,
     Chain,
     FilterRule,
