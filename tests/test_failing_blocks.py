@@ -4,6 +4,7 @@ Functions stand in for the programs. The deep steps run the same blocks with the
 """
 
 import re
+import shutil
 import subprocess
 from typing import NamedTuple
 
@@ -22,12 +23,15 @@ call() {
     echo "$*" >>"$HOME/calls"
     [ "$*" != "$FAILING" ] || return
     case "$*" in
-    "raftstore snapshot save /"*) [ ! -e "$4" ] && echo new >"$4" ;;
+    "raftstore snapshot save /"*) echo new >"$4" ;;
     "tar -C "*" -czf "*) echo new >"$5" ;;
     *) echo new ;;
     esac
 }
 apt() { :; }
+date() { echo "$TODAY"; }
+backup=vpn-monday.snap
+sessions=--end-sessions
 for program in docker ip kubectl nft ping raftstore ssh systemctl tar; do
     eval "$program() { call $program \\"\\$@\\"; }"
 done
@@ -39,9 +43,6 @@ WG0 = "etc/wireguard/wg0.conf"
 [METADATA] = blocks("clouds.md", "Keep clients away from the metadata service")
 # Each block that replaces a file, with that file and the commands that must succeed first.
 REPLACING = {
-    "kubernetes backup": (page.BACK_UP, "monday.snap", ("snapshot save", "snapshot inspect")),
-    "snapshot": (*blocks("maintain.md", "Back up"), "root/monday.snap", ("snapshot save", "-czf")),
-    "directory": (*blocks("maintain.md", "Back up"), "root/monday.tar.gz", ("snapshot save", "-czf")),
     "fallback": (blocks("recovery.md", "Fall back to a plain server")[0], WG0, ("export",)),
     "docker fallback": (blocks("containers.md", "Fall back with Docker")[0], WG0, ("export",)),
     "move out": (blocks("move-in.md", "4. Move out again")[0], WG0, ("export",)),
@@ -51,10 +52,15 @@ REPLACING = {
 }
 # These replace a file that the reader may have written.
 KEEPING = ("fallback", "docker fallback", "move out", "conntrackd", "announce", "metadata")
+# Each block that makes a backup, with the files that it writes on a given day.
+BACKING_UP = {
+    "kubernetes backup": (page.BACK_UP, ("vpn-{}.snap",)),
+    "backup": (*blocks("maintain.md", "Back up"), ("root/backups/{}/cluster.snap", "root/backups/{}/gw.tar.gz")),
+}
 RESTARTING = {"update": page.UPDATE, "renew": page.RENEW, "rotate": page.ROTATE}
 RESTORING = {"kubernetes restore": page.RESTORE, "restore": blocks("recovery.md", "Restore")[0]}
 OTHERS = {"set up": page.SET_UP, "revoke": page.REVOKE, "volume": page.REPLACE_VOLUME}
-ALL = {name: block for name, (block, _, _) in REPLACING.items()} | RESTARTING | RESTORING | OTHERS
+ALL = {name: block for name, (block, *_) in (REPLACING | BACKING_UP).items()} | RESTARTING | RESTORING | OTHERS
 
 
 class Pasted(NamedTuple):
@@ -68,12 +74,13 @@ def paste(tmp_path):
     for directory in ("vpn", "root/gw", "etc/conntrackd", "etc/raftstore", "etc/wireguard", "srv/raftstore"):
         (tmp_path / directory).mkdir(parents=True)
 
-    def run(block, failing=""):
+    def run(block, failing="", today="tuesday"):
+        shutil.rmtree(tmp_path / "root/backups" / today, ignore_errors=True)
         bundles = [f"root/gw/{name}.bundle" for name in ("vpn-2", "witness")]
-        for file in ("calls", "vpn.yaml", *bundles, *(file for _, file, _ in REPLACING.values())):
+        for file in ("calls", "vpn.yaml", "vpn-monday.snap", *bundles, *(file for _, file, _ in REPLACING.values())):
             (tmp_path / file).write_text("" if file == "calls" else "old\n")
         block = re.sub(r"(?<=[ =])(?=/(root|etc|srv))", str(tmp_path), block)
-        variables = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "FAILING": failing}
+        variables = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "FAILING": failing, "TODAY": today}
         done = subprocess.run(["bash", "-c", STAND_INS + page.HELPERS + block], cwd=tmp_path, env=variables, input=b"")
         calls = (tmp_path / "calls").read_text().splitlines()
         return Pasted(done.returncode, [call for call in calls if call != CLEAN_UP])
@@ -98,6 +105,31 @@ def test_a_file_is_replaced_only_by_a_complete_one(paste, tmp_path, name):
         [call] = [call for call in calls if words in call]
         paste(block, failing=call)
         assert (tmp_path / file).read_text() == "old\n"
+
+
+@pytest.mark.parametrize("name", BACKING_UP)
+def test_a_backup_leaves_the_previous_one_alone(paste, tmp_path, name):
+    """The new one may be a valid backup of a loss."""
+    block, files = BACKING_UP[name]
+    paste(block, today="saturday")
+    for file in files:
+        (tmp_path / file.format("saturday")).write_text("good\n")
+    paste(block, today="sunday")
+    for file in files:
+        assert [(tmp_path / file.format(day)).read_text() for day in ("saturday", "sunday")] == ["good\n", "new\n"]
+
+
+@pytest.mark.parametrize("name", BACKING_UP)
+def test_only_a_complete_backup_gets_its_name(paste, tmp_path, name):
+    block, files = BACKING_UP[name]
+    [saving] = [call for call in paste(block).calls if "snapshot save" in call]
+    assert paste(block, failing=saving.replace("tuesday", "friday"), today="friday").status == 1
+    assert not any((tmp_path / file.format("friday")).exists() for file in files)
+
+
+def test_no_volume_is_deleted_before_the_choice_about_sessions_is_made(paste):
+    status, calls = paste(f"unset sessions\n{page.RESTORE}")
+    assert status == 1 and not any("delete" in call for call in calls)
 
 
 @pytest.mark.parametrize("name", KEEPING)

@@ -147,7 +147,7 @@ async def begin_again(cluster: FaultyCluster, case: Restoration) -> None:
             saved = load_backup(case.backup).machine
             saved_from = case.saved_from
             words = ["snapshot", "restore", str(case.backup)]
-        status, said = await cluster.command(case.first, *words, "--node", case.first)
+        status, said = await cluster.command(case.first, *words, "--keep-sessions", "--node", case.first)
         if status != 0:
             raise NotNow(f"the cluster was not restored: {said}")
         begun = await asyncio.to_thread(state_in, directory)

@@ -59,8 +59,8 @@ def save(target: Target, file: str, local: bool) -> None:
     key. In that case, give it a copy of the old cluster.conf.
 
     \b
-      raftstore snapshot save monday.snap
-      raftstore snapshot save - | gzip > monday.snap.gz
+      raftstore snapshot save vpn-$(date +%F).snap
+      raftstore snapshot save - | gzip > vpn-$(date +%FT%H%M%S).snap.gz
     """
     target = replace(target, on_unknown_key=_warn)
     if file not in _STDOUT:
@@ -100,26 +100,48 @@ _above = click.option(
     help="Start all epochs and versions above N. You need this only if the clock was set back.",
 )
 _confirm = click.option("--confirm", metavar="WORDS", help=f'For scripts: "{CONFIRMATION}" skips the prompt.')
-_end_sessions = click.option("--end-sessions", is_flag=True, help="End all sessions. Otherwise clients can reattach.")
+_end_sessions = click.option(
+    "--end-sessions", is_flag=True, help="End all sessions. Clients must log in again, and the values are lost."
+)
+_keep_sessions = click.option(
+    "--keep-sessions",
+    is_flag=True,
+    help="Let clients reattach. Sessions that ended after this data was current are back, and later requests can be "
+    "replayed.",
+)
+_settings_from_file = click.option(
+    "--settings-from-file", is_flag=True, help="Replace the cluster's stored settings with those in cluster.conf."
+)
 
 
 @snapshot.command("restore")
 @_file
+@_end_sessions
+@_keep_sessions
+@_settings_from_file
 @_confirm
 @_above
-@_end_sessions
 @_restoring
-def restore_file(target: Target, file: str, above: int, end_sessions: bool, confirm: str | None) -> None:
+def restore_file(
+    target: Target,
+    file: str,
+    end_sessions: bool,
+    keep_sessions: bool,
+    settings_from_file: bool,
+    above: int,
+    confirm: str | None,
+) -> None:
     """Bootstrap a new cluster from the state in FILE, after the old cluster has been shut down permanently.
 
     Run this for one node only. The new cluster serves once all other nodes in cluster.conf have started with empty data
     directories. If a proxy still accepts connections for an old node, you must confirm that the node is down.
 
-    FILE may be compressed with gzip. Use - for standard input.
+    You must choose --end-sessions or --keep-sessions. FILE may be compressed with gzip. Use - for standard input.
 
     \b
-      raftstore snapshot restore monday.snap --node vpn-1
+      raftstore snapshot restore monday.snap --node vpn-1 --end-sessions
     """
+    _require_one(end_sessions, keep_sessions)
     target = with_own_data(target)
     [node] = target.nodes
     restored = restore_cluster(
@@ -128,6 +150,7 @@ def restore_file(target: Target, file: str, above: int, end_sessions: bool, conf
         _backup_in(file),
         above=above,
         end_sessions=end_sessions,
+        settings_from_file=settings_from_file,
         confirm=confirm or (_cannot_ask if file in _STDIN else _ask),
         progress=print_progress,
     )
@@ -141,36 +164,57 @@ def restore_file(target: Target, file: str, above: int, end_sessions: bool, conf
 
 
 @click.command()
+@_end_sessions
+@_keep_sessions
+@_settings_from_file
 @_confirm
 @_above
-@_end_sessions
 @_restoring
-def recover(target: Target, above: int, end_sessions: bool, confirm: str | None) -> None:
+def recover(
+    target: Target, end_sessions: bool, keep_sessions: bool, settings_from_file: bool, above: int, confirm: str | None
+) -> None:
     """Rebuild the cluster from one node's data, after a majority of the nodes have lost their disks.
 
-    Stop the node first. Any changes that it never received are lost. Its old data directory is renamed and kept. The
-    node serves as soon as you start it. Then start the others with empty data directories.
+    Stop the node first. Any changes that it never received are lost, so you must choose --end-sessions or
+    --keep-sessions. Its old data directory is renamed and kept. The node serves as soon as you start it. Then start the
+    others with empty data directories.
 
     Make sure that the other nodes are stopped. If they come back with their old data, they stop when they contact the
     new cluster, but until then they may serve alongside it. On a machine set up by `raftstore install`, the command
     finds the installed node's data.
 
     \b
-      raftstore recover --node vpn-1
+      raftstore recover --node vpn-1 --end-sessions
     """
+    _require_one(end_sessions, keep_sessions)
     target = with_own_data(target)
     [node] = target.nodes
     if service := service_of(target):
         with locked(node.data_dir / "lock", f"{node.id} is still running. Stop it first: systemctl stop {service}"):
             pass
     recovered = recover_cluster(
-        target.config, node.id, confirm=confirm or _ask, above=above, end_sessions=end_sessions, progress=print_progress
+        target.config,
+        node.id,
+        confirm=confirm or _ask,
+        above=above,
+        end_sessions=end_sessions,
+        settings_from_file=settings_from_file,
+        progress=print_progress,
     )
     _show_changed_settings(target, recovered.changed_settings)
     click.echo(
         f"{node.id} is recovered. Its old data is in {recovered.old_data_dir}. Start it: {_start_command(target)}\n"
         "Then start the other nodes with empty data directories. Keep their old ones elsewhere."
     )
+
+
+def _require_one(end_sessions: bool, keep_sessions: bool) -> None:
+    if end_sessions == keep_sessions:
+        raise click.UsageError(
+            "Give either --end-sessions or --keep-sessions. The first makes all clients log in again, and loses the "
+            "sessions' values. The second brings back each session that has ended since this data was current, even "
+            "that of a banned user."
+        )
 
 
 def _ask() -> str:

@@ -81,7 +81,10 @@ def piped(data: bytes, *arguments: str) -> Result:
 @pytest.mark.parametrize("data", [gzip.compress(BACKUP), gzip.compress(BACKUP[:3]) + gzip.compress(BACKUP[3:])])
 def test_a_gzipped_backup_is_read(data):
     assert json.loads(inspect(data).stdout)["index"] == 7
-    assert cli("snapshot", "restore", "monday.packed", "--node", "vpn-1", "-c", "own.conf").exit_code == 0
+    assert (
+        cli("snapshot", "restore", "--keep-sessions", "monday.packed", "--node", "vpn-1", "-c", "own.conf").exit_code
+        == 0
+    )
     assert manage.load_backup(io.BytesIO(data)).end == (7, 2)
 
 
@@ -142,7 +145,9 @@ def test_a_backup_whose_beginning_was_overwritten_with_text_is_damaged():
 
 def test_a_node_does_not_start_from_a_compressed_snapshot():
     Path("monday.snap").write_bytes(BACKUP)
-    assert cli("snapshot", "restore", "monday.snap", "--node", "vpn-1", "-c", "own.conf").exit_code == 0
+    assert (
+        cli("snapshot", "restore", "--keep-sessions", "monday.snap", "--node", "vpn-1", "-c", "own.conf").exit_code == 0
+    )
     [snapshot] = Path("data/vpn-1").rglob("*.snap")
     snapshot.write_bytes(gzip.compress(snapshot.read_bytes()))
     with pytest.raises(CorruptionError):
@@ -171,7 +176,7 @@ def test_a_backup_is_read_from_dev_stdin():
 
 def test_a_restore_from_stdin_needs_the_confirmation_option(monkeypatch):
     monkeypatch.setattr(recovery, "_probe_others", lambda *_: ["vpn-2"])
-    restore = ("restore", "-", "--node", "vpn-1", "-c", "own.conf")
+    restore = ("restore", "-", "--keep-sessions", "--node", "vpn-1", "-c", "own.conf")
     refused = piped(BACKUP, *restore)
     assert refused.exit_code == 1 and "--confirm" in refused.stderr and not Path("data/vpn-1").exists()
     assert piped(BACKUP, *restore, "--confirm", recovery.CONFIRMATION).exit_code == 0

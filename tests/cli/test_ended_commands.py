@@ -231,7 +231,7 @@ COMMANDS = {
         (full_stdout, 1, FULL, nothing_changed),
         (node_fails, 1, "the connection broke", nothing_changed),
     ],
-    "snapshot restore old.snap --node solo --config solo.conf": [
+    "snapshot restore old.snap --keep-sessions --node solo --config solo.conf": [
         (disk_full_at(20), 1, TOO_LARGE, nothing_is_left),
         (at_sync(2, SIGTERM), -SIGTERM, "Aborted", nothing_is_left),
     ],

@@ -77,7 +77,7 @@ def test_a_damaged_file_is_never_used(conf, saved, damage):
     saved.write_bytes(damage(saved.read_bytes()))
     seen = cli("snapshot", "inspect", str(saved), "-o", "json")
     assert (seen.exit_code, json.loads(seen.stdout)) == (1, {"whole": False})
-    assert cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf)).exit_code == 1
+    assert cli("snapshot", "restore", "--keep-sessions", str(saved), "--node", "vpn-1", "-c", str(conf)).exit_code == 1
     assert sorted(conf.parent.iterdir()) == [conf, saved]
 
 
@@ -86,14 +86,16 @@ def test_restore_needs_an_empty_directory(conf, saved):
     directory = conf.parent / "data" / "vpn-1"
     directory.mkdir(parents=True)
     (directory / "mine").touch()
-    refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
+    refused = cli("snapshot", "restore", "--keep-sessions", str(saved), "--node", "vpn-1", "-c", str(conf))
     assert refused.exit_code == 1 and "is not empty" in refused.stderr
     assert [path.name for path in directory.parent.rglob("*")] == ["vpn-1", "mine"]
     (directory / "mine").unlink()
-    assert cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf)).exit_code == 0
+    assert cli("snapshot", "restore", "--keep-sessions", str(saved), "--node", "vpn-1", "-c", str(conf)).exit_code == 0
 
 
-@pytest.mark.parametrize("command", [("snapshot", "restore", "saved.snap"), ("recover",)])
+@pytest.mark.parametrize(
+    "command", [("snapshot", "restore", "--keep-sessions", "saved.snap"), ("recover", "--keep-sessions")]
+)
 def test_a_data_directory_that_is_a_mount_point_is_refused(conf, saved, monkeypatch, command):
     """Both commands must rename the directory, and a mount point cannot be renamed. The error says what to do."""
     monkeypatch.chdir(conf.parent)
@@ -105,14 +107,14 @@ def test_a_data_directory_that_is_a_mount_point_is_refused(conf, saved, monkeypa
 def test_restore_refuses_while_the_previous_cluster_is_running(conf, saved, monkeypatch):
     """It may run at addresses that `cluster.conf` does not list, and the restored node would serve alongside it."""
     monkeypatch.setattr(recovery, "_accepts_connections", lambda address: address == "vpn-3:1")
-    refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
+    refused = cli("snapshot", "restore", "--keep-sessions", str(saved), "--node", "vpn-1", "-c", str(conf))
     assert refused.exit_code == 1 and "still answer: vpn-3." in refused.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]
 
 
 def test_a_restored_node_has_to_wait_for_the_others(conf, saved):
     """With the first version of the map, a node leads only when all others have stored it (raft/election.py)."""
-    assert cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf)).exit_code == 0
+    assert cli("snapshot", "restore", "--keep-sessions", str(saved), "--node", "vpn-1", "-c", str(conf)).exit_code == 0
     store, found = Store.open(OsDisk(), str(conf.parent / "data" / "vpn-1"), cluster="test", node_id="vpn-1")
     store.close()
     [(command, _, _)] = found.entries
@@ -123,7 +125,7 @@ def test_a_restored_node_has_to_wait_for_the_others(conf, saved):
 
 def test_an_interrupted_recovery_says_where_the_data_is(conf):
     """Recovery renames the old directory, then moves the new one into place. The power may fail in between."""
-    recover = ("recover", "--node", "vpn-1", "-c", str(conf), "--confirm", recovery.CONFIRMATION)
+    recover = ("recover", "--keep-sessions", "--node", "vpn-1", "-c", str(conf), "--confirm", recovery.CONFIRMATION)
     assert cli(*recover).stderr.endswith("vpn-1 is not the data directory of a node.\n")
     former = conf.parent / "data" / "vpn-1.before-20261223T010101"
     former.mkdir(parents=True)
@@ -138,7 +140,7 @@ def test_a_stopped_node_is_read_with_all_entries_of_its_log(conf):
     store.set_hard_state(HardState(1, None))
     first, second = entries()
     store.append([(b"\x02" + first, 1, 1), (b"\x01", 2, 1), (b"\x00" + second, 3, 1)])
-    assert "is in use" in cli("recover", "--node", "vpn-1", "-c", str(conf)).stderr
+    assert "is in use" in cli("recover", "--keep-sessions", "--node", "vpn-1", "-c", str(conf)).stderr
     store.close()
     with stopped_node(directory) as found:
         assert (found.end, len(found.machine.sessions)) == ((3, 1), 2)
@@ -151,7 +153,7 @@ def test_a_recovery_completes_the_audit_trail(conf):
     store.set_hard_state(HardState(1, None))
     store.append([(b"\x02" + entries()[0], 1, 1), (b"\x00" + entries()[1], 2, 1)])
     store.close()
-    recover = ("recover", "--node", "vpn-1", "-c", str(conf), "--confirm")
+    recover = ("recover", "--keep-sessions", "--node", "vpn-1", "-c", str(conf), "--confirm")
     assert cli(*recover, "no").exit_code == 1 and not list(node.audit_dir.glob("*"))
     assert cli(*recover, recovery.CONFIRMATION).exit_code == 0
     found = [event["event"] for event in read_events(node.audit_dir, 0, 99)]
@@ -176,7 +178,12 @@ def test_a_recovery_adds_nothing_to_a_trail_with_a_different_history(conf):
     )
     store.append([(b"\x02" + begun, 1, 1), (b"\x00" + joined, 2, 1), (b"\x00" + eve, 3, 1)])
     store.close()
-    assert cli("recover", "--node", "vpn-1", "-c", str(conf), "--confirm", recovery.CONFIRMATION).exit_code == 0
+    assert (
+        cli(
+            "recover", "--keep-sessions", "--node", "vpn-1", "-c", str(conf), "--confirm", recovery.CONFIRMATION
+        ).exit_code
+        == 0
+    )
     assert [event["session_id"] for event in read_events(node.audit_dir, 2, 99)] == ["carol", "dave"]
     assert verify_files(list(node.audit_dir.glob("*.jsonl"))).problems == []
 
@@ -189,7 +196,7 @@ def test_a_log_of_a_newer_level_is_not_read(conf, monkeypatch):
     store.append([(b"\x02" + entries()[0], 1, 1)])
     store.close()
     monkeypatch.setattr("raftstore.manage.backup.saving.LEVEL_MAX", 0)
-    refused = cli("recover", "--node", "vpn-1", "-c", str(conf))
+    refused = cli("recover", "--keep-sessions", "--node", "vpn-1", "-c", str(conf))
     assert "uses protocol level 1, but this release supports only level 0" in refused.stderr
     assert refused.exit_code == 1 and [path.name for path in directory.parent.iterdir()] == ["vpn-1"]
 
@@ -214,7 +221,7 @@ def test_a_backup_of_another_release_is_not_reported_as_damaged(conf, saved, ver
     saved.write_bytes(of_data_format(version))
     seen = cli("snapshot", "inspect", str(saved), "-o", "json")
     assert json.loads(seen.stdout) == {"whole": None, "format_version": version}
-    for result in (seen, cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))):
+    for result in (seen, cli("snapshot", "restore", "--keep-sessions", str(saved), "--node", "vpn-1", "-c", str(conf))):
         assert result.exit_code == 1 and f"{saved}: the snapshot has data format {version}" in result.stderr
         assert advice in result.stderr and "not intact" not in result.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]
@@ -222,7 +229,7 @@ def test_a_backup_of_another_release_is_not_reported_as_damaged(conf, saved, ver
 
 def test_a_backup_of_a_newer_level_is_not_restored(conf, saved, monkeypatch):
     monkeypatch.setattr("raftstore.manage.backup.saving.LEVEL_MAX", 0)
-    refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
+    refused = cli("snapshot", "restore", "--keep-sessions", str(saved), "--node", "vpn-1", "-c", str(conf))
     assert refused.exit_code == 1 and "uses protocol level 1, but this release supports only level 0" in refused.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]
 
@@ -236,8 +243,8 @@ def test_every_command_names_the_upgrade_for_a_directory_of_data_format_1(conf, 
     for command in (
         ("wal", "verify", str(directory)),
         ("wal", "dump", str(directory)),
-        ("recover", *node),
-        ("snapshot", "restore", str(saved), *node),
+        ("recover", "--keep-sessions", *node),
+        ("snapshot", "restore", "--keep-sessions", str(saved), *node),
     ):
         result = cli(*command)
         assert result.exit_code == 1 and "stop all nodes and run `raftstore upgrade`" in result.output, command
@@ -251,7 +258,11 @@ def test_no_command_skips_an_entry_of_an_unknown_format(conf):
     store.append([(b"\x02" + entries()[0], 1, 1), (b"\x00" + msgpack.packb([3, "new"]), 2, 1)])
     store.close()
     node = ("--node", "vpn-1", "-c", str(conf))
-    for command in (("wal", "verify", str(directory)), ("recover", *node), ("run", *node, "--log-level", "error")):
+    for command in (
+        ("wal", "verify", str(directory)),
+        ("recover", "--keep-sessions", *node),
+        ("run", *node, "--log-level", "error"),
+    ):
         result = cli(*command)
         assert result.exit_code == 1 and "entry 2 has entry format 3, which this release" in result.output, command
     assert "entry format 3, written by another release" in cli("wal", "dump", str(directory)).stdout
@@ -260,13 +271,15 @@ def test_no_command_skips_an_entry_of_an_unknown_format(conf):
 def test_a_program_restores_and_recovers_without_the_command_line(conf, saved, capsys):
     """It gets values and errors, and human-readable text only through its callback."""
     config = ClusterConfig.load(conf)
-    assert manage.restore_cluster(config, "vpn-1", saved).waits_for == ["vpn-2", "vpn-3"]
+    assert manage.restore_cluster(config, "vpn-1", saved, end_sessions=False).waits_for == ["vpn-2", "vpn-3"]
     with pytest.raises(manage.ProcedureError, match="is not empty"):
-        manage.restore_cluster(config, "vpn-1", saved)
+        manage.restore_cluster(config, "vpn-1", saved, end_sessions=False)
     with pytest.raises(manage.ProcedureError, match="nothing was changed"):
-        manage.recover_cluster(config, "vpn-1", confirm="yes")
+        manage.recover_cluster(config, "vpn-1", confirm="yes", end_sessions=False)
     messages = []
-    recovered = manage.recover_cluster(config, "vpn-1", confirm="the others are gone", progress=messages.append)
+    recovered = manage.recover_cluster(
+        config, "vpn-1", confirm="the others are gone", progress=messages.append, end_sessions=False
+    )
     assert recovered.old_data_dir.is_dir()
     assert "sessions get two owners" in messages[1]
     assert capsys.readouterr() == ("", "")

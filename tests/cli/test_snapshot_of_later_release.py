@@ -146,7 +146,7 @@ def test_an_unknown_frame_is_kept_but_the_command_fails(cluster, serve, file):
 def test_other_commands_refuse_the_file(cluster, file, later):
     file.write_bytes(LATER_FILES[later])
     assert cluster.run("snapshot", "inspect", str(file)).exit_code == 1
-    assert cluster.run("snapshot", "restore", str(file), "--node", "vpn-1").exit_code == 1
+    assert cluster.run("snapshot", "restore", "--keep-sessions", str(file), "--node", "vpn-1").exit_code == 1
 
 
 @pytest.mark.parametrize("later", LATER_FILES)
@@ -181,7 +181,11 @@ def test_only_save_ignores_an_unknown_key(cluster, serve, file, text, key):
     assert result.exit_code == 0 and json.loads(result.stdout)["cluster"] == "test"
     [warning] = result.stderr.splitlines()
     assert f"{cluster.path}: {key}: ignoring" in warning
-    for command in (["status"], ["config", "check"], ["snapshot", "restore", str(file), "--node", "vpn-1"]):
+    for command in (
+        ["status"],
+        ["config", "check"],
+        ["snapshot", "restore", "--keep-sessions", str(file), "--node", "vpn-1"],
+    ):
         refused = cluster.run(*command)
         assert refused.exit_code == 2 and f"{key}: this key is unknown here" in refused.stderr
 

@@ -29,7 +29,7 @@ from tests.support.ordinary_user import as_user
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
 
 APP = 1500
-RECOVER = ("recover", "--node", "vpn-1", "--confirm", "the others are gone")
+RECOVER = ("recover", "--keep-sessions", "--node", "vpn-1", "--confirm", "the others are gone")
 RENEW = ("cert", "renew", "vpn-1")
 REFUSED = "root does not follow this link"
 SECRET = "only-for-root\n"
@@ -134,7 +134,7 @@ def test_recover_keeps_the_owner_also_in_a_directory_of_root(data: Path) -> None
 def test_a_restored_directory_belongs_to_the_owner_of_the_key(data: Path) -> None:
     shutil.rmtree(data)
     os.chown(data.parent, 0, 0)
-    succeed("snapshot", "restore", "../backup", "--node", "vpn-1")
+    succeed("snapshot", "restore", "--keep-sessions", "../backup", "--node", "vpn-1")
     assert (data / "identity").exists()
     assert not_apps(data) == []
 
@@ -226,7 +226,7 @@ def test_recover_does_not_write_through_a_hard_link(data: Path, private: Path) -
 def test_neither_restore_nor_a_node_creates_a_directory_behind_a_link(data: Path, private: Path) -> None:
     shutil.rmtree(data.parent)
     link_as_app(data.parent, private)
-    assert REFUSED in raftstore("snapshot", "restore", "../backup", "--node", "vpn-1").output
+    assert REFUSED in raftstore("snapshot", "restore", "--keep-sessions", "../backup", "--node", "vpn-1").output
     with pytest.raises(RaftstoreError, match=REFUSED):
         run_node(bootstrap=True)
     assert os.listdir(private) == ["secret"]

@@ -105,8 +105,8 @@ async def test_a_restore_stops_the_recording(database):
     async with LocalProcesses(1) as cluster:
         node = cluster.clients["vpn-1"]
 
-        async def snapshot(verb):
-            words = ["snapshot", verb, str(cluster.directory / "backup.snap"), "--node", "vpn-1"]
+        async def snapshot(verb, *options):
+            words = ["snapshot", verb, str(cluster.directory / "backup.snap"), "--node", "vpn-1", *options]
             ended = await asyncio.to_thread(prepared.run, [*words, "--config", cluster.config.source], WAIT_S)
             assert ended.returncode == 0, ended.stderr
 
@@ -116,7 +116,7 @@ async def test_a_restore_stops_the_recording(database):
         await catch_up(database, [node])
         cluster.kill("vpn-1")
         shutil.rmtree(cluster.config.node("vpn-1").data_dir)
-        await snapshot("restore")
+        await snapshot("restore", "--keep-sessions")
         cluster.start("vpn-1")
         await cluster.wait_ready("vpn-1")
         with pytest.raises(Rejected, match="if the cluster was restored") as refused:

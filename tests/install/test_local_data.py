@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 GATEWAYS = {"address": "192.0.2.5", "clients": ["10.8.0.0/24"]}
 KEYS = {name: public_key(new_key()) for name in ("alice", "bob")}
-RECOVER = ("recover", "--node", "vpn-2", "--confirm", CONFIRMATION)
+RECOVER = ("recover", "--keep-sessions", "--node", "vpn-2", "--confirm", CONFIRMATION)
 EXPORT = ("wireguard", "export", "--local")
 
 
@@ -142,7 +142,7 @@ def test_without_a_service_recover_names_the_installed_file(desk, host, data):
 def test_a_backup_is_restored_where_the_service_reads_it(desk, data):
     aside = data.rename(data.with_name("aside"))
     [backup] = (aside / "snapshots").iterdir()
-    done = cli("snapshot", "restore", str(backup), "--node", "vpn-2", "-c", str(desk.path))
+    done = cli("snapshot", "restore", "--keep-sessions", str(backup), "--node", "vpn-2", "-c", str(desk.path))
     assert done.exit_code == 0 and "Start it: systemctl start raftstore@vpn-2\n" in done.stdout, done.output
     assert (data / "identity").exists()
 

@@ -77,7 +77,7 @@ async def test_one_survivor_continues_and_the_others_rejoin(cluster):
         owners = await fill(cluster)
         lose(cluster, "vpn-2", "vpn-3")
         cluster.kill("vpn-1")
-        done = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
+        done = await run(cluster, "recover", "--keep-sessions", "--node", "vpn-1", "--confirm", CONFIRMATION)
         assert done.returncode == 0, done.stderr
         assert len(list(cluster.config.node("vpn-1").data_dir.parent.glob("vpn-1.before-*"))) == 1
         cluster.start("vpn-1")
@@ -103,7 +103,9 @@ def test_old_nodes_that_come_back_stop_and_stay_stopped(cluster):
         async with cluster:
             owners = await fill(cluster)
             cluster.kill(*cluster.node_ids)
-            assert (await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)).returncode == 0
+            assert (
+                await run(cluster, "recover", "--keep-sessions", "--node", "vpn-1", "--confirm", CONFIRMATION)
+            ).returncode == 0
             cluster.start("vpn-1")
             await cluster.wait_ready("vpn-1")
             for ended in await asyncio.gather(*(run(cluster, "run", "--node", node_id) for node_id in former)):
@@ -133,7 +135,7 @@ async def test_a_restored_node_stops_the_old_cluster_only_after_it_has_led(clust
         assert (await run(cluster, "snapshot", "save", file)).returncode == 0
         lose(cluster, "vpn-1")
         cluster.kill("vpn-2", "vpn-3")
-        assert (await run(cluster, "snapshot", "restore", file, "--node", "vpn-1")).returncode == 0
+        assert (await run(cluster, "snapshot", "restore", "--keep-sessions", file, "--node", "vpn-1")).returncode == 0
         cluster.start(*cluster.node_ids)
 
         async def both_are_refused() -> bool:
@@ -189,12 +191,14 @@ async def test_recover_refuses_while_others_answer(cluster):
     """Without the confirmation phrase, nothing happens either."""
     async with cluster:
         cluster.kill("vpn-1")
-        refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
+        refused = await run(cluster, "recover", "--keep-sessions", "--node", "vpn-1", "--confirm", CONFIRMATION)
         assert refused.returncode == 1 and "still answer: vpn-2, vpn-3." in refused.stderr, refused.stderr
         lose(cluster, "vpn-2", "vpn-3")
-        refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", "whatever")
+        refused = await run(cluster, "recover", "--keep-sessions", "--node", "vpn-1", "--confirm", "whatever")
         assert refused.returncode == 1 and "nothing was changed" in refused.stderr, refused.stderr
-        assert (await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)).returncode == 0
+        assert (
+            await run(cluster, "recover", "--keep-sessions", "--node", "vpn-1", "--confirm", CONFIRMATION)
+        ).returncode == 0
 
 
 async def test_a_backup_restored_on_every_node_starts_no_second_cluster(cluster):
@@ -208,7 +212,9 @@ async def test_a_backup_restored_on_every_node_starts_no_second_cluster(cluster)
         assert "backup.snap: File exists" in again.stderr
         lose(cluster, *cluster.node_ids)
         for node_id in cluster.node_ids:
-            assert (await run(cluster, "snapshot", "restore", str(file), "--node", node_id)).returncode == 0
+            assert (
+                await run(cluster, "snapshot", "restore", "--keep-sessions", str(file), "--node", node_id)
+            ).returncode == 0
         before = {node_id: len(cluster.log(node_id)) for node_id in cluster.node_ids}
 
         def said(node_id: str, words: str) -> bool:

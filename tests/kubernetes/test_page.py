@@ -154,7 +154,7 @@ class TestWorkers:
         saved = cluster.sessions_at("vpn-1")
         assert saved
         began = time.monotonic()
-        cluster.type(f"{page.BACK_UP}manifest workers > vpn.yaml\n{page.RESTORE}")
+        cluster.type(f"{page.BACK_UP}sessions=--keep-sessions\nmanifest workers > vpn.yaml\n{page.RESTORE}")
         print(f"\nThe backup and the restore of {len(saved)} sessions took {time.monotonic() - began:.0f} s.")
         for name in NODES:
             assert cluster.sessions_at(name) == saved

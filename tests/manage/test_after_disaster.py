@@ -48,7 +48,9 @@ async def test_a_node_that_completes_a_handshake_prevents_a_recovery(running, mo
     async with running() as site:
         await site.stop("vpn-1", "vpn-3")
         with pytest.raises(RaftstoreError, match=r"still answer: vpn-2\."):
-            await asyncio.to_thread(manage.recover_cluster, site.config_of("vpn-1"), "vpn-1", confirm=CONFIRMATION)
+            await asyncio.to_thread(
+                manage.recover_cluster, site.config_of("vpn-1"), "vpn-1", confirm=CONFIRMATION, end_sessions=False
+            )
 
 
 @pytest.fixture
@@ -68,11 +70,13 @@ def start_over(request, stopped, tmp_path):
     """A function that makes vpn-1 the first node of a new cluster, from its own data or from the backup."""
 
     def recover(**options):
-        manage.recover_cluster(stopped, "vpn-1", confirm=CONFIRMATION, **options)
+        manage.recover_cluster(stopped, "vpn-1", confirm=CONFIRMATION, end_sessions=False, **options)
 
     def restore(**options):
         shutil.rmtree(stopped.node("vpn-1").data_dir.resolve())
-        manage.restore_cluster(stopped, "vpn-1", tmp_path / "backup", confirm=CONFIRMATION, **options)
+        manage.restore_cluster(
+            stopped, "vpn-1", tmp_path / "backup", confirm=CONFIRMATION, end_sessions=False, **options
+        )
 
     return {"recover": recover, "restore": restore}[request.param]
 
@@ -101,10 +105,10 @@ def test_a_linked_data_directory_stays_on_its_disk(stopped, tmp_path):
     real.parent.mkdir()
     link.rename(real)
     link.symlink_to(real)
-    recovered = manage.recover_cluster(stopped, "vpn-1", confirm=CONFIRMATION)
+    recovered = manage.recover_cluster(stopped, "vpn-1", confirm=CONFIRMATION, end_sessions=False)
     assert link.is_symlink() and recovered.old_data_dir.parent == real.parent and (real / "audit").is_dir()
     shutil.rmtree(real)
-    manage.restore_cluster(stopped, "vpn-1", tmp_path / "backup", confirm=CONFIRMATION)
+    manage.restore_cluster(stopped, "vpn-1", tmp_path / "backup", confirm=CONFIRMATION, end_sessions=False)
     assert link.is_symlink() and read_identity(OsDisk(), str(real)).node_id == "vpn-1"
 
 
@@ -114,5 +118,5 @@ def test_a_restore_beside_a_silent_port_needs_the_exact_confirmation(stopped, tm
     shutil.rmtree(data)
     for words in ({}, {"confirm": "yes"}):
         with socket.create_server(stopped.node("vpn-2").peer), pytest.raises(RaftstoreError, match=CONFIRMATION):
-            manage.restore_cluster(stopped, "vpn-1", tmp_path / "backup", **words)
+            manage.restore_cluster(stopped, "vpn-1", tmp_path / "backup", end_sessions=False, **words)
     assert not data.exists()

@@ -20,10 +20,12 @@ async def start_over(site, way, backup):
     config = site.config_of("vpn-1")
     await site.stop("vpn-1")
     if way == "recover":
-        await asyncio.to_thread(manage.recover_cluster, config, "vpn-1", confirm=CONFIRMATION)
+        await asyncio.to_thread(manage.recover_cluster, config, "vpn-1", confirm=CONFIRMATION, end_sessions=False)
     else:
         shutil.rmtree(config.node("vpn-1").data_dir)
-        await asyncio.to_thread(manage.restore_cluster, config, "vpn-1", backup, confirm=CONFIRMATION)
+        await asyncio.to_thread(
+            manage.restore_cluster, config, "vpn-1", backup, confirm=CONFIRMATION, end_sessions=False
+        )
     await site.start("vpn-1")
     await site.seated()
     return site.nodes["vpn-1"]

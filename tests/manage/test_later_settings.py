@@ -68,7 +68,7 @@ def test_a_restored_cluster_keeps_omitting_addresses_regardless_of_the_file(tmp_
     saved = tmp_path / "saved.snap"
     saved.write_bytes(b"".join(encode_file(SnapshotHeader(1, 1, digest16("test")), FrozenState(machine).chunks())))
 
-    assert manage.restore_cluster(config, "vpn-1", saved).changed_settings == []
+    assert manage.restore_cluster(config, "vpn-1", saved, end_sessions=False).changed_settings == []
     with stopped_node(config.node("vpn-1").data_dir) as restored:
         assert restored.machine.params["client_addresses"] == "omit"
 

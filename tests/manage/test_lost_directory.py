@@ -78,7 +78,9 @@ async def test_the_directory_is_lost_together_with_the_majority(running):
         assert (refused.exit_code, '"Recover from one survivor"' in refused.stderr) == (1, True), refused.output
 
         await site.stop("vpn-2")
-        await asyncio.to_thread(manage.recover_cluster, site.config_of("vpn-2"), "vpn-2", confirm=CONFIRMATION)
+        await asyncio.to_thread(
+            manage.recover_cluster, site.config_of("vpn-2"), "vpn-2", confirm=CONFIRMATION, end_sessions=False
+        )
         await site.start("vpn-2")
         for step in (2, 3):
             await take_step(site, step, "vpn-1", "vpn-3")

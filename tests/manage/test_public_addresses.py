@@ -90,7 +90,7 @@ async def test_a_restore_keeps_addresses_that_the_file_does_not_override(running
         await site.stop(*site.nodes)
         for node_id in site.config.node_ids:
             shutil.rmtree(site.config_of(node_id).node(node_id).data_dir)
-        restored = manage.restore_cluster(site.config_of("vpn-1"), "vpn-1", site.root / "backup")
+        restored = manage.restore_cluster(site.config_of("vpn-1"), "vpn-1", site.root / "backup", end_sessions=False)
         assert restored.changed_settings == [f"public_address of vpn-1 is x:1, and not {FIRST}"]
         for node_id in site.config.node_ids:
             await site.start(node_id)

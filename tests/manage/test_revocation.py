@@ -175,7 +175,7 @@ async def test_revocations_survive_a_restore_and_a_recovery_and_reach_a_new_disk
         await site.stop(*site.nodes)
         for node_id in site.config.node_ids:
             shutil.rmtree(site.config_of(node_id).node(node_id).data_dir)
-        manage.restore_cluster(site.config_of("vpn-1"), "vpn-1", site.root / "backup")
+        manage.restore_cluster(site.config_of("vpn-1"), "vpn-1", site.root / "backup", end_sessions=False)
         await site.start("vpn-1")
         assert await site.refusing("alice") == ["vpn-1"]
         await site.start("vpn-2")
@@ -184,7 +184,7 @@ async def test_revocations_survive_a_restore_and_a_recovery_and_reach_a_new_disk
         assert await site.refusing("alice") == ["vpn-1", "vpn-2", "vpn-3"]
 
         await site.stop(*site.nodes)
-        manage.recover_cluster(site.config_of("vpn-2"), "vpn-2", confirm="the others are gone")
+        manage.recover_cluster(site.config_of("vpn-2"), "vpn-2", confirm="the others are gone", end_sessions=False)
         await site.start("vpn-2")
         assert await site.refusing("alice") == ["vpn-2"]
 

@@ -265,8 +265,8 @@ def replace_a_key_and_restore_a_backup(site):
     site.type("vpn-1", rekey + back_up)
     for name in site.hosts:
         site.type(name, f"systemctl stop raftstore@{name}; rm -r /etc/raftstore/* /var/lib/raftstore/*")
-    site.type("vpn-1", "rm -r gw")
-    refused = site.attempt("vpn-1", "raftstore snapshot restore monday.snap --node vpn-1")
+    site.type("vpn-1", "rm -r gw; mv -T backups/* backup")
+    refused = site.attempt("vpn-1", "raftstore snapshot restore backup/cluster.snap --node vpn-1 --keep-sessions")
     assert refused.returncode and "no node is installed" in refused.stderr
     site.type("vpn-1", restore)
     wait_until_healthy(site)

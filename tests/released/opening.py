@@ -100,7 +100,7 @@ def _check_backup(cluster, saved, tree):
     first = cluster.ids[0]
     for name in ("data", "archive"):
         (cluster.directory / name).rename(cluster.directory / f"former-{name}")
-    cluster.run(tree, "snapshot", "restore", BACKUP, "--node", first)
+    cluster.run(tree, "snapshot", "restore", "--keep-sessions", BACKUP, "--node", first)
     cluster.start(tree, *cluster.ids)
     cluster.wait_ready(first)
     restored = cluster.api[first].sessions()

@@ -59,7 +59,7 @@ def test_a_restored_cluster_saves_no_value_of_its_predecessor():
         cluster.begin(PRESENT)
         file = stop_node_by_node(cluster)
         content = file.read_bytes()
-        cluster.run(PRESENT, "recover", "--node", LAST, "--confirm", "the others are gone")
+        cluster.run(PRESENT, "recover", "--keep-sessions", "--node", LAST, "--confirm", "the others are gone")
         file.write_bytes(content)  # The command has moved it away, with the rest of the old data.
         assert values_after_a_start(cluster, file, LAST) == [b"first", b"first"]
         assert "has saved 0 last values from its last stop, and lost 2" in cluster.log(LAST)

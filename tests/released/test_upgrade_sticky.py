@@ -70,7 +70,7 @@ def test_a_chosen_id_is_served_at_one_node_while_that_is_provably_safe(cluster):
     data = cluster.directory / "data/vpn-1"
     mark = (data / "converted").read_bytes()
     shutil.rmtree(data)
-    cluster.run(PRESENT, "snapshot", "restore", "saved.snap", "--node", "vpn-1")
+    cluster.run(PRESENT, "snapshot", "restore", "--keep-sessions", "saved.snap", "--node", "vpn-1")
     restart(cluster, PRESENT, "vpn-1")
     assert cluster.api["vpn-1"].must("GET", f"/v1/sessions/{old}")["session"]["owner"] == "vpn-1"
     assert create(cluster, "vpn-1", after_restore).status == 400

@@ -178,6 +178,7 @@ def change_port_and_virtual_ip(office, admin):
 
 def lose_all_disks(office, admin):
     admin.guide.follow("snapshot save")
+    office["vpn-1"].type("mv -T /root/backups/* /root/backup")
     before = admin.type("wireguard show phone")
     for name in NODES:
         office[name].type("cd /; raftstore uninstall; rm -rf /etc/raftstore /var/lib/raftstore /root/gw")

@@ -33,7 +33,7 @@ from raftstore.manage.backup.files import BackupFile
 from raftstore.manage.backup.saving import DATA_DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unspecified
+from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unspecified, settings_in_force
 from raftstore.members.lineage import successor_id
 from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.store.audit.read import read_events
@@ -59,7 +59,7 @@ class Restored(NamedTuple):
     """The result of `restore_cluster`."""
 
     changed_settings: list[str]
-    """One sentence for each difference between cluster.conf and the old cluster. The file applies from now on."""
+    """One sentence for each member or setting of the old cluster that cluster.conf has changed."""
     waits_for: list[str]
     """The nodes that must start with empty data directories before the cluster serves."""
 
@@ -68,7 +68,7 @@ class Recovered(NamedTuple):
     """The result of `recover_cluster`."""
 
     changed_settings: list[str]
-    """One sentence for each difference between cluster.conf and the old cluster. The file applies from now on."""
+    """One sentence for each member or setting of the old cluster that cluster.conf has changed."""
     old_data_dir: Path
     """Where the node's old data directory was moved."""
 
@@ -78,16 +78,23 @@ def restore_cluster(
     node_id: str,
     file: BackupFile,
     *,
+    end_sessions: bool,
+    settings_from_file: bool = False,
     above: int = 0,
-    end_sessions: bool = False,
     confirm: str | Callable[[], str] = "",
     progress: Progress = silent,
 ) -> Restored:
     """Create a new cluster's data directory from a backup, after the old cluster has been shut down permanently.
 
     Call this for one node only, on its machine. Then start that node, and start all others with empty data directories.
-    Clients can reattach to their sessions, unless `end_sessions` is set or their policy is "terminate". All epochs and
-    versions start above `above`, which you need only if the clock was set back. `file` is as for `load_backup`.
+    `file` is as for `load_backup`.
+
+    `end_sessions` has no default, because neither choice is always safe. With True, all clients must log in again, and
+    the sessions' values are lost. With False, clients can reattach unless their policy is "terminate", but a session
+    that has ended since the backup is back, and a request that has been accepted since can be replayed.
+
+    The cluster keeps its stored settings, unless `settings_from_file` replaces them with those in `config`. The members
+    always come from `config`. Epochs and versions start above `above`, which you need only if the clock was set back.
 
     Raises ProcedureError, and changes nothing, if the node has data or if another node still answers. If its port
     accepts connections without a node's TLS handshake, as a proxy does, `confirm` is needed as for `recover_cluster`.
@@ -104,6 +111,8 @@ def restore_cluster(
     if not config.is_sticky and (unclear := _probe_others(config, node, saved.cluster_map.members, progress)):
         progress(_about_open_ports(unclear))
         _require_confirmation(confirm)
+    if not settings_from_file:
+        config = _keeping_settings(config, saved, progress)
     changed_settings = _keeping_privacy(config, saved).differences(saved.cluster_map)
     _replace_directory(config, node, saved, above, end_sessions)
     others = [] if config.is_sticky else [other for other in config.node_ids if other != node.id]
@@ -115,8 +124,9 @@ def recover_cluster(
     node_id: str,
     *,
     confirm: str | Callable[[], str],
+    end_sessions: bool,
+    settings_from_file: bool = False,
     above: int = 0,
-    end_sessions: bool = False,
     progress: Progress = silent,
 ) -> Recovered:
     """Build a new cluster from the data of one stopped node, after a majority of the nodes have lost their disks.
@@ -125,8 +135,8 @@ def recover_cluster(
     clients, sessions get two owners. Probing their ports cannot rule that out. `confirm` must therefore be the phrase
     "the others are gone", or a function that prompts for it, which is called after all checks.
 
-    `above` and `end_sessions` are as for `restore_cluster`. Raises ProcedureError, and changes nothing, if another node
-    answers or the phrase is wrong.
+    The other arguments are as for `restore_cluster`. A survivor may have lagged, so `end_sessions` has no default here
+    either. Raises ProcedureError, and changes nothing, if another node answers or the phrase is wrong.
     """
     node = _founder(config, node_id)
     if config.is_sticky:
@@ -153,6 +163,8 @@ def recover_cluster(
             trail.close(0)
         for kind, detail in problems.items():
             progress(f"{kind}: {detail}")
+        if not settings_from_file:
+            config = _keeping_settings(config, found, progress)
         changed_settings = _keeping_privacy(config, found).differences(found.cluster_map)
         aside = f"{node.data_dir}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
         _replace_directory(config, node, found, above, end_sessions, aside)
@@ -265,8 +277,25 @@ def make_directory(
     return machine
 
 
+def _keeping_settings(config: ClusterConfig, found: SavedState, progress: Progress) -> ClusterConfig:
+    """Return the file's configuration with the old cluster's stored settings, and report those that differ.
+
+    A sticky node always follows its file. So does a cluster whose file omits client addresses, as `_keeping_privacy`
+    explains for the opposite case.
+    """
+    if config.is_sticky:
+        return config
+    stored = settings_in_force(found.cluster_map)
+    if config.audit.client_addresses == "omit":
+        stored.pop(CLIENT_ADDRESSES, None)
+    for name, in_file in config.changes_of(found.cluster_map).items():
+        if name in stored:
+            progress(f"The cluster keeps its stored setting: {name} is {stored[name]}, and not {in_file}.")
+    return config.with_settings(stored)
+
+
 def _keeping_privacy(config: ClusterConfig, found: SavedState) -> ClusterConfig:
-    """Return the new cluster's configuration: the file's, but omitting client addresses if the old cluster did.
+    """Return the new cluster's configuration, which omits client addresses if the old cluster did.
 
     The file may never have had that setting, and an address cannot be removed from the trail later. A sticky node
     follows its file, if that has the setting.

@@ -157,7 +157,9 @@ def test_a_backup_is_restored_next_to_the_markers(tmp_path):
 
     assert asyncio.run(save(init(tmp_path / "a", 1))).exit_code == 0
     config = init(tmp_path / "b")
-    restored = cli("snapshot", "restore", str(tmp_path / "saved"), "--node", "vpn-2", "-c", config.source)
+    restored = cli(
+        "snapshot", "restore", "--keep-sessions", str(tmp_path / "saved"), "--node", "vpn-2", "-c", config.source
+    )
     assert restored.exit_code == 0, restored.output
     asyncio.run(main(config))
     assert marked(config) == []
