@@ -72,7 +72,8 @@ class Site(OpenVpnGateways):
             device.run("mount", "--bind", f"{self.directory}/{number}.{file}", f"/etc/{file}")
         lines = re.sub(rf"remote vpn-[^{''.join(map(str, at))}].*\n", "", printed("client"))
         lines = replaced(lines, {"ca.crt": self._keys / "ca.crt", "alice": self.certify("laptop")})
-        more = f"persist-key\npersist-tun\npreresolve\nauth-user-pass {self.directory}/{number}.password\n{more}"
+        lines += printed("auth-user-pass").replace("\n", f" {self.directory}/{number}.password\n", 1)
+        more = f"persist-key\npersist-tun\npreresolve\n{more}"
         self._start_openvpn(device, f"{lines}verb 3\n{more}")
         return device
 
