@@ -18,7 +18,7 @@ from raftstore.config.pasted_addresses import read_host, read_network
 from raftstore.config.tables import AUTO, BALANCED, FLOATING, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
 from raftstore.config.typed_values import read_list
-from raftstore.config.wireguard import doubt_about_networks, read_typed_keys
+from raftstore.config.wireguard import read_typed_keys
 from raftstore.manage.bundles.writing import how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import (
@@ -36,6 +36,7 @@ from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 from raftstore.system.wording import counted
 from raftstore.wireguard.server_files.reading import read_key_file, read_server_file
+from raftstore.wireguard.server_files.rules import refuse_restrictions
 
 _PORT = click.IntRange(1, 65_535)
 
@@ -106,6 +107,7 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
     "derives the interfaces and the tunnel address.",
 )
 @click.option("--from", "old_file", metavar="FILE", help="The configuration of the WireGuard server to replace.")
+@click.option("--rules-moved", is_flag=True, help="Confirm that the gateways deny what the rules in that file deny.")
 @click.option("--key", "key_file", metavar="FILE", help="A file with the gateways' private key. [default: a new key]")
 @click.option(
     "--mode",
@@ -117,7 +119,13 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
 @click.option("--endpoint", metavar="HOST[:PORT]", help="The public address for clients, if it is not the virtual IP.")
 @click.option("--clients", multiple=True, metavar="RANGE", help="A range from which clients get their addresses.")
 @click.option("--tunnel-address", "tunnel_addresses", multiple=True, metavar="IP", help="The gateways' tunnel address.")
-@click.option("--network", "networks", multiple=True, metavar="RANGE", help="A network that clients reach.")
+@click.option(
+    "--network",
+    "networks",
+    multiple=True,
+    metavar="RANGE",
+    help="A network that clients can reach. 0.0.0.0/0 is a full tunnel, also for IPv6. [default: only each other]",
+)
 @click.option("--dns", multiple=True, metavar="IP", help="A DNS server or search domain for clients.")
 @click.option("--masquerade/--no-masquerade", default=None, help="Whether to use NAT for clients' traffic.")
 @click.option("--health-port", type=_PORT, help="A TCP port that serves GET /readyz, for load balancers.")
@@ -145,6 +153,7 @@ def init(
     wireguard: bool,
     lan: str | None,
     old_file: str | None,
+    rules_moved: bool,
     key_file: str | None,
     **gateway_options: Any,
 ) -> None:
@@ -166,7 +175,8 @@ def init(
     then needs no route, and TCP connections survive a failover.
 
     With --from, the gateways replace a WireGuard server, and its clients need no change. They take over its key, port,
-    addresses, MTU and NAT. Options override the file.
+    addresses, MTU and NAT. Options override the file. It does not say what clients reach, so give --network. A file
+    that denies packets or runs a script needs --rules-moved.
 
     \b
       raftstore init mycluster
@@ -178,7 +188,7 @@ def init(
           --clients 10.0.0.128/26 --endpoint vpn.example.org \\
           --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
       raftstore init gw --wireguard --from wg0.conf --address 10.0.0.5 \\
-          --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
+          --network 10.0.0.0/24 --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
     """
     if certificates:
         _init_certificates(directory)
@@ -195,21 +205,26 @@ def init(
     given = read_typed_keys({key: value for key, value in gateway_options.items() if value not in (None, ())})
     _print_rounded_ranges("--clients", gateway_options["clients"])
     _print_rounded_ranges("--network", gateway_options["networks"])
-    if doubt := doubt_about_networks(given.get("networks", ())):
-        print_progress(doubt)
+    if rules_moved and old_file is None:
+        raise click.UsageError("--rules-moved needs --from.")
     table = given
     if lan is not None:
         _check_lan_options(given, old_file, has_own_machines=len(set(hosts)) == serving)
         table = table_for_lan(lan, given)
     elif old_file is None:
         _check_gateway_options(wireguard, given, key_file)
+        if wireguard and "networks" not in given:  # An empty list would mean everything.
+            table = given | {"networks": given["clients"]}
+    old_server = None if old_file is None else read_server_file(file_or_stdin(old_file))
+    if old_server is not None and not rules_moved:
+        refuse_restrictions(old_server)
     made = create_cluster(
         directory,
         cluster=cluster,
         strategy=strategy,
         nodes=node_tables(serving, hosts or ("127.0.0.1",), witness, base_port),
         wireguard=table or None,
-        old_server=None if old_file is None else read_server_file(file_or_stdin(old_file)),
+        old_server=old_server,
         timing=None if timing is None else TIMINGS[timing],
         private_key=None if key_file is None else read_key_file(file_or_stdin(key_file)),
         progress=print_progress,
@@ -219,7 +234,9 @@ def init(
     if lan is not None:
         for line in describe_lan_table(table, given):
             click.echo(f"  {line}")
-    _print_next_steps(directory / CONFIG_NAME, made, old_file)
+    elif wireguard and "networks" not in given:
+        click.echo("  Clients can reach only each other. --network adds more.")
+    _print_next_steps(directory / CONFIG_NAME, made, old_file, rules_moved=rules_moved)
 
 
 def _init_certificates(place: Path) -> None:
@@ -299,7 +316,7 @@ def _print_replacement_steps(gateways: WireguardTable, old_file: str, config_opt
         click.echo(f"Remove {gateways.address} from its machine, because the gateways answer for that address.")
 
 
-def _print_next_steps(path: Path, made: NewCluster, old_file: str | None) -> None:
+def _print_next_steps(path: Path, made: NewCluster, old_file: str | None, *, rules_moved: bool = False) -> None:
     config, is_marked = made
     option = f" --config {quoted(path)}"
     has_bundles = runs_as_services(config)
@@ -344,6 +361,7 @@ def _print_next_steps(path: Path, made: NewCluster, old_file: str | None) -> Non
         click.echo(f"When they are all running, bootstrap the cluster, only once:\n  raftstore bootstrap{option}")
     click.echo(f"Then check the cluster:\n  raftstore status{option}")
     if old_file is not None:
-        click.echo(f"Finally, import the clients:\n  {_import_command(old_file)}{option}")
+        confirmation = " --rules-moved" if rules_moved else ""
+        click.echo(f"Finally, import the clients:\n  {_import_command(old_file)}{confirmation}{option}")
     elif config.wireguard is not None:
         click.echo(f"Finally, add a client:\n  raftstore wireguard add alice{option} --file alice.conf")

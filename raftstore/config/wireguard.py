@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
@@ -91,17 +91,6 @@ def misfit_in(table: WireguardTable) -> Misfit | None:
 def doubt_about_mtu(mtu: int) -> str | None:
     """Return why this is probably a typo. A cluster.conf with it stays valid, because a device can have it."""
     return f"{mtu} is more than most networks carry. Use at most {MTU_MAX}. 1420 is typical." if mtu > MTU_MAX else None
-
-
-def doubt_about_networks(networks: Collection[str]) -> str | None:
-    """Return why these normalized networks are probably not the full tunnel that they are meant to be."""
-    if "0.0.0.0/0" not in networks or "::/0" in networks:
-        return None
-    return (
-        "With 0.0.0.0/0 alone, the clients' IPv6 traffic bypasses the tunnel. --network ::/0 prevents that. But "
-        "clients then reach IPv6 hosts only if they get an IPv6 address in the tunnel, and `wg-quick` fails on a "
-        "client whose IPv6 is disabled."
-    )
 
 
 def tunnel_interfaces(table: WireguardTable) -> list[IPv4Interface | IPv6Interface]:

@@ -51,7 +51,7 @@ _GATEWAY_KEYS = {  # in their order in the file, each with its comment
     "mtu": "of the WireGuard device",
     "clients": "the ranges from which clients get their addresses",
     "tunnel_addresses": "the gateways' own addresses in the tunnel",
-    "networks": "what clients reach besides each other",
+    "networks": "all that clients can reach besides each other",
     "dns": "for the configurations of new clients",
     "masquerade": "NAT for traffic from the tunnel",
 }

@@ -1,8 +1,8 @@
 """The changes that `raftstore page --manage` offers. Each calls the procedure behind the matching command.
 
 This file keeps no result, because one may contain a private key. That includes the two steps of replacing a key.
-`draft-key` returns the new file with a ticket, and `commit-key` takes that ticket. The ticket holds only the public key
-and a digest of the client, so nothing waits here in between, and a closed tab leaves nothing behind.
+`draft-key` returns the new file with a ticket, and `commit-key` takes that ticket. The ticket holds the public key, a
+digest of the client and the next preshared key, so nothing waits here in between, and a closed tab leaves nothing.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from raftstore.manage.wireguard.clients import (
     add_wireguard_client,
     disable_wireguard_client,
     enable_wireguard_client,
+    given_preshared_key,
     remove_wireguard_client,
 )
 from raftstore.manage.wireguard.moves import move_wireguard_address
@@ -159,16 +160,19 @@ async def _update(cluster: Cluster, order: Order, note: Progress) -> Result:
 
 
 async def _draft_key(cluster: Cluster, order: Order, _note: Progress) -> Result:
-    draft = await draft_change(cluster, order.name, client_change(new_key=True))
+    change = client_change(new_key=True)
+    draft = await draft_change(cluster, order.name, change)
     result = _with_qr(Result("done", f"This is a new file for {order.name}.", draft.changed.configuration))
-    ticket = f"{draft.changed.public_key} {draft.basis}"
+    ticket = f"{draft.changed.public_key} {draft.basis} {change.next_preshared_key}"
     return result._replace(ticket=ticket, file_name=await _file_name(cluster, order.name))
 
 
 async def _commit_key(cluster: Cluster, order: Order, note: Progress) -> Result:
     assert order.ticket is not None
-    public_key, _, basis = order.ticket.partition(" ")
-    await apply_change(cluster, order.name, client_change(public_key=public_key), basis=basis, progress=note)
+    public_key, _, rest = order.ticket.partition(" ")
+    basis, _, secret = rest.partition(" ")
+    change = client_change(public_key=public_key)._replace(next_preshared_key=given_preshared_key(secret))
+    await apply_change(cluster, order.name, change, basis=basis, progress=note)
     return Result("done", f"{order.name} has a new key.")
 
 

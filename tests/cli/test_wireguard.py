@@ -30,7 +30,7 @@ from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry
 from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, new_key, new_preshared_key, public_key
 from raftstore.wireguard.kernel import state as kernel
-from tests.cli.wireguard_rig import OTHER_KEY, SERVER, SERVER_KEY, edit_table, entries
+from tests.cli.wireguard_rig import OTHER_KEY, SERVER, SERVER_KEY, edit_table, entries, without_retired
 from tests.support.fake_cluster import cli
 
 if TYPE_CHECKING:
@@ -457,7 +457,7 @@ def test_a_disabled_client_keeps_its_place(gateways):
     assert (ClientEntry.read(again), b'"more":1' in again) == (ClientEntry.read(newer), True)
     gateways.run("wireguard", "disable", "alice")
     gateways.run("wireguard", "remove", "alice")
-    assert list(node.shared_table.entries) == [CLIENTS + "bob"]
+    assert list(without_retired(node.shared_table.entries)) == [CLIENTS + "bob"]
     for command in ("disable", "enable", "show"):
         assert "there is no client alice" in gateways.run("wireguard", command, "alice").stderr
 

@@ -11,6 +11,7 @@ from raftstore.protocol import ops
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry
 from raftstore.wireguard.clients.expiry import Expiry, expiring, expiry_of, storing
 from raftstore.wireguard.clients.keys import new_key, public_key
+from tests.cli.wireguard_rig import without_retired
 from tests.support.fake_node import first_map
 
 SERVER_KEY = new_key()
@@ -84,7 +85,7 @@ def test_a_range_full_of_expired_clients_names_them_and_one_command_makes_room(s
     refused = site.run("wireguard", "add", "three")
     assert refused.exit_code != 0 and "2 clients have expired" in refused.stderr and ADVICE in refused.stderr
     assert site.run("wireguard", "remove", "--expired").stdout == "Removed 2 expired clients.\n"
-    assert site.entries == {}
+    assert without_retired(site.entries) == {}
     assert site.run("wireguard", "add", "three").exit_code == 0
 
 
@@ -100,7 +101,8 @@ def test_many_expired_clients_are_removed_in_several_operations(site, cluster):
     cluster.maps.append(cluster.maps[-1].with_settings({"limits.entry_bytes_max": 4_096}))
     for number in range(50):
         site.add(f"guest{number}", PAST, expired=True)
-    assert len(site.json("wireguard", "remove", "--expired")["removed_clients"]) == 50 and site.entries == {}
+    assert len(site.json("wireguard", "remove", "--expired")["removed_clients"]) == 50
+    assert without_retired(site.entries) == {}
 
 
 def test_a_client_extended_during_the_removal_is_kept(site, cluster, monkeypatch):

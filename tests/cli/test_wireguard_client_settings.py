@@ -62,10 +62,20 @@ def test_it_reports_settings_that_the_gateways_do_not_follow(gateways):
     assert "does not cover 10.7.0.0/16." in output and "own MTU is still set" in output
 
 
-@pytest.mark.parametrize(("networks", "is_named"), [("0.0.0.0/0", True), ("0.0.0.0/0,::/0", False)])
-def test_a_full_tunnel_without_ipv6_gets_a_remark(gateways, networks, is_named):
-    output = gateways.run("wireguard", "client-settings", "--network", networks).stderr
-    assert ("IPv6 traffic bypasses the tunnel" in output) == is_named
+@pytest.mark.parametrize(
+    ("networks", "ipv6"),
+    [
+        ("0.0.0.0/0", ["::/0"]),
+        ("::/0,0.0.0.0/0", ["::/0"]),
+        ("0.0.0.0/0,fd00::/64", ["fd00::/64", "::/0"]),
+        ("0.0.0.0/1,128.0.0.0/1", ["2000::/3"]),
+        ("0.0.0.0/1,0.0.0.0/2", []),
+    ],
+)
+def test_a_full_tunnel_covers_ipv6(gateways, networks, ipv6):
+    gateways.run("wireguard", "client-settings", "--network", networks)
+    [allowed] = value(gateways.run("wireguard", "add", "laptop").stdout, "AllowedIPs")
+    assert [network for network in allowed.split(", ") if ":" in network] == ipv6
 
 
 @pytest.mark.parametrize(

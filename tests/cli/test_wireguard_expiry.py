@@ -7,7 +7,7 @@ import pytest
 
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.clients.expiry import Expiry, expiring, expiry_of, storing
-from tests.cli.wireguard_rig import alice, change, table
+from tests.cli.wireguard_rig import alice, change, table, without_retired
 
 DAY_S = 86_400
 LONG_AGO = 1_700_000_000
@@ -43,7 +43,7 @@ def test_the_date_survives_a_new_key_and_is_removed_with_the_client(gateways, gu
     change(gateways, "--new-key")
     assert listed(gateways)["expires_at"] == 4_070_908_800
     gateways.run("wireguard", "remove", "alice")
-    assert table(gateways) == {}
+    assert without_retired(table(gateways)) == {}
 
 
 def test_only_an_extension_reactivates_an_expired_client(gateways, guest):

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS
-from raftstore.wireguard.clients.keys import public_key
-from tests.cli.wireguard_rig import OTHER_KEY, alice, change, table, value
+from raftstore.wireguard.clients.keys import new_key, public_key
+from tests.cli.wireguard_rig import OTHER_KEY, alice, change, table, value, without_retired
 
 SITE = ("--network", "192.168.7.0/24", "--endpoint", "198.51.100.77:51820", "--keepalive", "25")
 
@@ -28,7 +28,7 @@ def test_a_label_does_not_change_what_gateways_compare(gateways, first_file, lab
     assert listed[0]["label"] == (label or None)
 
 
-def test_a_new_key_keeps_everything_else(gateways, first_file):
+def test_a_new_key_replaces_nothing_but_the_secrets(gateways, first_file):
     change(gateways, "--label", "new")
     before = alice(gateways)
     text = change(gateways, "--new-key")
@@ -36,8 +36,18 @@ def test_a_new_key_keeps_everything_else(gateways, first_file):
     assert after.key == public_key(value(text, "PrivateKey")[0]) != before.key
     assert after._replace(key=before.key, sealed_key=before.sealed_key) == before and after.label == "new"
     shown = gateways.run("wireguard", "show", "alice").stdout
-    assert value(first_file, "PresharedKey") == value(text, "PresharedKey") == value(shown, "PresharedKey") != []
+    assert value(first_file, "PresharedKey") != value(text, "PresharedKey") == value(shown, "PresharedKey") != []
     assert LABELS + "alice" not in table(gateways)
+
+
+def test_a_new_key_brings_no_preshared_key_that_was_not_wanted(gateways, first_file):
+    assert value(change(gateways, "--new-key", "--no-preshared-key"), "PresharedKey") == []
+    assert value(change(gateways, "--new-key"), "PresharedKey") == []
+
+
+def test_a_client_that_brings_its_own_new_key_keeps_its_preshared_key(gateways, first_file):
+    text = change(gateways, "--public-key", public_key(new_key()))
+    assert value(text, "PresharedKey") == value(first_file, "PresharedKey")
 
 
 def test_values_are_replaced_and_cleared(gateways, first_file):
@@ -89,4 +99,4 @@ def test_a_disabled_client_stays_disabled_and_keeps_its_label_until_it_is_remove
     gateways.run("wireguard", "enable", "alice")
     assert (alice(gateways).label, alice(gateways).addresses) == ("new", ("10.0.0.13",))
     gateways.run("wireguard", "remove", "alice")
-    assert list(table(gateways)) == [CLIENTS + "bob"]
+    assert list(without_retired(table(gateways))) == [CLIENTS + "bob"]

@@ -10,6 +10,7 @@ import pytest
 from raftstore.members import LEVEL_MAX
 from raftstore.wireguard.clients.entry import ClientEntry, all_clients_in, clients_in
 from raftstore.wireguard.clients.keys import new_key, public_key
+from raftstore.wireguard.clients.retired import RETIRED
 from tests.support.fake_node import first_map
 
 if TYPE_CHECKING:
@@ -41,6 +42,10 @@ def edit_table(cluster, more):
 
 def table(gateways):
     return dict(gateways.nodes["vpn-1"].shared_table.entries)
+
+
+def without_retired(stored):
+    return {place: value for place, value in stored.items() if not place.startswith(RETIRED)}
 
 
 def alice(gateways):

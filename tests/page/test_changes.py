@@ -20,7 +20,7 @@ from raftstore.types import OpId, Reason
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.clients.expiry import expiry_of
 from raftstore.wireguard.clients.keys import public_key
-from tests.cli.wireguard_rig import OTHER_KEY, alice, table, value
+from tests.cli.wireguard_rig import OTHER_KEY, alice, table, value, without_retired
 from tests.page.rig import KEY, MARKUP, TOKEN, ask, change, listed, post
 
 ADD = {"action": "add", "name": "alice"}
@@ -106,7 +106,7 @@ def test_a_client_goes_through_its_whole_life(gateways, managed):
     replaced = draft["configuration"]
     assert replaced != added["configuration"] and public_key(*value(replaced, "PrivateKey")) == alice(gateways).key
     for action, left in (("disable", [DISABLED + "alice"]), ("enable", [CLIENTS + "alice"]), ("remove", [])):
-        assert (change(managed, action)["outcome"], list(table(gateways))) == ("done", left)
+        assert (change(managed, action)["outcome"], list(without_retired(table(gateways)))) == ("done", left)
 
 
 @pytest.mark.parametrize(

@@ -82,6 +82,12 @@ def test_a_draft_changes_nothing_until_it_is_committed(gateways, at_home):
     assert shown.splitlines()[2:] == draft["configuration"].splitlines()[2:]
 
 
+def test_a_new_key_comes_with_a_new_preshared_key(gateways, at_home):
+    stolen = value(gateways.run("wireguard", "show", "alice").stdout, "PresharedKey")
+    commit(at_home, change(at_home, "draft-key"))
+    assert value(gateways.run("wireguard", "show", "alice").stdout, "PresharedKey") not in ([], stolen)
+
+
 def test_a_commit_can_be_repeated_even_after_a_restart(gateways, at_home, serve):
     draft = change(at_home, "draft-key")
     commit(at_home, draft)

@@ -177,7 +177,9 @@ def add(
 @wireguard.command("set")
 @_name
 @_client_options(MayBeEmpty)
-@click.option("--new-key", is_flag=True, help="Generate a new key pair. The client's old file stops working.")
+@click.option(
+    "--new-key", is_flag=True, help="Replace its key pair, and any preshared key. Its old file stops working."
+)
 @click.option("--no-preshared-key", is_flag=True, help="Remove its preshared key.")
 @yes_option
 @api_command

@@ -25,16 +25,17 @@ HEADINGS = ("CLIENT", "LABEL", "ALLOWED IPS", "PRESHARED KEY", "ENDPOINT", "KEEP
 @click.command("import")
 @click.argument("file", metavar="FILE")
 @click.option("--dry-run", is_flag=True, help="Only show what the file contains. This needs no cluster.")
+@click.option("--rules-moved", is_flag=True, help="Confirm that the gateways deny what the file's rules deny.")
 @api_command
-def import_(target: Target, file: str, dry_run: bool) -> None:
+def import_(target: Target, file: str, dry_run: bool, rules_moved: bool) -> None:
     """Add the peers of a WireGuard server as clients.
 
     FILE is the server's wg-quick configuration, its systemd-networkd .netdev file, or wg-easy's wg0.json. Use - for
-    stdin. Nothing in it is executed.
+    stdin. Nothing in it is executed, so a file that denies packets or runs a script needs --rules-moved.
 
     If the file has an error, nothing is changed. Existing clients are never modified, so you can repeat an interrupted
     import. An unusable AllowedIPs item, Endpoint or keepalive is reported and left out, and so is a peer that cannot be
-    served at all. The exit status is then 6, except in a dry run.
+    served at all, or whose key you have removed or replaced. The exit status is then 6, except in a dry run.
 
     \b
       raftstore wireguard import /etc/wireguard/wg0.conf --dry-run
@@ -44,7 +45,8 @@ def import_(target: Target, file: str, dry_run: bool) -> None:
         result = preview_wireguard_import(file_or_stdin(file))
         parts = fitted_table(HEADINGS, [_row(peer, result) for peer in result.peers])
     else:
-        result = asyncio.run(import_wireguard_clients(target, file_or_stdin(file), progress=print_progress))
+        source = file_or_stdin(file)
+        result = asyncio.run(import_wireguard_clients(target, source, rules_moved=rules_moved, progress=print_progress))
         parts = []
     for warning in result.warnings:
         print_progress(f"warning: {warning}")

@@ -33,6 +33,7 @@ from raftstore.manage.wireguard.clients import (
 )
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
+from raftstore.store.ownership.table_room import room_left
 from raftstore.system.reprs import repr_without
 from raftstore.system.shell import shell_command
 from raftstore.wireguard.clients import keys
@@ -40,6 +41,7 @@ from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, pack_label
 from raftstore.wireguard.clients.expiry import Expiry, expiry_of, storing
 from raftstore.wireguard.clients.file_settings import for_files
+from raftstore.wireguard.clients.retired import Retired, key_and_addresses
 from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint, in_usual_form
 from raftstore.wireguard.resolver import addresses_of
 
@@ -68,6 +70,7 @@ class ClientChange(NamedTuple):
     sets_preshared_key: bool
     preshared_key: str | None
     expires_at: int | None
+    next_preshared_key: str | None = None  # replaces the client's together with its key, if it has one
 
     @property
     def keeps_file(self) -> bool:
@@ -75,7 +78,7 @@ class ClientChange(NamedTuple):
         return self.fields.keys() <= {"label"} and not self.sets_preshared_key
 
     def __repr__(self) -> str:
-        return repr_without(self, "private_key", "preshared_key")
+        return repr_without(self, "private_key", "preshared_key", "next_preshared_key")
 
 
 class Draft(NamedTuple):
@@ -106,7 +109,8 @@ async def set_wireguard_client(
     """Change a client, with the checks of `add_wireguard_client`. A disabled client stays disabled.
 
     Arguments that are None are left unchanged. An empty value clears a setting, and so do 0 and `preshared_key=False`.
-    `new_key` generates a key pair, and `preshared_key=True` a preshared key. A new key pair keeps the preshared key.
+    `new_key` generates a key pair, and `preshared_key=True` a preshared key. If the client has a preshared key,
+    `new_key` replaces that too, because whoever has the old file has both.
 
     A client that is disabled only because it has expired is enabled by a new `expires_at`.
 
@@ -155,7 +159,8 @@ def client_change(
         "keepalive": keepalive,
     }
     given = {field: value for field, value in fields.items() if value is not None}
-    return ClientChange(given, private_key, preshared_key is not None, secret, expires_at)
+    next_secret = keys.new_preshared_key() if new_key else None
+    return ClientChange(given, private_key, preshared_key is not None, secret, expires_at, next_secret)
 
 
 async def draft_change(cluster: Cluster, name: str, change: ClientChange) -> Draft:
@@ -255,6 +260,8 @@ class _ClientEdit:
         entry = in_usual_form(previous._replace(**change.fields))
         if not change.sets_preshared_key and not change.keeps_file:
             self._secret = stored_preshared_key(self._gateways, name, previous)
+            if self._secret is not None and entry.key != previous.key:
+                self._secret = change.next_preshared_key or self._secret
         if change.sets_preshared_key or entry.key != previous.key:
             entry = entry._replace(sealed_key=_sealed(self._gateways, self._secret, entry))
         self._all_clients[name] = entry
@@ -268,7 +275,8 @@ class _ClientEdit:
         own = (CLIENTS + name, DISABLED + name, LABELS + name)
         others = {each: value for each, value in entries.items() if each not in own}
         _admit(Roster(others, self._cluster.config, self._hosts), name, entry)
-        return dated | {each: None for each in own if each in entries} | {place: entry.pack()}
+        changes = dated | {each: None for each in own if each in entries} | {place: entry.pack()}
+        return changes | _retiring(entries, previous, entry)
 
     def result(self) -> ChangedWireguardClient:
         """Return the client as the last edit has left it."""
@@ -292,6 +300,12 @@ def _basis(entry: ClientEntry) -> str:
     The label is left out, because a client's file does not depend on it.
     """
     return hashlib.sha256(repr(entry._replace(label=None)).encode()).hexdigest()
+
+
+def _retiring(entries: Mapping[str, bytes], previous: ClientEntry, entry: ClientEntry) -> dict[str, bytes | None]:
+    """Return the changes that retire the key and the addresses that a client loses."""
+    lost = (text for text in key_and_addresses(previous.pack()) if text not in (entry.key, *entry.addresses))
+    return Retired(entries).add(lost, has_room=room_left(entries) > 0)
 
 
 def _changed_expiry(previous: Expiry | None, entry: ClientEntry, expires_at: int | None) -> Expiry | None:

@@ -7,7 +7,6 @@ from ipaddress import ip_network
 from typing import NamedTuple
 
 from raftstore.config import WireguardTable
-from raftstore.config.wireguard import doubt_about_networks
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.manage.wireguard.clients import change_table, gateways_of
@@ -45,7 +44,8 @@ async def wireguard_client_settings(
     Arguments that are None are left unchanged, and an empty value or 0 clears a setting. The first change stores all
     four values in the cluster, taking the omitted ones from cluster.conf. `reset` first discards the stored values.
 
-    No tunnel is interrupted, and the gateways keep using their cluster.conf. `progress` is notified where that matters.
+    No tunnel is interrupted. Clients can reach the stored networks and DNS servers, besides those in the gateways'
+    cluster.conf. In all else the gateways keep using that file, and `progress` is notified where that matters.
     """
     gateways = gateways_of(cluster)
     named = {"endpoint": endpoint, "dns": dns, "networks": networks, "mtu": mtu}
@@ -65,8 +65,6 @@ async def wireguard_client_settings(
         await change_table(client, edit)
     for remark in _about_gateways(gateways, settings):
         progress(remark)
-    if doubt := doubt_about_networks(settings.networks):
-        progress(doubt)
     return WireguardClientSettings(settings.public_endpoint, settings.dns, settings.networks, settings.mtu, is_shared)
 
 

@@ -31,6 +31,7 @@ from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, clients_in
 from raftstore.wireguard.clients.expiry import EXPIRY_MAX_S, Expiry, expiry_of, storing, with_expired
 from raftstore.wireguard.clients.file_settings import for_files
+from raftstore.wireguard.clients.retired import Retired, key_and_addresses
 from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint
 from raftstore.wireguard.resolver import addresses_of
 
@@ -78,7 +79,9 @@ async def add_wireguard_client(
 ) -> NewWireguardClient:
     """Add a client to all gateways, and return its configuration.
 
-    Without `public_key` this generates a key pair, and without `addresses` it assigns the next free ones.
+    Without `public_key` this generates a key pair, and without `addresses` it assigns the next free ones. Those
+    that another client has had come last.
+
     `preshared_key` is a key, or True to generate one. `networks` are behind the client. Its gateway connects to
     `endpoint` ("host:port"), and sends a keepalive every `keepalive` seconds. The client is disabled at the Unix time
     `expires_at`, in seconds.
@@ -241,15 +244,16 @@ async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Prog
             if not has_ended:
                 raise unknown_client(name)
             progress(f"{name} was already removed.")
-        return removing(entries, name)
+        return removing(entries, name, Retired(entries))
 
     await _withdraw(cluster, name, edit, reason="REMOVED", outcome="removed")
 
 
-def removing(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | None]:
-    """Return the changes that delete all of this client's entries from the table."""
+def removing(entries: Mapping[str, bytes], name: str, retired: Retired) -> dict[str, bytes | None]:
+    """Return the changes that delete all of this client's entries from the table, and retire its key and addresses."""
     existing = [prefix + name for prefix in (CLIENTS, DISABLED, LABELS) if prefix + name in entries]
-    return dict.fromkeys(existing) | storing(entries, name, None)
+    value = entries.get(CLIENTS + name) or entries.get(DISABLED + name, b"")
+    return dict.fromkeys(existing) | storing(entries, name, None) | retired.add(key_and_addresses(value))
 
 
 def _without_label(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | None]:

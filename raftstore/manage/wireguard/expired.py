@@ -17,6 +17,7 @@ from raftstore.types import Reason
 from raftstore.wireguard.clients.batches import Changes, batches
 from raftstore.wireguard.clients.entry import DISABLED
 from raftstore.wireguard.clients.expiry import expired_in
+from raftstore.wireguard.clients.retired import Retired
 from raftstore.wireguard.clients.roster import Roster
 
 Plan = Callable[[Mapping[str, bytes]], Iterable[tuple[str, Changes]]]  # maps the entries to the remaining changes
@@ -35,7 +36,8 @@ async def remove_expired_wireguard_clients(cluster: Cluster, *, progress: Progre
     def plan(entries: Mapping[str, bytes]) -> Iterator[tuple[str, Changes]]:
         nonlocal early
         on_time, early = expired_in(entries)
-        return ((name, removing(entries, name)) for name in on_time)
+        retired = Retired(entries)
+        return ((name, removing(entries, name, retired)) for name in on_time)
 
     async with cluster.connect() as client:
         removed = await _change_clients(cluster, client, plan)

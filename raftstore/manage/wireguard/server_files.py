@@ -37,6 +37,7 @@ from raftstore.wireguard.clients.expiry import Expiry, expiry_of, storing
 from raftstore.wireguard.clients.file_settings import for_files
 from raftstore.wireguard.clients.hosts import HostsInUse
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
+from raftstore.wireguard.clients.retired import Retired
 from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_endpoint, in_usual_form
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.lan_interface import auto_keys, lan_interface, with_interface
@@ -44,7 +45,7 @@ from raftstore.wireguard.server_files.dates import written_date
 from raftstore.wireguard.server_files.exportable import ExportableTable, names_to_resolve
 from raftstore.wireguard.server_files.model import Note, Server, ServerPeer
 from raftstore.wireguard.server_files.reading import read_server_file
-from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_interfaces
+from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_interfaces, refuse_restrictions
 from raftstore.wireguard.server_files.writing import wg_quick_file
 
 REPORT_EVERY_CLIENTS = 250
@@ -108,17 +109,22 @@ def preview_wireguard_import(file: Path | IO[bytes]) -> WireguardImport:
 
 
 async def import_wireguard_clients(
-    cluster: Cluster, file: Path | IO[bytes], *, progress: Progress = silent
+    cluster: Cluster, file: Path | IO[bytes], *, rules_moved: bool = False, progress: Progress = silent
 ) -> WireguardImport:
     """Add the peers in a file of wg-quick, systemd-networkd or wg-easy as clients. `file` is a path or a binary file.
 
     Expiry dates of wg-easy and of `export_wireguard_server` are kept. A peer whose date has passed is added as expired.
 
-    Existing clients are never changed, so a second call adds only what an interrupted one missed. The gateways' key
-    file must be on this machine. Nothing is changed if the file is invalid (ConfigError), or if its key or the key
-    file differs from the gateways' key (RefusedError).
+    Existing clients are never changed, so a second call adds only what an interrupted one missed. A peer whose key has
+    been removed or replaced in the cluster is left out. The gateways' key file must be on this machine.
+
+    Nothing is changed if the file is invalid (ConfigError), or if its key or the key file differs from the gateways'
+    key (RefusedError). A file that denies packets, or runs a script that may, raises ConfigError too, unless
+    `rules_moved` confirms that the gateways have those rules.
     """
     server = read_server_file(file)
+    if not rules_moved:
+        refuse_restrictions(server)
     gateways = gateways_of(cluster)
     private_key = read_key(gateways.key)
     if server.private_key and public_key(server.private_key) != public_key(private_key):
@@ -240,6 +246,7 @@ class _Planner:
         self._why_full = about_full_table(entries)
         self._server_key = public_key(private_key)
         self._seal = PresharedKeySeal(private_key)
+        self._retired = Retired(entries)
         self._by_key = {stored.entry.key: stored for stored in _stored_in(entries)}
 
     def plan(self, server: Server) -> _ImportPlan:
@@ -264,6 +271,10 @@ class _Planner:
         if client:
             self._check_is_same(peer, client)
             plan.present.append(peer.name)
+        elif self._retired.position(peer.public_key) is not None:
+            problem = "its key was removed from the cluster, or replaced"
+            remedy = "`raftstore wireguard add` with --public-key and --address lets it in again"
+            raise InvalidArgument("peer", f"{problem}; {remedy}")
         elif lost and not (entry.addresses or entry.networks):
             reasons = "; ".join(text.removesuffix(".") for text in lost)
             plan.left_out[peer.name] = f"{reasons}. It has no other address or network"
@@ -332,7 +343,9 @@ class _Planner:
         }
         if different := " and ".join(name for name, same in is_same.items() if not same):
             problem = f"the client {client.name} has this key, but differs in {different}"
-            raise InvalidArgument("peer", f"{problem}; to replace it, remove it and import again")
+            raise InvalidArgument(
+                "peer", f"{problem}; `{shell_command('raftstore wireguard set', client.name)}` changes that"
+            )
         if client.is_disabled == peer.is_disabled and peer.expires_at and peer.expires_at != client.expires_at:
             raise InvalidArgument("peer", _about_other_date(client.name, peer.expires_at))
         if client.is_disabled != peer.is_disabled:

@@ -25,14 +25,19 @@ def batches(clients: Iterable[tuple[str, Changes]], bounds: TableChanges) -> Ite
     batch = Batch([], {})
     batch_bytes = 0
     for name, changes in clients:
-        size = sum(len(place) + len(value or b"") for place, value in changes.items())
-        is_full = len(batch.changes) + len(changes) > bounds.changes_max or batch_bytes + size > bounds.bytes_max
+        replaced = {place: batch.changes[place] for place in changes if place in batch.changes}
+        batch_bytes += _size(changes) - _size(replaced)
+        count = len(batch.changes) + len(changes) - len(replaced)
+        is_full = count > bounds.changes_max or batch_bytes > bounds.bytes_max
         if is_full and batch.names:
             yield batch
             batch = Batch([], {})
-            batch_bytes = 0
+            batch_bytes = _size(changes)
         batch.names.append(name)
         batch.changes.update(changes)
-        batch_bytes += size
     if batch.names:
         yield batch
+
+
+def _size(changes: Changes) -> int:
+    return sum(len(place) + len(value or b"") for place, value in changes.items())

@@ -13,6 +13,7 @@ from raftstore.config import WireguardTable
 from raftstore.config.addresses import Address
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.clients.entry import ClientEntry, Host, Network
+from raftstore.wireguard.clients.full_tunnel import with_ipv6
 from raftstore.wireguard.clients.keys import check_key
 from raftstore.wireguard.clients.long_lines import list_lines
 
@@ -62,11 +63,11 @@ def allowed_ips(
     """
     own = [ip_network(text) for text in entry.networks]
     holes = [*own, *map(ip_network, endpoints)]
-    named = (ip_network(text) for text in (*gateways.clients, *gateways.networks))
+    named = (*map(ip_network, gateways.clients), *with_ipv6(gateways.networks))
     allowed = dict.fromkeys(part for network in named for part in without(network, holes))
 
     sites = (ip_network(text) for other in all_clients if other.key != entry.key for text in other.networks)
-    servers = (server for server in _dns_servers(gateways) if not any(map(server.overlaps, own)))
+    servers = (server for server in dns_servers(gateways.dns) if not any(map(server.overlaps, own)))
     for network in chain(sites, map(ip_network, gateways.tunnel_addresses), servers):
         for part in without(network, holes):
             if not any(part.supernet(steps) in allowed for steps in range(part.prefixlen + 1)):
@@ -74,8 +75,9 @@ def allowed_ips(
     return list(allowed)
 
 
-def _dns_servers(gateways: WireguardTable) -> Iterator[Network]:
-    for text in gateways.dns:
+def dns_servers(dns: Iterable[str]) -> Iterator[Network]:
+    """Yield the servers in the setting `dns` that a client reaches through the tunnel."""
+    for text in dns:
         with suppress(ValueError):  # It is a search domain.
             if not (server := ip_network(text)).is_loopback:
                 yield server

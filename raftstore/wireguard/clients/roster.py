@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 
@@ -27,6 +27,7 @@ from raftstore.wireguard.clients.entry import (
 from raftstore.wireguard.clients.expiry import with_expired
 from raftstore.wireguard.clients.hosts import HostsInUse, named_in, sites_of
 from raftstore.wireguard.clients.keys import check_key
+from raftstore.wireguard.clients.retired import Retired
 from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.kernel.state import covers
 
@@ -127,7 +128,7 @@ class Roster:
             raise ClashError("key", f"{self._keys[entry.key]} already has this key. Each client needs its own.")
 
     def free_addresses(self) -> tuple[str, ...]:
-        """Return the first address of each IP version that no client, node or router uses.
+        """Return an address of each IP version that no client, node or router uses, as `free_addresses` chooses it.
 
         If a client has no address and its network covers a whole range, it may use any address in that range. Raises
         InvalidArgument if only such ranges are left.
@@ -143,8 +144,9 @@ class Roster:
             if not any(other.version == clients.version for other in usable):
                 problem = f"the network {cover} covers the range {clients}, and that client may use any address in it"
                 raise InvalidArgument("address", f"{problem}; choose a free one with --address, or add a range")
+        taken = map(str, (*self._allowed, *self._hosts.owners(self._sites)))
         try:
-            return free_addresses(map(str, usable), map(str, (*self._allowed, *self._hosts.owners(self._sites))))
+            return free_addresses(map(str, usable), taken, Retired(self._entries))
         except InvalidArgument as refusal:
             raise InvalidArgument("clients", with_expired(refusal.problem, self._entries)) from None
 
@@ -221,8 +223,10 @@ def in_usual_form(entry: ClientEntry) -> ClientEntry:
     return entry
 
 
-def free_addresses(ranges: Iterable[str], taken: Iterable[str]) -> tuple[str, ...]:
-    """Return the first address that is not in `taken`, for each IP version that has a range.
+def free_addresses(ranges: Iterable[str], taken: Iterable[str], retired: Retired | None = None) -> tuple[str, ...]:
+    """Return the first address that is neither in `taken` nor retired, for each IP version that has a range.
+
+    If only retired ones are left, it is the one that has been retired for longest.
 
     `taken` may contain networks. These are skipped, unless one covers the whole range. The first and last address of an
     IPv4 range are skipped too, because they may be the network and broadcast addresses.
@@ -231,8 +235,8 @@ def free_addresses(ranges: Iterable[str], taken: Iterable[str]) -> tuple[str, ..
     networks = [ip_network(text) for text in ranges]
     chosen = []
     for version in dict.fromkeys(network.version for network in networks):
-        found = (_first_free(network, used) for network in networks if network.version == version)
-        free = next(filter(None, found), None)
+        found = (address for network in networks if network.version == version for address in _free_in(network, used))
+        free = _least_recently_used(found, retired or Retired({}))
         if free is None:
             problem = f"all IPv{version} addresses are taken; remove a client, or add a range to [wireguard]"
             raise InvalidArgument("clients", problem)
@@ -240,17 +244,27 @@ def free_addresses(ranges: Iterable[str], taken: Iterable[str]) -> tuple[str, ..
     return tuple(chosen)
 
 
-def _first_free(within: Network, used: Iterable[Network]) -> str | None:
+def _least_recently_used(addresses: Iterable[str], retired: Retired) -> str | None:
+    by_position = {}
+    for address in addresses:
+        if (position := retired.position(address)) is None:
+            return address
+        by_position[position] = address
+    return by_position[min(by_position)] if by_position else None
+
+
+def _free_in(within: Network, used: Iterable[Network]) -> Iterator[str]:
     """Skip over used blocks, because a network behind a client may have far too many addresses to iterate over."""
     free = int(next(iter(within.hosts())))
     has_broadcast = within.version == 4 and within.num_addresses > 2
-    last = int(within.broadcast_address) - has_broadcast
+    beyond = int(within.broadcast_address) + 1 - has_broadcast
     parts = (part for part in used if part.version == within.version)
     smaller = (part for part in parts if part.num_addresses == 1 or part.prefixlen > within.prefixlen)
-    for start, end in sorted((int(part.network_address), int(part.broadcast_address)) for part in smaller):
-        if start <= free <= end:
-            free = end + 1
-    return str(type(within.network_address)(free)) if free <= last else None
+    blocks = sorted((int(part.network_address), int(part.broadcast_address)) for part in smaller)
+    for start, end in (*blocks, (beyond, beyond)):
+        for number in range(free, min(start, beyond)):
+            yield str(type(within.network_address)(number))
+        free = max(free, end + 1)
 
 
 def _written_in(config: ClusterConfig) -> dict[Host, str]:

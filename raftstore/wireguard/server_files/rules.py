@@ -11,18 +11,24 @@ from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from ipaddress import ip_network
 
+from raftstore.errors import ConfigError
 from raftstore.wireguard.server_files.hiding import shown
 from raftstore.wireguard.server_files.model import COMMAND_CHARS_MAX, Command, Network, Note, Server
 from raftstore.wireguard.server_files.nat import DELETES, adds_source_nat
 
 _FIREWALL = re.compile(r"\b(ip6?tables|nft|ufw|firewall-cmd)\b")
-_OTHER_FILE = re.compile(r"\bnft (-f|--file)\b|tables-restore\b|^((ba)?sh|source) |^\S+\.(sh|bash|py)( |$)")
+_OTHER_FILE = re.compile(
+    r"""\bnft[ ](-f|--file)\b | tables-restore\b
+      | ^((\S*/)?(ba)?sh|source|\.)[ ] | ^\S+\.(sh|bash|py)([ ]|$)
+      | ^(?!(/usr)?/s?bin/)[.~]?/  # a program that is not part of the system
+    """,
+    re.VERBOSE,
+)
 _FORWARDS = re.compile(r"\b(dnat|redirect)\b|--add-forward-port", re.IGNORECASE)
 _LOCAL_TARGET_PORT = re.compile(r"(?:\bto(?:-ports?|-destination)?[ =]:?|\btoport=)(\d{1,5})(?![\w.:])")
+_DENYING_VERDICT = re.compile(r"\b(drop|reject|deny)\b", re.IGNORECASE)
+_DENYING_ROUTE = re.compile(r"\bip .*\b(add|replace)\b.* (blackhole|prohibit|unreachable)\b")
 _EFFECTS = {
-    re.compile(r"\b(drop|reject|deny)\b", re.IGNORECASE): (
-        "denies packets. The gateways will allow them until you add this rule to each gateway's firewall"
-    ),
     _FORWARDS: ("forwards a port. That stops working until you add this rule to each gateway's firewall"),
     re.compile(r"\bTCPMSS\b|\bmaxseg\b"): (
         "clamps the TCP MSS. That stops working until you add this rule to each gateway's firewall"
@@ -41,7 +47,7 @@ _OTHER_NAT = (
 )
 _WG_EASY_FIREWALL = (
     "wg-easy 15 keeps its per-client firewall in its database, not in this file. If you use it, restricted clients "
-    "reach everything until you add their rules to each gateway's firewall."
+    "reach all of `networks` until you add their rules to each gateway's firewall."
 )
 _FIXED_SOURCE = re.compile(r"(?:--to-source|--to|\bsnat(?: ip6?)? to)[ =]([0-9A-Fa-f.:-]{2,91})")
 _SOME_PACKETS = re.compile(r" (-d|--destination|--dst|daddr|-p|--protocol|[sd]port|--mark|mark|--match-set) |! -[so] ")
@@ -49,12 +55,39 @@ _SOURCE = re.compile(r" (?:-s|--source|--src|saddr) ([0-9A-Fa-f.:/,]{2,400})")
 _ONLY_VERSION = {4: re.compile(r"\biptables\b|\bnft\b.* ip |--add-masquerade"), 6: re.compile(r"\bip6(tables)?\b")}
 
 
-def changes_for_packets(server: Server) -> Iterator[Note]:
-    """Yield a note for each rule that denies or forwards something, and for traffic that is newly translated."""
+def refuse_restrictions(server: Server) -> None:
+    """Raise ConfigError if the server denies packets that the gateways would allow, or may do so."""
+    if notes := list(_restrictions(server)):
+        problem = "replacing this server may lift restrictions of its clients, so nothing was changed"
+        remedy = "Once the gateways have these rules, or if they need none, add --rules-moved."
+        raise ConfigError("\n  ".join([f"{server.source}: {problem}.", *map(str, notes), remedy]))
+
+
+def _restrictions(server: Server) -> Iterator[Note]:
     if server.wg_easy_line is not None:
         yield Note(server.wg_easy_line, _WG_EASY_FIREWALL)
     for command in server.commands:
-        if effect := _effect(command, server.port):
+        if effect := _restriction(command.text):
+            yield Note(command.line, f"`{shown(command.text)}` {effect}.")
+
+
+def _restriction(text: str) -> str | None:
+    if len(text) > COMMAND_CHARS_MAX:
+        return "is too long to analyze. If it denies or forwards packets, add its rules to each gateway"
+    if _OTHER_FILE.search(text):
+        return "runs another file. Check it for rules that deny or forward packets, and add them to each gateway"
+    is_rule = _FIREWALL.search(text) or text.startswith("policy ")  # The semicolons of nftables split a command.
+    is_denying_rule = is_rule and _DENYING_VERDICT.search(text) and not DELETES.search(text)
+    if is_denying_rule or _DENYING_ROUTE.search(text):
+        return "denies packets. The gateways will allow them until you add this rule to each gateway's firewall"
+    return None
+
+
+def changes_for_packets(server: Server) -> Iterator[Note]:
+    """Yield a note for each rule that denies or forwards something, and for traffic that is newly translated."""
+    yield from _restrictions(server)
+    for command in server.commands:
+        if not _restriction(command.text) and (effect := _effect(command, server.port)):
             yield Note(command.line, f"`{shown(command.text)}` {effect}.")
     if nat_rules := [
         command for command in server.commands if command.is_nat and len(command.text) <= COMMAND_CHARS_MAX
@@ -80,10 +113,6 @@ def newly_translated_interfaces(server: Server, interfaces: Iterable[str]) -> It
 
 def _effect(command: Command, port: int | None) -> str | None:
     text = command.text
-    if len(text) > COMMAND_CHARS_MAX:
-        return "is too long to analyze. If it denies or forwards packets, add its rules to each gateway"
-    if _OTHER_FILE.search(text):
-        return "runs another file. Check it for rules that deny or forward packets, and add them to each gateway"
     if not _FIREWALL.search(text) or DELETES.search(text):
         return None
     if not command.is_nat:

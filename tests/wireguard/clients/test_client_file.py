@@ -19,7 +19,12 @@ ENDPOINT = ip_address("198.51.100.10")
         ({"dns": ("10.8.0.1", "fd00::53", "corp.example", "127.0.0.53")}, (), (), ["fd00::53/128"]),
         ({"dns": ("192.168.1.53",)}, ("192.168.1.0/24",), (), []),
         ({"dns": ("198.51.100.10",)}, (), (), []),  # the endpoint
-        ({"networks": ("0.0.0.0/0",), "dns": ("192.0.2.53",)}, ("192.168.1.0/24",), ("172.16.0.0/24",), ["0.0.0.0/0"]),
+        (
+            {"networks": ("0.0.0.0/0",), "dns": ("192.0.2.53",)},
+            ("192.168.1.0/24",),
+            ("172.16.0.0/24",),
+            ["0.0.0.0/0", "::/0"],
+        ),
         ({"networks": ("192.168.0.0/22",)}, ("192.168.1.0/24",), (), ["192.168.0.0/24", "192.168.2.0/23"]),
         ({"networks": ("192.168.1.0/24",)}, ("192.168.1.0/24", "fd00::/64"), ("fd01::/64",), ["fd01::/64"]),
         ({}, ("192.168.0.0/16",), ("192.168.7.0/24",), ["192.168.7.0/24"]),
@@ -38,4 +43,5 @@ def test_a_client_reaches_all_of_a_network_but_its_endpoint(networks):
     gateways = WireguardTable(address=str(ENDPOINT), networks=networks)
     allowed = allowed_ips(gateways, ClientEntry("own key", ("10.8.0.2",), "server key"), [], [ENDPOINT])
     assert not any(ENDPOINT in network for network in allowed)
-    assert sum(n.num_addresses for n in allowed) == sum(ip_network(text).num_addresses for text in networks) - 1
+    ipv4 = [network for network in allowed if network.version == 4]
+    assert sum(n.num_addresses for n in ipv4) == sum(ip_network(text).num_addresses for text in networks) - 1

@@ -482,7 +482,7 @@ def test_a_dry_run_passes_no_row_to_rich(gateways, monkeypatch):
 
 
 def init(directory, *options):
-    result = cli("init", str(directory / "gw"), "--wireguard", *options)
+    result = cli("init", str(directory / "gw"), "--wireguard", "--network", "10.0.0.0/24", *options)
     assert result.exit_code == 0, result.output
     return ClusterConfig.load(directory / "gw" / "cluster.conf"), result
 
@@ -493,7 +493,7 @@ def test_each_sample_gives_a_cluster_for_its_clients(sample, lan, tmp_path):
     server = read_server_file(sample)
     (tmp_path / "key").write_text((server.private_key or PRIVATE) + "\r\n", encoding="utf-8-sig")
     machines = [word.replace("10.0.0.", lan) for word in MACHINES]
-    config, _ = init(tmp_path, "--from", str(sample), *machines, "--key", str(tmp_path / "key"))
+    config, _ = init(tmp_path, "--from", str(sample), *machines, "--key", str(tmp_path / "key"), "--rules-moved")
     made = config.wireguard
     assert (made.mode, made.inner, made.port, made.mtu) == ("floating", "eth0", server.port or 51820, server.mtu or 0)
     assert made.tunnel_addresses == tuple(str(address.ip) for address in server.addresses)
@@ -545,7 +545,7 @@ def test_each_option_of_init_reaches_the_file(tmp_path, source):
     [
         ("sites-key-elsewhere.conf", (), ["--address IP", "--key FILE", "/etc/wireguard/%i.key"]),
         ("sites-key-elsewhere.conf", (*MACHINES, "--key", SECRET), ["this is a key, not a file name"]),
-        ("begin-peer.conf", (), ["--address IP", "vpn.example.org"]),
+        ("begin-peer.conf", (), ["--address IP", "vpn.example.org", "--network RANGE"]),
         ("begin-peer.conf", (*MACHINES, "--key", "key"), ["a different private key than --key"]),
     ],
 )
@@ -555,6 +555,50 @@ def test_init_says_what_it_still_needs(tmp_path, monkeypatch, sample, options, p
     result = cli("init", "gw", "--wireguard", "--from", str(FOLDER / sample), *options)
     assert result.exit_code == 2 and all(problem in result.stderr for problem in problems), result.stderr
     assert SECRET not in result.output and not Path("gw").exists()
+
+
+def test_a_new_cluster_without_networks_lets_clients_reach_only_each_other(tmp_path):
+    result = cli("init", str(tmp_path), "--wireguard", *MACHINES, "--clients", "10.8.0.0/24")
+    assert "Clients can reach only each other" in result.stdout
+    assert ClusterConfig.load(tmp_path / "cluster.conf").wireguard.networks == ("10.8.0.0/24",)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "PostUp = iptables -I FORWARD -s 192.0.2.2 -j DROP",
+        "PreUp = true; ip6tables -A FORWARD -i %i -j REJECT",
+        "PostUp = nft add chain inet vpn forward '{ type filter hook forward priority 0; policy drop; }'",
+        "PostUp = ufw route deny in on wg0",
+        "PostUp = ip rule add from 192.0.2.2 prohibit",
+        "PostUp = nft -f /etc/wireguard/guests.nft",
+        "PostUp = /etc/wireguard/up.sh",
+        "PostUp = /usr/local/sbin/wg-firewall start",
+        "# Client: guest (7)",
+    ],
+)
+def test_a_file_that_may_deny_packets_needs_a_confirmation(gateways, tmp_path, line):
+    text = f"{INTERFACE}{line}\n{peer(2)}"
+    refused = gateways.import_(text)
+    assert refused.exit_code == 2 and "line 5: " in refused.stderr and "--rules-moved" in refused.stderr
+    source = ("--from", str(tmp_path / "wg0.conf"), *MACHINES)
+    refused = cli("init", str(tmp_path / "gw"), *source, "--network", "0.0.0.0/0")
+    assert refused.exit_code == 2 and "--rules-moved" in refused.stderr
+    assert gateways.clients() == {} and not (tmp_path / "gw").exists()
+    assert "wg0.conf --rules-moved --config" in init(tmp_path, *source, "--rules-moved")[1].stdout
+    assert gateways.import_(text, "--rules-moved").exit_code == 0 and len(gateways.clients()) == 1
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "PostUp = /sbin/iptables -A FORWARD -i %i -j ACCEPT; /usr/sbin/sysctl -w net.ipv4.ip_forward=1",
+        "PostUp = iptables -D FORWARD -i %i -j DROP",
+        "PostDown = iptables -P FORWARD DROP",
+    ],
+)
+def test_a_file_that_denies_nothing_needs_no_confirmation(gateways, line):
+    assert gateways.import_(f"{INTERFACE}{line}\n{peer(2)}").exit_code == 0
 
 
 def run_post_up(text, settings):

@@ -22,6 +22,7 @@ NAT = "iptables -t nat -A POSTROUTING"
 
 
 def init(directory, name, *options):
+    options = ("--network", "10.0.0.0/24", "--rules-moved", *options)
     result = cli("init", str(directory / "gw"), "--wireguard", "--from", str(FOLDER / name), *MACHINES, *options)
     assert result.exit_code == 0, result.output
     return result.stderr
@@ -68,11 +69,6 @@ def test_init_reports_the_pitfall(tmp_path, name, said):
 def test_the_firewall_of_wg_easy_is_named_once_and_only_for_its_files():
     for name, count in [(WG_EASY[0], 1), ("guest-is-kept-out.conf", 0), ("../samples/wg-easy.wg0json", 0)]:
         assert cli("wireguard", "import", str(FOLDER / name), "--dry-run").stderr.count(WG_EASY[1]) == count
-
-
-@pytest.mark.parametrize(("networks", "is_named"), [("0.0.0.0/0", True), ("0.0.0.0/0,::/0", False), ("::/0", False)])
-def test_init_says_that_ipv6_bypasses_a_full_tunnel(tmp_path, networks, is_named):
-    assert ("--network ::/0" in init(tmp_path, "guest-is-kept-out.conf", "--network", networks)) == is_named
 
 
 @pytest.mark.parametrize(("clients", "is_named"), [("10.8.0.128/25", True), ("10.8.0.0/25", False)])
