@@ -17,7 +17,7 @@ from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, file_or
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
 from raftstore.manage.bundles.writing import offer_bundle, refresh_bundles
-from raftstore.manage.certificates.issuing import after_revocations, certify, read_ca
+from raftstore.manage.certificates.issuing import after_revocations, certify, check_metrics_role_is_known, read_ca
 from raftstore.manage.certificates.renewal import names_to_renew
 from raftstore.manage.certificates.revocation import (
     Revoked,
@@ -29,7 +29,7 @@ from raftstore.manage.certificates.revocation import (
 from raftstore.manage.certificates.rotation import rotate
 from raftstore.manage.certificates.status_file import read_views
 from raftstore.manage.cluster import OPERATOR
-from raftstore.store.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
+from raftstore.store.transport.certs import GATEWAY, METRICS, ROLES, Issued, client_uri, issue_client, revoked_path
 from raftstore.system.shell import shell_command
 
 
@@ -94,7 +94,7 @@ def _refresh_bundles(target: Target) -> None:
 @cert.command("client")
 @click.argument("name")
 @click.argument("directory", metavar="[DIR]", type=TypedPath(path_type=Path, file_okay=False), default=Path())
-@click.option("--role", type=click.Choice(ROLES), default=READ, help="What its holder may do.")
+@click.option("--role", type=click.Choice(ROLES), default=METRICS, help="What its holder may do.")
 @common_options(node_option("With --role gateway: the node whose sessions the holder controls."))
 def client(target: Target, name: str, directory: Path, role: str) -> None:
     """Issue a certificate for a person or a program that uses the API over TCP.
@@ -103,7 +103,8 @@ def client(target: Target, name: str, directory: Path, role: str) -> None:
     are written to DIR, or by default to the current directory. Existing files are never overwritten.
 
     \b
-      read      can read status, sessions, metrics and the audit trail
+      metrics   can read the metrics and the health checks
+      read      can also read the status, the sessions, the shared table and the audit trail
       gateway   can also control the sessions of one node
       operator  can do everything
 
@@ -116,13 +117,15 @@ def client(target: Target, name: str, directory: Path, role: str) -> None:
     if target.node_id is not None:
         target.config.node(target.node_id)  # This raises ConfigError if there is no such node.
     ca = _issuer(target, [name])
+    if role == METRICS:
+        asyncio.run(check_metrics_role_is_known(target))
     issued = issue_client(ca, target.config.cluster, name, role, target.node_id)
     directory.mkdir(parents=True, exist_ok=True)
     pem = directory / f"{name}.pem"
     key = directory / f"{name}.key"
     issued.write(pem, key)
     if click.get_current_context().get_parameter_source("role") is ParameterSource.DEFAULT:
-        click.echo(f"{name} has the role {role}, which is read-only. Choose another role with --role.")
+        click.echo(f"{name} has the role {role}, which reads only metrics and health. Choose another with --role.")
     click.echo(f"{pem} and {key} are new. To use them here: export RAFTSTORE_CERT={pem} RAFTSTORE_KEY={key}")
 
 
@@ -166,7 +169,7 @@ def _warn_of_unknown(config: ClusterConfig, names: tuple[str, ...]) -> None:
     """Warn about names that may be misspelled."""
     known = {*config.node_ids, *(file.stem for file in config.ca_path.parent.rglob("*.pem"))}
     for name in names:
-        client_uri(config.cluster, name, READ)  # This raises TransportError if the name is invalid.
+        client_uri(config.cluster, name, METRICS)  # This raises TransportError if the name is invalid.
         if name not in known:
             near = " or ".join(get_close_matches(name, known))
             hint = f" Did you mean {near}?" if near else ""

@@ -138,7 +138,7 @@ def test_a_client_certificate_is_usable_and_overwrites_nothing(cluster: Path, tm
 
 
 def test_a_client_certificate_has_its_role(cluster: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without --role the holder may only read. The certificate from `init` has full access."""
+    """Without --role the holder may read only metrics and health. The certificate from `init` has full access."""
     monkeypatch.chdir(tmp_path)
     for arguments in (["alice"], ["bob", "--role", "operator"], ["vpn", "--role", "gateway", "--node", "vpn-1"]):
         assert cli("cert", "client", *arguments).exit_code == 0
@@ -148,7 +148,7 @@ def test_a_client_certificate_has_its_role(cluster: Path, tmp_path: Path, monkey
         names = text.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         [roles[name]] = names.get_values_for_type(x509.UniformResourceIdentifier)
     assert roles == {
-        "alice": "raftstore-client://vpn/alice/read",
+        "alice": "raftstore-client://vpn/alice/metrics",
         "bob": "raftstore-client://vpn/bob/operator",
         "vpn": "raftstore-client://vpn/vpn/gateway/vpn-1",
         "operator": "raftstore-client://vpn/operator/operator",

@@ -76,7 +76,7 @@ def with_alice(directory, monkeypatch, node_ids, **settings):
     nodes = {each: {"peer": f"127.0.0.1:{next(ports)}", "api": f"tcp:127.0.0.1:{next(ports)}"} for each in node_ids}
     config = write_cluster(directory, nodes, **settings)
     monkeypatch.chdir(directory)
-    assert cli("cert", "client", "alice").exit_code == 0
+    assert cli("cert", "client", "alice", "--role", "read").exit_code == 0
     monkeypatch.setenv("HOME", str(directory))
     monkeypatch.setenv("RAFTSTORE_CERT", "~/alice.pem")
     monkeypatch.setenv("RAFTSTORE_KEY", "~/alice.key")

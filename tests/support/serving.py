@@ -16,7 +16,7 @@ import uvloop
 
 from raftstore.config import ApiEndpoint, ClusterConfig
 from raftstore.store.admin.server import AdminServer
-from raftstore.store.transport.certs import GATEWAY, OPERATOR, READ, create_ca, issue_client, issue_node
+from raftstore.store.transport.certs import GATEWAY, METRICS, OPERATOR, READ, create_ca, issue_client, issue_node
 from raftstore.store.transport.tls import TlsContexts, TlsFiles
 from tests.support.fake_node import FakeNode
 
@@ -111,6 +111,7 @@ class Pki:
             ("gateway", issue_client(self.ca, "test", "gateway", GATEWAY, "vpn-1")),
             ("neighbour", issue_client(self.ca, "test", "neighbour", GATEWAY, "vpn-2")),
             ("reader", issue_client(self.ca, "test", "reader", READ)),
+            ("scraper", issue_client(self.ca, "test", "scraper", METRICS)),
             ("stranger", issue_client(self.foreign, "test", "operator", OPERATOR)),
             ("foreign", self.foreign),
         ):

@@ -78,7 +78,7 @@ def follow_the_advice_of_doctor(server):
 def check_preshared_keys_are_secret(office, keys):
     """Search everything that the `read` role can get, a backup, and the files and logs of all nodes."""
     machine = office["vpn-1"]
-    machine.type("(cd /root/gw; raftstore snapshot save /root/backup; raftstore cert client reader /root/)")
+    machine.type("(cd /root/gw; raftstore snapshot save /root/backup; raftstore cert client reader /root/ --role read)")
     reader = Cluster(
         machine.path("/etc/raftstore/cluster.conf"),
         cert_path=machine.path("/root/reader.pem"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from ipaddress import ip_address
@@ -12,13 +13,15 @@ from pathlib import Path
 from cryptography import x509
 
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.errors import TransportError
-from raftstore.manage.cluster import OPERATOR
+from raftstore.errors import RaftstoreError, TransportError
+from raftstore.manage.cluster import OPERATOR, Cluster
+from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
+from raftstore.manage.views import Views, answers
 from raftstore.members.revoked_names import beyond
 from raftstore.store.transport import certs
 from raftstore.store.transport.certs import Issued, issue_client, issue_node
-from raftstore.store.transport.tls import certificates_in, renewal_time
+from raftstore.store.transport.tls import certificates_in, own_certificates, renewal_time
 
 
 def read_ca(config: ClusterConfig, *, progress: Progress = silent) -> Issued:
@@ -43,6 +46,20 @@ def after_revocations(ca: Issued, revoked: Mapping[str, int]) -> Issued:
     return replace(ca, revoked={**ca.revoked, **beyond(revoked, ca.revoked)})
 
 
+async def check_metrics_role_is_known(cluster: Cluster) -> None:
+    """Raise RefusedError if a node that answers belongs to a cluster whose members may not know the role `metrics`."""
+    views: Views = {}
+    with suppress(RaftstoreError):  # Issuing needs no node.
+        views = await cluster.ask_all()
+    for node_id, status in answers(views).items():
+        if 0 < status["level"] < certs.METRICS_LEVEL:
+            raise RefusedError(
+                f"the role {certs.METRICS} needs protocol level {certs.METRICS_LEVEL}, but {node_id} uses level "
+                f"{status['level']}. An older release would let its holder read all sessions, even after a revocation. "
+                f"Finish the upgrade first, or pass --role {certs.READ}."
+            )
+
+
 def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
     """Write a new certificate and key for a node or the operator, replacing any old ones. Returns both paths."""
     if name == OPERATOR:
@@ -54,6 +71,17 @@ def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
         paths = node.cert, node.key
     issued.write(*paths, overwrite=True)
     return paths
+
+
+def starts_at_or_after(path: Path, moment_s: float) -> bool:
+    """Return whether a certificate's validity begins at this moment or later.
+
+    A missing or damaged certificate does not show that the name was renewed after its revocation.
+    """
+    try:
+        return own_certificates(path)[0].not_valid_before_utc.timestamp() >= moment_s
+    except TransportError:
+        return False
 
 
 def hosts_of(node: NodeConfig) -> list[str]:

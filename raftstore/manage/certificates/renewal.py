@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-from raftstore.errors import TransportError
+from raftstore.manage.certificates.issuing import starts_at_or_after
 from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.manage.views import NOT_IN_FILE
 from raftstore.store.transport.certs import read_revoked
-from raftstore.store.transport.tls import own_certificates
 from raftstore.system.shell import shell_command
 
 
@@ -32,20 +29,9 @@ async def names_to_renew(cluster: Cluster, *, progress: Progress = silent) -> li
     paths[OPERATOR] = config.tls_dir / f"{OPERATOR}.pem"
     names = []
     for name, path in paths.items():
-        if name in revoked and not _starts_at_or_after(path, revoked[name]):
+        if name in revoked and not starts_at_or_after(path, revoked[name]):
             renewal = shell_command("raftstore cert renew", name)
             progress(f"{name} is revoked, so it is left out. To let it back in, run: {renewal}")
         else:
             names.append(name)
     return names
-
-
-def _starts_at_or_after(path: Path, moment_s: float) -> bool:
-    """Return whether a certificate's validity begins at this moment or later.
-
-    A missing or damaged certificate does not show that the name was renewed after its revocation.
-    """
-    try:
-        return own_certificates(path)[0].not_valid_before_utc.timestamp() >= moment_s
-    except TransportError:
-        return False

@@ -18,7 +18,7 @@ from raftstore.store.admin.roles import asked
 from raftstore.store.admin.routes import REJECTED, TEXT, UNAVAILABLE, UNKNOWN, ApiAnswer, Handlers, route
 from raftstore.store.admin.values import Argument, checked
 from raftstore.store.node.intake.listing import Turns
-from raftstore.store.transport.certs import OPERATOR, READ
+from raftstore.store.transport.certs import METRICS, OPERATOR, READ
 from raftstore.system.threads import in_thread
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ class HealthHandlers(Handlers):
         "getLiveness",
         "GET",
         "/livez",
-        READ,
+        METRICS,
         _HEALTHY,
         description="Passes if the event loop is running and the disk responds. A supervisor restarts the node if this "
         "check fails, so it ignores the quorum, which a restart cannot restore.",
@@ -142,7 +142,7 @@ class HealthHandlers(Handlers):
         "getReadiness",
         "GET",
         "/readyz",
-        READ,
+        METRICS,
         _HEALTHY,
         description="This check is for load balancers. For those that cannot present a certificate, a node also serves "
         'it over plain HTTP on `--health-port` and `wireguard.health_port`, with just "ok" or "not ok".',
@@ -157,7 +157,7 @@ class HealthHandlers(Handlers):
         "getSettled",
         "GET",
         "/settledz",
-        READ,
+        METRICS,
         _HEALTHY,
         description="This check is for the readiness probe of an orchestrator. Until it has passed once, it needs "
         "`/readyz`, the node's seat, and a link to each voter that runs. Afterwards it equals `/readyz`. A witness "
@@ -174,7 +174,7 @@ class HealthHandlers(Handlers):
         "getMetrics",
         "GET",
         "/metrics",
-        READ,
+        METRICS,
         ApiAnswer(200, "The metrics in the Prometheus text format.", media_type=TEXT),
     )
     async def metrics(self, request: web.Request) -> web.Response:

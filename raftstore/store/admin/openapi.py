@@ -37,8 +37,8 @@ _INTRODUCTION = """\
 Each node of a raftstore cluster serves this API, on a TCP port with mutual TLS or on a Unix socket.
 
 On a TCP port, the caller presents a client certificate from the cluster's CA. Create one with `raftstore cert client`.
-The certificate has one of the roles `read`, `gateway` and `operator`, and each role includes the permissions of the
-previous ones. A `gateway` can change sessions only through its own node. `x-role` names the role that a request
+The certificate has one of the roles `metrics`, `read`, `gateway` and `operator`, and each role includes the permissions
+of the previous ones. A `gateway` can change sessions only through its own node. `x-role` names the role that a request
 requires. A certificate without a role in this cluster gets 403 for every request. Anyone who can open the Unix socket
 has full access. A request with an `Origin` header is refused, because the API does not serve web pages.
 

@@ -45,10 +45,13 @@ CA_LIFE = timedelta(days=3_650)
 LEAF_LIFE = timedelta(days=3_650)  # for nodes and the operator, without whom the cluster stops. None outlasts its CA.
 CLIENT_LIFE = timedelta(days=730)  # for other people and programs
 BACKDATE = timedelta(days=2)  # New certificates are backdated, for nodes whose clock is a day behind.
-ROLES = READ, GATEWAY, OPERATOR = ("read", "gateway", "operator")  # Each includes the permissions of those before it.
+# Each role includes the permissions of those before it.
+ROLES = METRICS, READ, GATEWAY, OPERATOR = ("metrics", "read", "gateway", "operator")
+METRICS_LEVEL = 5  # A node that lacks this protocol level lets the role `metrics` read everything, even if revoked.
 NODE_URI = re.compile(r"raftstore://([A-Za-z0-9._-]{1,64})/([a-z0-9-]{1,32})\Z")
 CLIENT_URI = re.compile(
-    r"raftstore-client://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._@-]{1,64})(?:/(read|operator)|/gateway/([a-z0-9-]{1,32}))\Z"
+    r"raftstore-client://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._@-]{1,64})"
+    r"(?:/(metrics|read|operator)|/gateway/([a-z0-9-]{1,32}))\Z"
 )
 _CA_NAME_END = " raftstore CA"
 _COMMON_NAME_MAX = 64  # X.520 allows no longer names here. The URI always has the whole name.

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import aiohttp
 import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -117,6 +118,23 @@ async def test_a_certificate_needs_a_role_in_this_cluster_for_every_route(
             await anext(client.events())
     assert node.calls == []
     assert sum("request from 127.0.0.1: this certificate names no role" in line for line in caplog.messages) == 1
+
+
+async def test_a_scraper_gets_only_metrics_and_health(tmp_path: Path) -> None:
+    pki = Pki(tmp_path)
+    paths = openapi.document()["paths"]
+    routes = [(method.upper(), re.sub(r"\{.*?\}", "s", path)) for path in paths for method in paths[path]]
+    statuses = {}
+    async with (
+        Api(FakeNode(), ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server(), debug_faults=True) as api,
+        aiohttp.ClientSession(f"https://127.0.0.1:{api.port}") as http,
+    ):
+        tls = client_context(pki.files("scraper"))
+        for method, path in routes:
+            async with http.request(method, path, ssl=tls) as response:
+                statuses[path] = response.status
+    assert {path for path in statuses if statuses[path] != 403} == {"/metrics", "/livez", "/readyz", "/settledz"}
+    assert statuses["/metrics"] == statuses["/livez"] == 200
 
 
 def test_a_reader_may_run_no_operation(tmp_path: Path) -> None:
