@@ -115,6 +115,8 @@ def add(target: Target, member_id: str, address: str, role: str, weight: int, pu
 def remove(target: Target, member_id: str, lost: bool, force: bool) -> None:
     """Remove the node ID, after moving its sessions and any leadership to the other nodes.
 
+    This also revokes its certificate. `raftstore member add` issues a new one if the node ever returns.
+
     The sessions of a lost node wait until you take them over with `raftstore failover`. After you remove a gateway that
     has no gate, new clients also wait for that command. Stop that gateway's VPN first.
     """
@@ -125,7 +127,7 @@ def remove(target: Target, member_id: str, lost: bool, force: bool) -> None:
         "If its service is still running, stop it with `raftstore uninstall` on its machine.",
         _failover_hint(member_id, removed.sessions_left),
     )
-    _show(target, removed.cluster_map, news, _revocation_hint(member_id))
+    _show(target, removed.cluster_map, news, _about_certificate(removed.cluster_map, member_id))
 
 
 @member.command()
@@ -139,7 +141,8 @@ def replace(target: Target, old: str, member_id: str, address: str, lost: bool, 
     """Replace the node OLD with the node ID. Start the new node while this command waits.
 
     If OLD is still running, it leaves once the new node votes. If it is lost, it is removed immediately, because its
-    vote is missing anyway. Replacing only a disk needs no command: start the node with an empty data directory.
+    vote is missing anyway. Its certificate is revoked. Replacing only a disk needs no command: start the node with an
+    empty data directory.
 
     \b
       raftstore member replace vpn-3 vpn-4 10.0.0.4:7400
@@ -152,7 +155,7 @@ def replace(target: Target, old: str, member_id: str, address: str, lost: bool, 
         removed.file_note,
         _failover_hint(old, removed.sessions_left),
     )
-    _show(target, removed.cluster_map, news, _revocation_hint(old))
+    _show(target, removed.cluster_map, news, _about_certificate(removed.cluster_map, old))
 
 
 @member.command()
@@ -224,16 +227,11 @@ def _failover_hint(node_id: str, sessions: int) -> str:
     return f"{stop_vpn_first(node_id)} {sessions_wait(sessions)} for a new owner: raftstore failover --from {node_id}"
 
 
-def _revocation_hint(node_id: str) -> str:
-    """Return the advice to revoke a removed node's certificate.
-
-    A removed node's certificate can still read the API, and impersonate a later node with the same id.
-    """
-    revocation = shell_command("raftstore cert revoke", node_id)
-    return (
-        f"The certificate of {node_id} stays valid for years. Revoke it, and then give the file `revoked` to "
-        f"everyone who runs commands: {revocation}"
-    )
+def _about_certificate(now: ClusterMap, node_id: str) -> str:
+    """Say whether a removed node's certificate is revoked. It may not be if something else has removed the node."""
+    if node_id in now.revoked:
+        return f"The certificate of {node_id} is revoked."
+    return f"The certificate of {node_id} is still valid. Revoke it: {shell_command('raftstore cert revoke', node_id)}"
 
 
 def _joined(*sentences: str) -> str:

@@ -226,8 +226,11 @@ class Cluster:
         try:
             async with asking as client:
                 status = await client.status()
-        except Forbidden:
-            raise  # The node is running, but our certificate is revoked.
+        except Forbidden as refusal:
+            own = self._own_node
+            if own is None or own.id == node.id or isinstance(await self.status_of(own), Unanswered):
+                raise  # The node is running, but our certificate is revoked.
+            return Unanswered(str(refusal))  # It may have missed that this machine's node was added.
         except NameUnresolved as problem:
             return Unresolved(problem.detail)
         except RaftstoreError as problem:

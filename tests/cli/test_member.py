@@ -20,6 +20,7 @@ from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.manage import Cluster, bootstrap, progress
 from raftstore.manage.members.node_files import forget, prepare
 from raftstore.members import LEARNER, VOTER, WITNESS, ClusterMap, Member
+from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.service.process import _notify_when_ready
 from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.types import Reason
@@ -476,7 +477,12 @@ async def test_a_witness_is_ready_without_a_lease() -> None:
     assert answers == []
 
 
-def test_a_removal_says_how_to_revoke_the_certificate(begun: FakeCluster) -> None:
-    begun.stop("vpn-3")
-    begun.gone.add("vpn-3")
+def test_a_full_list_of_revocations_refuses_a_removal_before_the_drain(begun: FakeCluster) -> None:
+    begun.maps.append(now(begun).with_revoked({f"user-{number}": 1 for number in range(REVOKED_NAMES_MAX)}))
+    assert "raftstore cert forget" in said(begun, "member", "remove", "vpn-3")
+    assert not begun.nodes["vpn-3"].drained
+
+
+def test_a_node_that_a_program_has_removed_is_reported_as_not_revoked(begun: FakeCluster) -> None:
+    begun.maps.append(now(begun).without_member("vpn-3"))
     assert "raftstore cert revoke vpn-3" in " ".join(begun.run("member", "remove", "vpn-3", "--lost").stdout.split())

@@ -171,6 +171,8 @@ async def remove_member(
 ) -> Removed:
     """Drain a node, move the leadership off it, and remove it from the cluster and from cluster.conf.
 
+    This also revokes its certificate. `add_member` issues a new one if the node ever returns.
+
     Pass `lost` if the node is permanently gone. Its sessions then wait for `fail_over`. Raises RefusedError if `lost`
     contradicts what the cluster sees, if sessions cannot be moved, or if the remaining nodes would have no majority. A
     working gateway raises Unavailable if no other gateway can serve its clients, unless you pass `force`.
@@ -291,6 +293,7 @@ def _new_member(cluster: Cluster, wanted: Member, public_address: str | None = N
 
 
 async def _after_removal(cluster: Cluster, now: ClusterMap, node_id: str, lost: bool) -> Removed:
+    node_files.note_revocation(cluster, node_id, now.revoked)
     file_note = node_files.forget(cluster, node_id)
     if not lost:
         return Removed(now, file_note, 0)

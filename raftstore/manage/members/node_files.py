@@ -10,6 +10,7 @@ from __future__ import annotations
 import tomllib
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 
 from raftstore.config import Address, ApiEndpoint, ClusterConfig
@@ -68,7 +69,7 @@ def prepare(
     """
     # These import a large library that other procedures do not need.
     from raftstore.manage.bundles.writing import offer_bundle, refresh_bundles
-    from raftstore.manage.certificates.issuing import after_revocations, certify, read_ca
+    from raftstore.manage.certificates.issuing import after_revocations, certify, read_ca, starts_at_or_after
     from raftstore.store.transport.certs import revoked_path
 
     node_id = wanted.node_id
@@ -82,7 +83,8 @@ def prepare(
             _append(file, lines)
         except ConfigError, OSError:
             steps.append("\n       ".join([f"Add this node to {file}:", *lines]))
-    if not (config.tls_dir / f"{node_id}.pem").exists():
+    cert = config.node(node_id).cert if node_id in config.node_ids else config.tls_dir / f"{node_id}.pem"
+    if not cert.exists() or (node_id in revoked and not starts_at_or_after(cert, revoked[node_id])):
         try:
             config = ClusterConfig.load(file)  # which names the node now
             certify(after_revocations(read_ca(config, progress=progress), revoked), config, node_id)
@@ -120,6 +122,19 @@ def _append(file: Path, lines: list[str]) -> None:
         changed, str(file)
     )  # This fails if the file lists its nodes in an inline array, which cannot be extended.
     saved.overwrite(expanded(file), changed)
+
+
+def note_revocation(cluster: Cluster, node_id: str, revoked: Mapping[str, int]) -> None:
+    """Copy a removed member's revocation from the cluster map into the file `revoked`, on which commands rely.
+
+    The nodes enforce it even if that fails, and `raftstore config check` then names the missing line.
+    """
+    from raftstore.store.transport.certs import add_revoked, read_revoked  # This needs a large library.
+
+    ca_path = cluster.config.ca_path
+    with suppress(RaftstoreError, OSError):
+        if ca_path.exists() and revoked.get(node_id, 0) > read_revoked(ca_path).get(node_id, 0):
+            add_revoked(ca_path, [node_id], datetime.fromtimestamp(revoked[node_id], UTC))
 
 
 @copying()

@@ -1,6 +1,11 @@
-"""Removes a member from the cluster map, without losing the majority or dropping its sessions."""
+"""Removes a member from the cluster map, without losing the majority or dropping its sessions.
+
+The same change revokes its certificate. Otherwise its key could still join as a peer, by claiming a newer map.
+"""
 
 from __future__ import annotations
+
+from datetime import UTC, datetime
 
 from raftstore.client import Client
 from raftstore.manage.cluster import Cluster
@@ -10,6 +15,7 @@ from raftstore.manage.maintenance import drain_node
 from raftstore.manage.progress import Progress
 from raftstore.manage.views import Unanswered, lease_of
 from raftstore.members import ClusterMap, Member
+from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.status import Status
 from raftstore.system.wording import counted
 
@@ -17,7 +23,7 @@ from raftstore.system.wording import counted
 async def take_out(
     cluster: Cluster, client: Client, node_id: str, *, lost: bool, force: bool, progress: Progress
 ) -> ClusterMap:
-    """Drain the member unless it is lost, remove it from the cluster map, and return the map."""
+    """Drain the member unless it is lost, remove it from the cluster map, revoke it, and return the map."""
     cluster_map = await current_map(client, progress)
     if await was_removed(cluster, client, cluster_map, node_id):
         progress(f"{node_id} was already removed, so there is nothing to do.")
@@ -25,15 +31,30 @@ async def take_out(
     member = member_in(cluster_map, node_id)
     status = await client.status()
     _check_majority(cluster_map, node_id, connected_to(status))
+    _without(cluster_map, node_id)  # This too refuses before the node gives anything up.
     if await probe(cluster, status, node_id, lost=lost):
         await _hand_over(cluster, member, force, progress)
     elif not lost:
         _check_drained(status, node_id)
 
     def edit(latest: ClusterMap) -> ClusterMap | None:
-        return None if latest.member(node_id) is None else latest.without_member(node_id)
+        return None if latest.member(node_id) is None else _without(latest, node_id)
 
     return await change_map(client, edit, progress)
+
+
+def _without(now: ClusterMap, node_id: str) -> ClusterMap:
+    """Return the next map, which lacks the member and revokes its certificates. Raises RefusedError if it is full."""
+    # A certificate that was issued after an earlier revocation is valid from that very second.
+    before = max(int(datetime.now(UTC).timestamp()), now.revoked.get(node_id, 0) + 1)
+    revoked = {**now.revoked, node_id: before}
+    if len(revoked) > REVOKED_NAMES_MAX:
+        raise RefusedError(
+            f"the key of {node_id} cannot be revoked, because the cluster can hold {REVOKED_NAMES_MAX} revoked names. "
+            "Take those whose certificates have expired or whose CA is retired off its list with "
+            "`raftstore cert forget`."
+        )
+    return now.without_member(node_id).with_revoked(revoked)._replace(version=now.version + 1)
 
 
 async def probe(cluster: Cluster, status: Status, node_id: str, *, lost: bool) -> bool:

@@ -5,7 +5,7 @@ endpoint:
 
 - A Unix socket in `api` can be opened only by the user that runs the node.
 - A TCP port serves only callers with a certificate from the cluster's CA that names this cluster and a role. The role
-  determines what the caller may do.
+  determines what the caller may do. A node's certificate counts only while that node is a member.
 - The additional Unix sockets for workers give the role `gateway` (`worker_sockets.py`).
 
 Requests from web pages are refused on all endpoints.
@@ -29,6 +29,8 @@ from typing import TYPE_CHECKING, Any, Self
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from raftstore.errors import Unavailable
+from raftstore.members import ClusterMap
 from raftstore.store.admin import openapi
 from raftstore.store.admin.answers import Handler, invalid, outcomes
 from raftstore.store.admin.audit_files import AuditFileHandlers
@@ -54,7 +56,7 @@ if TYPE_CHECKING:
 
 SHUTDOWN_TIMEOUT_S = 3.0  # how long a stopping server waits for requests in progress before aborting them
 IDLE_TIMEOUT_S = 30.0  # after a response, the head of the next request must arrive within this time
-REVOCATION_POLL_S = 1.0  # how often the API checks for newly revoked certificates
+REVOCATION_POLL_S = 1.0  # how often the API checks whether the certificates of open connections still give access
 REQUEST_HEAD_BYTES_MAX = 8_190
 ONE_IN = 4  # One certificate gets at most one in this many of the API's connections. Further ones get OVERLOADED.
 DESCRIPTORS_MAX = 65_536  # as many as `raftstore run` asks for
@@ -122,7 +124,8 @@ class AdminServer:
             limits = LOCAL_LIMITS
             slots_of_one_max = slots_max
         self._node = node
-        self._readings = 0  # what `TlsContexts.look_again` has last returned
+        self._map: ClusterMap | None = None
+        self._checked: object = None  # what open connections were last checked against
         self._timer: asyncio.TimerHandle | None = None
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
@@ -256,10 +259,23 @@ class AdminServer:
         if self._tls is None:
             return socket_user(info)
         user = self._tls.user(info("ssl_object"))
+        if isinstance(user, ApiUser) and user.is_node and not self._may_be_member(user.node_id):
+            user = NoAccess(f"{user.node_id} is not in the cluster map here, so its certificate gives no access")
         if isinstance(user, NoAccess):
             host, *_ = info("peername") or ("a closed connection",)
             self._stranger_notices.say(f"request from {host}", user.why)
         return user
+
+    def _may_be_member(self, node_id: str | None) -> bool:
+        """A node always trusts itself, because it may be replaying maps from before it was added."""
+        members = self._members()
+        return members is None or node_id in (self._node.node_id, *members)
+
+    def _members(self) -> tuple[str, ...] | None:
+        """Return the members, or None before the bootstrap, and on a sticky node, whose map names only itself."""
+        with suppress(Unavailable):  # The node is overloaded or stopping, so the last answer stands.
+            self._map = self._node.cluster_map()
+        return None if self._map is None or self._node.config.is_sticky else self._map.node_ids
 
     def _serve(self) -> web.RequestHandler:
         assert self._runner.server is not None
@@ -270,8 +286,8 @@ class AdminServer:
 
     def _poll_revocations(self) -> None:
         if self._tls is not None:
-            if self._readings != (readings := self._tls.look_again()):
-                self._readings = readings
+            if self._checked != (now := (self._tls.look_again(), self._members())):
+                self._checked = now
                 self._slots.identify_again()
             self._timer = asyncio.get_running_loop().call_later(REVOCATION_POLL_S, self._poll_revocations)
 

@@ -64,6 +64,11 @@ class LinkEvent(StrEnum):
     PEER_REMOVED = "PEER_REMOVED"
     # This node has learned its cluster id, and must announce it in a new hello.
     GREETS_AGAIN = "GREETS_AGAIN"
+    # This node has a new certificate, and reconnects to present it.
+    CERTIFICATE_RENEWED = "CERTIFICATE_RENEWED"
+    # The other node's certificate has expired since the connection was opened, or its CA has left `ca.pem`. Give that
+    # node a new one.
+    CERTIFICATE_LAPSED = "CERTIFICATE_LAPSED"
     # A message was too long, so it was not sent. Run the same release on all nodes. If you already do, keep the log.
     UNSENDABLE = "UNSENDABLE"
     # The other node could not be reached. Check that node and the network.

@@ -159,6 +159,12 @@ class Duplicates:
             connection.greet_now(hello)
 
 
+async def answers_probe(links: PeerLinks, process: Hello, addresses: Sequence[Endpoint]) -> bool:
+    """Return whether this process accepts a new connection from this node at one of these addresses."""
+    result = await _who_answers(links, process, addresses)
+    return result is not None and (process.incarnation in result.answers or result.elsewhere is not None)
+
+
 async def _who_answers(links: PeerLinks, claim: Hello, addresses: Sequence[Endpoint]) -> _Result | None:
     """Probe all addresses at once, until the claimant has answered. Returns None if a silence has proved nothing."""
     async with asyncio.TaskGroup() as group:

@@ -48,6 +48,7 @@ from raftstore.store.transport.hello import (
 )
 from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkInfo, LinkLimits
 from raftstore.store.transport.listener import Listener
+from raftstore.store.transport.redials import Redials
 from raftstore.store.transport.sockets import Resolver, in_words
 from raftstore.store.transport.stalls import CHECK_MTU, Stalls
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, start_of
@@ -59,7 +60,7 @@ log = logging.getLogger("raftstore.transport")
 BEATS_PER_PING_INTERVAL = 4  # how often the node checks whether it must send a PING
 _ORDINARY_ENDS = (
     *(LinkEvent.PEER_CLOSED, LinkEvent.CLOSED_HERE, LinkEvent.SUPERSEDED, LinkEvent.ISOLATED),
-    *(LinkEvent.PEER_REMOVED, LinkEvent.GREETS_AGAIN, LinkEvent.PROBE_ENDED),
+    *(LinkEvent.PEER_REMOVED, LinkEvent.GREETS_AGAIN, LinkEvent.PROBE_ENDED, LinkEvent.CERTIFICATE_RENEWED),
 )
 
 
@@ -109,6 +110,7 @@ class PeerLinks:
         self.notices = Notices()
         self.stalls = Stalls()
         self._duplicates = Duplicates(self)
+        self._redials = Redials(self)
         self._stranger_notices = Notices()  # separate, so that unauthenticated connections cannot suppress peer lines
         self.resolver = Resolver(limits.handshake_timeout_ms / 1000)
         self._listener: Listener | None = None
@@ -176,6 +178,7 @@ class PeerLinks:
             self._listener.on_first_address = None
         for dialer in self._dialers.values():
             dialer.stop()
+        await self._redials.close()
         await asyncio.gather(*self._dialer_tasks, return_exceptions=True)
         if self._listener is not None:
             await self._listener.close()
@@ -305,6 +308,11 @@ class PeerLinks:
         """Return whether to dial a peer. If it is connected, another address could lead to its previous machine."""
         return peer_id not in self.current and peer_id not in self._isolated and not self._is_duplicate
 
+    def dial_now(self, peer_id: str) -> None:
+        """Dial a peer as soon as its connection has ended, even if it is the one that dials first."""
+        if dialer := self._dialers.get(peer_id):
+            dialer.wake()
+
     def new_connection(self, peer_id: str) -> Connection:
         """Return the object for a new connection to a peer."""
         self._dials += 1
@@ -333,7 +341,9 @@ class PeerLinks:
             detail = f"the address of {connection.dialed} leads to {certified.name} (check the peer addresses)"
             self.refuse(connection, Refusal(RefusalReason.IDENTITY_MISMATCH, detail))
             return False
-        return not self._refuse_revoked(connection)
+        if connection.dialed is None and self._may_be_removed(certified.name):
+            return not self._close_lapsed(connection)  # Its hello decides which refusal a revoked one gets.
+        return not self._end_without_access(connection)
 
     def hello_received(self, connection: Connection, hello: Hello | Refusal) -> None:
         """Open, refuse or close a connection whose hello has arrived. `hello` is a Refusal if it could not be read."""
@@ -341,6 +351,8 @@ class PeerLinks:
             self.refuse(connection, hello)
             return
         refusal = judge(hello, self.local, self._founders, certified=connection.certified, dialed=connection.dialed)
+        if refusal is None or refusal.reason is not RefusalReason.REMOVED:  # A removed node must learn that it is.
+            refusal = self._as_revoked(connection) or refusal
         if refusal is not None and self._is_dialed_by_successor(connection, hello, refusal):
             connection.ask_back(hello)
         elif refusal is not None:
@@ -468,14 +480,31 @@ class PeerLinks:
         if len(unknown) >= self.limits.unknown_peers_max:
             unknown[0].close(LinkEvent.ACCEPT_LIMIT)
 
-    def _refuse_revoked(self, connection: Connection) -> bool:
-        """Refuse the other side if its certificate is revoked, and return whether it is."""
+    def _may_be_removed(self, node_id: str) -> bool:
+        known = self.local.known()
+        return bool(known.cluster_id) and node_id not in known.members
+
+    def _end_without_access(self, connection: Connection) -> bool:
+        """End a connection if the other side's certificate is revoked or has lapsed, and return whether it is so."""
+        if refusal := self._as_revoked(connection):
+            self.refuse(connection, refusal)
+            return True
+        return self._close_lapsed(connection)
+
+    def _as_revoked(self, connection: Connection) -> Refusal | None:
+        """Return the refusal for the other side if its certificate is revoked."""
         why = None if self.tls is None else self.tls.why_revoked(connection.tls)
         if why is None:
-            return False
+            return None
         name = connection.certified.name if connection.certified else "this node"
-        self.refuse(connection, Refusal(RefusalReason.REVOKED, f"the certificate of {name} is revoked: {why}"))
-        return True
+        return Refusal(RefusalReason.REVOKED, f"the certificate of {name} is revoked: {why}")
+
+    def _close_lapsed(self, connection: Connection) -> bool:
+        why = None if self.tls is None else self.tls.why_lapsed(connection.tls)
+        if why is not None:
+            self.notices.say(f"certificate of {_name(connection)}", f"this certificate {why}, so its link is closed")
+            connection.close(LinkEvent.CERTIFICATE_LAPSED)
+        return why is not None
 
     def _greeting_failed(self, connection: Connection, reason: LinkEvent) -> None:
         """Log that a connection that this node opened was closed before the other side identified itself."""
@@ -515,7 +544,9 @@ class PeerLinks:
         if self.tls is not None and self._revocations != (seen := self.tls.look_again()):
             self._revocations = seen
             for connection in list(self._connections):
-                self._refuse_revoked(connection)
+                if connection.doomed is None:
+                    self._end_without_access(connection)
+        self._redials.start_if_due(self._peers)
         for connection in list(self.current.values()):
             if overslept_ns:
                 connection.heard_ns = now_ns

@@ -5,8 +5,8 @@ Each cluster has a private certificate authority (CA). Both sides must present a
 because the address of a node may change while its id does not.
 
 The files are checked when a node starts. If one cannot be used, the error says which one and why. A running node
-reloads them when they change, so a renewed certificate is used from the next connection on, without a restart.
-`certs.py` creates certificates, and `pem.py` reads their files.
+reloads them when they change, so a renewed certificate needs no restart. `certs.py` creates certificates, `pem.py`
+reads their files, and `open_chains.py` checks those of open connections.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from re import Match, Pattern
 from typing import NamedTuple, cast
+from weakref import WeakSet
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -33,6 +34,7 @@ from raftstore.store.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, node_
 from raftstore.store.transport.chains import chain_to, extension_of, may_sign
 from raftstore.store.transport.key_modes import advice_on_mode
 from raftstore.store.transport.loading import load_authorities, load_identity, reason_of
+from raftstore.store.transport.open_chains import OpenChains
 from raftstore.store.transport.pem import certificates_in as certificates_in
 from raftstore.store.transport.revocations import (
     REVOKED_AT_ONCE_BYTES_MAX,
@@ -79,6 +81,11 @@ class ApiUser(NamedTuple):
     name: str  # A name from a certificate has no ":", so it can never look like "node:vpn-1".
     role: str
     node_id: str | None = None  # With the role GATEWAY, the node whose sessions the user may manage.
+
+    @property
+    def is_node(self) -> bool:
+        """Whether the user has presented a node's certificate."""
+        return self.name == f"node:{self.node_id}"
 
 
 class NoAccess(NamedTuple):
@@ -185,6 +192,9 @@ class TlsContexts:
         self._readings = 0
         self.revocations = Revocations()  # of the file
         self._long_list: _LongList | None = None  # while one is being read
+        self._chains = OpenChains([])
+        self._own: list[x509.Certificate] = []
+        self._presenting_own: WeakSet[ssl.SSLContext] = WeakSet()  # the contexts that have those certificates
         self._read(is_starting=True)
 
     def server(self) -> ssl.SSLContext:
@@ -212,7 +222,17 @@ class TlsContexts:
             self._logged_from_cluster = shared
             self._readings += 1
             self._log_revoked(shown_names(shared), "the cluster map")
+        if self._chains.take_expiry():
+            self._readings += 1
         return self._readings
+
+    def has_presented_previous(self, ssl_object: ssl.SSLObject | None) -> bool:
+        """Return whether this node's certificate has changed since it presented one on this connection."""
+        return ssl_object is not None and ssl_object.context not in self._presenting_own
+
+    def why_lapsed(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str | None:
+        """Return why the other side's certificate would fail a handshake by now, as `OpenChains` does."""
+        return self._chains.why_lapsed(ssl_object)
 
     def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> ApiUser | NoAccess:
         """Return the user who presented this connection's certificate, or why the HTTP API must not serve it."""
@@ -225,6 +245,8 @@ class TlsContexts:
             )
         if why := self.why_revoked(ssl_object):
             return NoAccess(f"this certificate is revoked: {why}")
+        if why := self.why_lapsed(ssl_object):
+            return NoAccess(f"this certificate {why}, so {user.name} needs a new one")
         return user
 
     def why_revoked(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str | None:
@@ -287,12 +309,20 @@ class TlsContexts:
         else:
             self._long_list = _LongList(data, path, self.revocations)
             self._long_list.start()
+        own = own_certificates(self._files.cert)  # These are read first, so they are never newer than the contexts.
+        authorities = certificates_in(self._files.ca)
         contexts = server_context(self._files), client_context(self._files)
         self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
         if refusal := why_refused(self._files, *contexts):
             log.warning("%s", refusal)  # Not an error, because a node without peers can serve with it.
-        self.start = own_certificates(self._files.cert)[0].not_valid_before_utc.timestamp()  # of its certificate
+        self.start = own[0].not_valid_before_utc.timestamp()  # of its certificate
         self._server, self._client = contexts
+        if own != self._own:
+            self._own = own
+            self._presenting_own.clear()
+        self._presenting_own.update(contexts)
+        if authorities != self._chains.authorities:
+            self._chains = OpenChains(authorities)
         now_s = time.time()
         times_s = (self.checked.renew_at.timestamp(), self.checked.end.timestamp(), now_s + DAY_S)
         self._check_at_s = min(time_s for time_s in times_s if time_s > now_s)

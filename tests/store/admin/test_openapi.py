@@ -250,12 +250,13 @@ def test_schemathesis_finds_no_response_that_the_document_does_not_allow():
 
 
 PLANTED = """
+from raftstore.store.admin import cluster
 from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.node.node import Node
 from tests.store.admin.fuzz_api import main
 
 Node.explain = lambda node, session_id: {"session": None, "owner": 7}
-Node.cluster_map = lambda node: 1 / 0
+cluster.map_as_dict = lambda cluster_map: 1 / 0
 limit = SessionHandlers.list_sessions.takes["limit"]
 SessionHandlers.list_sessions.takes["limit"] = limit._replace(kind=limit.kind._replace(read=lambda name, value: 1))
 operations = ["--include-operation-id-regex", "^(explainSession|getMap|listSessions)$"]

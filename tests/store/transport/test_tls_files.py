@@ -283,6 +283,9 @@ def test_the_uri_of_a_certificate_says_what_its_holder_may_do(pki: Pki, uris: li
             names = tuple(("URI", uri) for uri in uris)
             return {"subject": ((("commonName", "operator"),),), "subjectAltName": (("DNS", "vpn-1"), *names)} | BEGAN
 
+        def get_verified_chain(self) -> list[bytes]:
+            return [ssl.PEM_cert_to_DER_cert(pki.ca.cert_pem.decode())]
+
     found = TlsContexts(pki.node("vpn-1"), CLUSTER, "vpn-1").user(Shown())  # type: ignore[arg-type]
     assert isinstance(found, NoAccess) if user is NOBODY else found == user
 
