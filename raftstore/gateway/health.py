@@ -119,7 +119,7 @@ class GatewayHealth(ABC):
             if previous is not None and trouble.serves < previous.serves and trouble.fitness == previous.fitness:
                 self._store.report.ask_again()  # The others answered when its clients had less reason to leave.
                 self._loops.hurry(REPORT)
-            self.fitter = self._store.fitter_others(trouble.serves, own=self.fitness())
+            self.fitter = self.find_fitter(trouble)
         if trouble is None and previous is not None:
             log.info("%s is healthy again", self._node_id)
         elif trouble is not None and (previous is None or previous.why != trouble.why):
@@ -130,6 +130,10 @@ class GatewayHealth(ABC):
             self._table_version = self._store.node.table().version
             self._loops.hurry(EXAMINATION)
         return trouble != previous or self.fitter.weights != previous_fitter.weights
+
+    def find_fitter(self, trouble: Trouble) -> Placement:
+        """Return the gateways that are known to be healthier right now."""
+        return self._store.fitter_others(trouble.serves, own=self.fitness())
 
     def fitness(self) -> Fitness:
         """Return this gateway's rank for new clients."""

@@ -8,8 +8,8 @@ arguments, and with the session as JSON on standard input:
 - `release`: exit with status 0 once no packet of this client can pass, including those of a connection attempt.
 - `reset`: do the same for all clients. No session is passed. It also replaces many individual releases when no client
   may stay.
-- `check` and `list`, only if the program declares them (`hook_watch.py`). A failure is only a warning, because the
-  clients most likely still work, and moving them would require the VPN to respond.
+- `check`, `list` and `routes`, only if the program declares them (`hook_watch.py`, `hook_forwarding.py`).
+  `hook_health.py` says what follows from a fault.
 - `refuse`, likewise (`hook_refusals.py`): an `attach` has failed. Send that login to its next gateway.
 
 **Why no other gateway carries a client while this one does.** Another gateway may start in four cases:
@@ -29,10 +29,10 @@ arguments, and with the session as JSON on standard input:
   After a crash, the deadline expires with the lease. The next process does not know which clients the VPN still has, so
   it closes the gate and reopens it only after `reset` has removed them. Only then does the API serve the VPN's scripts.
 
-**If `reset` fails at startup, or a lost session cannot be released,** the gateway resigns (`lifecycle.py`). Its gate is
-closed and its node requests no lease, so to the others it looks like a lost gateway that still votes. Only `_guard`
-opens the gate. It does not run until a `reset` has succeeded, and it keeps the gate closed while any lost session
-remains.
+**If `reset` fails at startup, a lost session cannot be released, or the VPN hangs,** the gateway resigns
+(`lifecycle.py`). Its gate is closed and its node requests no lease, so to the others it looks like a lost gateway that
+still votes. Only `_guard` opens the gate. It does not run until a `reset` has succeeded, and it keeps the gate closed
+while any lost session remains.
 
 **Without a gate,** the VPN keeps running when its node is killed or hangs. So the node reports that it has no gate
 before it becomes ready, and the others take over its sessions only on an operator's order. Such a node releases all
@@ -49,9 +49,10 @@ from typing import Any, NamedTuple
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateDeadline, Observation
-from raftstore.gateway.health import GatewayHealth, Trouble
 from raftstore.gateway.hook_absent import AbsentClients
 from raftstore.gateway.hook_clients import VpnClients
+from raftstore.gateway.hook_forwarding import ForwardingWatch
+from raftstore.gateway.hook_health import DEVICES, HookHealth
 from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
 from raftstore.gateway.hook_refusals import Refusals
 from raftstore.gateway.hook_watch import VPN_ADVICE, VpnWatch
@@ -59,7 +60,7 @@ from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GATE, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import LEASE_LAPSED, Fitness, GatewayApi, Node, take_up
+from raftstore.store.node.gateway_api import LEASE_LAPSED, GatewayApi, Node, take_up
 from raftstore.types import Session, SessionState
 
 PROGRAMS_AT_ONCE = (
@@ -71,7 +72,6 @@ RELEASE_TRIES = 3  # attempts to release a lost session before the gateway gives
 KEEP_S = 15.0  # how long clients stay behind a closed gate. By then they have given up, and their detach has failed.
 OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # `on_fenced` reasons after which a session may still belong to this node
 NOT_ACQUIRED = "NOT_ACQUIRED"  # the detach reason for a session that no gateway could serve
-DEVICES = "the devices"  # the name of `_maintain` in the log
 PAGE = 1_000  # how many sessions are renewed or rebound concurrently
 IKE_PORTS = (500, 4500)
 
@@ -84,24 +84,6 @@ class GatedPlace(NamedTuple):
     device: str
     port: int | None = None
     protocol: str = "udp"
-
-
-class HookHealth(GatewayHealth):
-    """The health of a hook. It is based on its devices and its disk."""
-
-    def why_refusing(self) -> str | None:
-        """Return why the gate cannot be attached, or None."""
-        error = self._loops.last_errors.get(DEVICES)
-        return error and f"its devices cannot be gated: {error}"
-
-    def find_trouble(self) -> Trouble | None:
-        """Check the disk."""
-        problem = self._store.disk_problem()
-        return None if problem is None else Trouble(problem, Fitness.STRAINED)
-
-    async def examine(self) -> bool:
-        """A hook has no slow checks."""
-        return True
 
 
 class Hook:
@@ -118,12 +100,13 @@ class Hook:
         self._lifecycle = Lifecycle(
             store, self._loops, self._deadline, empty=self._reset, close=self.close, farewell=self._reset
         )
-        self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle)
         self._program = self._make_program(program)
         self._absent = AbsentClients(store, self._sessions)
         self._watch = VpnWatch(
             store, self._sessions, self._loops, self._program, self._absent, self._unsettled, self._settle_absent
         )
+        self._forwarding = ForwardingWatch(self._program, self._loops)
+        self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle, self._watch, self._forwarding)
         self._refusals = Refusals(self._program)
         self._places = places
         self._is_reset = asyncio.Event()  # clear until the first `reset` finishes, and during one for lost sessions
@@ -138,6 +121,7 @@ class Hook:
         self._tasks: dict[asyncio.Task[None], str] = {}  # with the session that each acquires or releases
         self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
         store.attach(status=self._status, why_not_serving=self.why_not_serving)
+        store.send_logins_on(self._health.why_sending_on)
         store.limit_releases(MOVES_AT_ONCE)  # Otherwise a release would use up its timeout in the queue.
         node.on_release(self._release_session)
         node.on_assigned(lambda session: self._spawn(session.session_id, self._acquire(session)))
@@ -219,6 +203,7 @@ class Hook:
         loops.repeat("its health", self._follow_health, GUARD_S)
         loops.repeat("moves to other gateways", self._evacuate, COMPARE_S)
         self._watch.start()
+        self._forwarding.start()
         self._health.start()
 
     async def stop(self, *, drain: bool = False) -> None:
@@ -264,7 +249,12 @@ class Hook:
         client: dict[str, object] = {"session_id": session_id} if session is None else {**session.as_dict()}
         if connections := self._watch.connections_of(session_id):
             client["connections"] = connections
-        await self._program.call("release", client)
+        try:
+            await self._program.call("release", client)
+        except HookError:
+            self._health.note_release(has_failed=True)
+            raise
+        self._health.note_release(has_failed=False)
         self._absent.note_released(session_id)
         self._clients.note_released(session_id, served)
 
@@ -383,7 +373,7 @@ class Hook:
         for session_id in self._clients.begin_attempts():
             self._spawn(session_id, self._release_lost(session_id))
         cleared = self._deadline.cleared(Observation(until_ns, logged=logged), self._clients.lost)
-        if not self._clients.lost:
+        if not self._clients.lost and self._health.may_resume():
             self._lifecycle.resume()
         if cleared is not None and not self._lifecycle.is_stopping and self._lifecycle.resignation is None:
             self._deadline.advance(cleared)
@@ -498,12 +488,12 @@ class Hook:
 
     async def _evacuate(self) -> None:
         """Move the clients to other gateways, as long as healthier ones exist."""
-        if self._health.fitter.weights:
+        if self._health.refuge().weights:
             await _for_all(self._store.held(), self._move_away, PROGRAMS_AT_ONCE)
 
     async def _move_away(self, session_id: str) -> None:
         session = await self._attached_here(session_id)
-        target = self._health.fitter.preferred_node(session_id)
+        target = self._health.refuge().preferred_node(session_id)
         if session is not None and target is not None:
             await self._store.upkeep.migrate(session_id, expected_version=session.state_version, to=target)
 

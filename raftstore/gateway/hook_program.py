@@ -10,7 +10,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Mapping
-from typing import IO
+from typing import IO, Self
 
 import orjson
 
@@ -30,6 +30,13 @@ _DECLARATION = re.compile(rb"raftstore-hook-words:([ \t\w,]*)")
 
 class HookError(RaftstoreError):
     """The program failed or timed out."""
+
+    exit_status: int | None = None  # only if it has exited by itself
+
+    def with_status(self, exit_status: int | None) -> Self:
+        """Record the program's exit status, and return this error."""
+        self.exit_status = exit_status
+        return self
 
 
 class HookMissingError(HookError):
@@ -52,6 +59,7 @@ class HookProgram:
         # Starting a process blocks the event loop, which the node may share. So yield to the loop between starts.
         self._starting = asyncio.Lock()
         self._begun_s: list[float] = []  # when each `call` in progress began, the oldest first
+        self.has_failed = False  # whether the `call` or `check` that ended last has
         self.query_lock = asyncio.Lock()  # Calls that can wait take turns, because a VPN may accept only one caller.
 
     @property
@@ -81,11 +89,11 @@ class HookProgram:
             with _memory_file() as output:
                 try:
                     await self._call("check", None, output)
-                except HookError:
+                except HookError as problem:
                     output.seek(0)
                     line = output.readline(REASON_BYTES_MAX).decode(errors="replace")
                     if reason := "".join(filter(str.isprintable, line)).strip():
-                        raise HookReasonError(reason) from None
+                        raise HookReasonError(reason).with_status(problem.exit_status) from None
                     raise
         except OSError as problem:
             raise HookError(f"the output of `{self._path} check` cannot be stored: {problem}") from None
@@ -95,6 +103,11 @@ class HookProgram:
         self._begun_s.append(begun_s)
         try:
             await self._run(what, session, stdout)
+        except HookError:
+            self.has_failed = True
+            raise
+        else:
+            self.has_failed = False
         finally:
             self._begun_s.remove(begun_s)
 
@@ -133,8 +146,8 @@ class HookProgram:
                 await wait_or_kill(process)
         except TimeoutError:
             raise HookError(f"`{self._path} {what}` did not finish within {RELEASE_MAX_S:g} s") from None
-        if process.returncode:
-            raise HookError(f"`{self._path} {what}` failed with exit status {process.returncode}")
+        if status := process.returncode:
+            raise HookError(f"`{self._path} {what}` failed with exit status {status}").with_status(status)
         self._check_not_empty()  # It may have been emptied just before it started.
 
     def _check_not_empty(self) -> None:

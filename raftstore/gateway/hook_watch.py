@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Set
 from itertools import islice
 from typing import NamedTuple
 
 from raftstore.errors import RaftstoreError, Rejected, Unavailable
-from raftstore.gateway.checks import HealthCheck
+from raftstore.gateway.checks import Fault, HealthCheck
 from raftstore.gateway.hook_absent import NO_CLIENT, AbsentClients
 from raftstore.gateway.hook_comparison import (
     NOTHING,
@@ -48,6 +49,8 @@ CORRECTIONS_AT_ONCE = 8  # Further corrections queue, so that they leave the hoo
 INCIDENT_SHOWN_S = 600.0  # how long the status names a client that the VPN should not have served
 INCIDENTS_SHOWN_MAX = 3  # The status names so many of these clients, the latest first. The log has all.
 TWO_CONNECTIONS = "TWO_CONNECTIONS"  # the detach reason for a session that has kept several connections
+NO_VERDICT_FROM = 126  # From this exit status on, a shell reports a program that was killed or could not start.
+VPN = "the VPN"  # the name in the log of the loop that calls `check`
 CORRECTORS = [f"corrector {number}" for number in range(CORRECTIONS_AT_ONCE)]  # their loops' names in the log
 DEPARTURES = "the clients that have left"
 VPN_ADVICE = (
@@ -97,6 +100,10 @@ class VpnWatch:
         self._arrived_s: dict[str, float] = {}  # when each session arrived whose client has not been listed since
         self._has_reason = False  # whether the last failed `check` has printed why
         self._check = HealthCheck(fall=CHECK_FALL)
+        self._verdicts = HealthCheck(fall=CHECK_FALL)  # only of the failures that prove a fault of the VPN
+        self._check_status: int | None = None  # the exit status of the last `check`, if it had one
+        self._is_checked = False  # whether the last turn of `check` has ended with a verdict
+        self.has_check = False
         self._list_answers = HealthCheck(fall=CHECK_FALL)
         self._list_is_valid = HealthCheck(fall=CHECK_FALL)
         self._list_has_turn = HealthCheck(fall=LIST_YIELDS_MAX)
@@ -111,13 +118,31 @@ class VpnWatch:
     def start(self) -> None:
         """Start calling the words that the program declares."""
         if self._program.declares("check"):
-            self._loops.repeat("the VPN", self._check_vpn, CHECK_INTERVAL_S)
+            self.has_check = True
+            self._loops.repeat(VPN, self._check_vpn, CHECK_INTERVAL_S)
         if self._program.declares("list"):
             self._has_list = True
             self._loops.repeat("the list of the VPN's connections", self._compare, LIST_INTERVAL_S)
             for name in CORRECTORS:
                 self._loops.repeat(name, self._correct_due, LIST_INTERVAL_S)
             self._loops.repeat(DEPARTURES, self._clear_departed, COMPARE_S)
+
+    @property
+    def fault(self) -> Fault | None:
+        """Why the VPN serves no new client, if `check` has proven that."""
+        return self._verdicts.fault
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the VPN has stopped or hangs, so that its clients get nothing either."""
+        return self.fault is not None and self._check_status == os.EX_UNAVAILABLE
+
+    async def examine(self) -> bool:
+        """Call `check` again now. Returns False if that was inconclusive."""
+        if not self.has_check:
+            return True
+        await self._loops.once_more(VPN)
+        return self._is_checked and not self._verdicts.is_unsure
 
     def note_arrival(self, session_id: str) -> None:
         """Give the client of a session that has arrived time to follow."""
@@ -137,7 +162,7 @@ class VpnWatch:
         """Return what an operator must know. Thread-safe."""
         since_s = self._now_s() - INCIDENT_SHOWN_S
         found = [incident.warning for incident in self._incidents.values() if incident.at_s > since_s]
-        if (fault := self._check.fault) and self._has_reason:
+        if (fault := self._check.fault) and self._has_reason and self._check_status != os.EX_TEMPFAIL:
             found.append(f"its VPN cannot serve clients: {fault.why}")
         elif fault:
             why = fault.why
@@ -152,15 +177,25 @@ class VpnWatch:
     # --- asking the VPN. After a failure, `Loops` logs the error and retries sooner. ----------------------------------
     async def _check_vpn(self) -> None:
         async with self._program.query_lock:
-            if self._program.is_running:
+            self._is_checked = False
+            if self._program.is_running and not self._program.has_failed and not self._check.failures:
                 return  # The VPN may accept only one caller at a time, and a release must not wait for a check.
             try:
                 await self._program.check()
             except HookError as problem:
                 self._has_reason = isinstance(problem, HookReasonError)
-                self._check.note(str(problem))
+                self._note_check(problem.exit_status, str(problem))
                 raise
-        self._check.note(None)
+        self._note_check(0, None)
+
+    def _note_check(self, status: int | None, problem: str | None) -> None:
+        """Record a check. A timeout proves nothing, because the machine or the VPN may only be busy."""
+        self._check.note(problem)
+        self._check_status = status
+        self._is_checked = status is not None and 0 <= status < NO_VERDICT_FROM
+        is_fault = self._is_checked and status not in (0, os.EX_TEMPFAIL)
+        cause = problem if self._has_reason else f"its VPN fails its check: {problem}"
+        self._verdicts.note(cause if is_fault else None)
 
     async def _list(self) -> Connections:
         try:

@@ -184,8 +184,10 @@ async def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path
         assert first.calls("begin").count("release alice") >= hook.RELEASE_TRIES
 
 
-async def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program that does not declare the action is never called with it."""
+async def test_a_failing_check_costs_no_client_beside_a_hook_without_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A program that does not declare the action is never called with it, and so may have the same fault."""
     monkeypatch.setattr(hook_watch, "CHECK_INTERVAL_S", 0.05)
     async with local_cluster(3, timing=TIMING) as nodes:
         new = Vpn(nodes["vpn-1"], tmp_path, script=f"{SCRIPT}# raftstore-hook-words: check\n")
@@ -197,7 +199,7 @@ async def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeyp
             [warning] = new.node.status()["warnings"]
             assert "cannot reach the VPN" in warning and "check` failed with exit status 3" in warning
             assert "check` failed" in new.node.status()["vpn_problem"]
-            assert new.node.status()["fitness"] == "healthy"
+            await until(lambda: new.node.status()["fitness"] == "doubtful")
             await until(lambda: new.node.status()["ready"] and new.node.owns("alice"))
         await until(lambda: not new.node.status().get("warnings"))
         assert "release alice" not in new.calls("begin") and released.calls("begin") == ["reset"]

@@ -151,6 +151,10 @@ class GatewayApi:
         """Describe where the network delivers the clients' packets."""
         self._runtime.gateway.steering = steering
 
+    def send_logins_on(self, why: Callable[[], str | None]) -> None:
+        """Make `Node.attach` refuse while `why` returns a reason. Otherwise a low disk no longer refuses it."""
+        self._runtime.gateway.why_sending_on = why
+
     def limit_releases(self, at_once: int) -> None:
         """Limit how many sessions the node releases concurrently. Call this before the node starts."""
         self._runtime.releases.limit(at_once)
@@ -310,12 +314,20 @@ class GatewayApi:
         return "it is drained, and takes no clients until `raftstore undrain` or a restart" if is_drained else None
 
     # --- the other gateways -------------------------------------------------------------------------------------------
-    def fitter_others(self, than: Fitness, *, own: Fitness) -> Placement:
-        """Return the healthiest gateways above a rank that have checked themselves since this one reported `own`."""
+    def fitter_others(self, than: Fitness, *, own: Fitness, running: str | None = None) -> Placement:
+        """Return the healthiest gateways above a rank that have checked themselves since this one reported `own`.
+
+        With `running`, only those count whose reports name that check among their probes.
+        """
         if not self.report.is_asking(own):
             return Placement({})
         asked_ms = self.report.published().ill_since_ms
-        return self._others((), lambda report: report.fitness > than and report.checked_ms >= asked_ms)
+
+        def counts(report: GatewayReport) -> bool:
+            runs_check = running is None or running in report.probes.split()
+            return report.fitness > than and report.checked_ms >= asked_ms and runs_check
+
+        return self._others((), counts)
 
     def equal_others(self, *, without: Collection[str]) -> Placement:
         """Return the healthiest gateways that are as healthy as this one. A worse one would hand a client back."""

@@ -43,7 +43,7 @@ from raftstore.store.node.host.callbacks import refuse_inside_release
 from raftstore.store.node.host.ending import end_session
 from raftstore.store.node.intake.bridge import INBOX_MAX, Bridge
 from raftstore.store.node.intake.session_lists import get_session, peek_session
-from raftstore.store.node.moves.attach import Attachment, AttachOptions
+from raftstore.store.node.moves.attach import Attachment, AttachOptions, is_login_on_low_disk
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.moves.migration import migrate
 from raftstore.store.node.moves.successors import placement_of, successors
@@ -335,7 +335,8 @@ class Node(Caller):
         if op is ops.attach:
             session_id, binding, nonce, *options = request.fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
-            return Attachment(self, session_id, Binding(*binding), nonce, AttachOptions(*options)).run(timeout)
+            caller = self._for_upkeep() if is_login_on_low_disk(runtime.core, runtime.gateway) else self
+            return Attachment(caller, session_id, Binding(*binding), nonce, AttachOptions(*options)).run(timeout)
         if request.gives_up and (runtime.server.needs_release() or request.asked_by):
             return self._give_up(runtime, request)  # The program must be notified.
         if request.gives_up and runtime.promises.would_break(request):

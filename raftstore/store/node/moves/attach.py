@@ -22,10 +22,12 @@ from typing import NamedTuple
 
 from raftstore.errors import RaftstoreError, Rejected, Unavailable
 from raftstore.protocol import ops
+from raftstore.store.core.core import Core
 from raftstore.store.core.hand_over_messages import HandOverRequest
 from raftstore.store.node.moves.caller import Caller
 from raftstore.store.node.moves.claim import AGAIN_S, Claim
 from raftstore.store.node.moves.fetch import TRANSIENT
+from raftstore.store.node.serving.attached_gateway import AttachedGateway
 from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.transitions import standing
 from raftstore.types import Binding, Reason, Session, SessionState
@@ -39,6 +41,14 @@ class AttachOptions(NamedTuple):
     ttl_ms: int | None = None
     policy: str | None = None
     value: bytes | None = None
+
+
+def is_login_on_low_disk(core: Core, gateway: AttachedGateway) -> bool:
+    """Return whether an `attach` needs the reserve to pass a disk problem. Its gateway decides whether it may.
+
+    It does not get the reserve to pass a full queue, which logins could then exhaust.
+    """
+    return gateway.why_sending_on is not None and core.why_storage_refuses() is not None and not core.proposals.is_full
 
 
 class Attachment(Claim[Session]):
@@ -76,6 +86,7 @@ class Attachment(Claim[Session]):
             raise
 
     async def _claim(self) -> Session:
+        self._check_health()
         self._judge_request(await self._read(self._left_ms()))
         while True:
             async with AsyncExitStack() as stack:
@@ -109,6 +120,13 @@ class Attachment(Claim[Session]):
                 while not self._is_late():  # noqa: ASYNC110 - A timer can fire early.
                     await asyncio.sleep(self._left_ms() / 1_000)
                 raise self._obstacle from None
+
+    def _check_health(self) -> None:
+        """Refuse a client that is better off at another gateway."""
+        why_sending_on = self._runtime.gateway.why_sending_on
+        if why_sending_on is not None and (why := why_sending_on()):
+            detail = f"{self._node.node_id} leaves new clients to a healthier gateway, because {why}"
+            raise Unavailable(Reason.OVERLOADED, detail)
 
     def _must_give_way(self) -> bool:
         return not self._has_begun and self._runtime.turns.is_overtaken(self._session_id, self._nonce)

@@ -35,5 +35,7 @@ class AttachedGateway:
     may_announce_leave: bool = True  # Others may serve its clients as soon as the node announces that it has left.
     lacks_gate: bool = False  # If so, `attach` admits clients only while the other nodes know it.
     on_refused: Callable[[str, Binding], object] = lambda session_id, binding: None  # a failed `attach`; thread-safe
+    # Why an `attach` belongs at a healthier gateway. Only a gateway whose clients log in has it; thread-safe
+    why_sending_on: Callable[[], str | None] | None = None
     client_prefix: Callable[[], str] | None = None  # It starts a session for each table entry that has this prefix.
     steering: Steering = field(default_factory=Steering)
