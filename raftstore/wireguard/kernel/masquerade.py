@@ -22,6 +22,7 @@ table drops clients' TCP to such services, whose ports vary. It spares DNS, whic
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from ipaddress import ip_address, ip_network
@@ -32,7 +33,8 @@ from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run, which
 from raftstore.wireguard.kernel.fallback_routes import site_addresses
 from raftstore.wireguard.kernel.findings import Finding, Impact
-from raftstore.wireguard.kernel.state import MARK, Address, Link
+from raftstore.wireguard.kernel.state import MARK, Address, Link, Network
+from raftstore.wireguard.kernel.stranded_flows import forget_stranded_flows
 
 # The usual address, then Azure's second one, and those of AWS and Google for IPv6. `deploy/metadata.nft` has them too.
 METADATA_SERVICES = ("169.254.169.254", "168.63.129.16", "fd00:ec2::254", "fd20:ce::254")
@@ -44,6 +46,8 @@ _UNPRIVILEGED_PORTS = range(1024, 65_536)
 # trigger the next comparison.
 _printed: dict[str, tuple[str, str]] = {}
 
+log = logging.getLogger("raftstore.gateway")
+
 
 def check_masquerade(settings: WireguardTable) -> list[Finding]:
     """Check that the program that `masquerade` needs is installed."""
@@ -54,13 +58,16 @@ def check_masquerade(settings: WireguardTable) -> list[Finding]:
 
 
 def restore_masquerade(
-    settings: WireguardTable, gateways: Collection[Address], probes: Collection[Address] = ()
+    settings: WireguardTable,
+    gateways: Collection[Address],
+    probes: Collection[Address] = (),
+    sources: Collection[Network] = (),
 ) -> list[str]:
     """Reconcile the table, or remove it if `masquerade` is false. Return what was changed.
 
     The table is replaced in one transaction, so no packet sees it half built, and tracked connections survive.
     `gateways` are the addresses of the cluster's gateways. Packets from `probes` get the virtual IP even when sent to
-    those.
+    those. If NAT was missing, the flows that `sources` began meanwhile start anew.
     """
     if missing := check_masquerade(settings):
         raise CommandError(str(missing[0]))
@@ -76,6 +83,11 @@ def restore_masquerade(
             advice = "wireguard.masquerade needs the kernel modules nft_chain_nat, nft_masq, nft_ct and nft_fib_inet"
             raise CommandError(f"{problem}; {advice}") from None
         raise
+    if wanted and "masquerade" not in current.split():
+        try:
+            forget_stranded_flows(sources)
+        except OSError as problem:
+            log.warning("flows that began without NAT stay without it, because conntrack refuses: %s", problem)
     if _listing(table) != current:
         return [f"the nftables table {table}"]
     if current:

@@ -1,12 +1,13 @@
-"""Requests netlink dumps from the kernel, in the calling thread's network namespace, and parses the messages."""
+"""Sends netlink requests to the kernel, in the calling thread's network namespace, and parses the messages."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from raftstore.system.programs import COMMAND_TIMEOUT_S
 
@@ -14,8 +15,10 @@ HEADER = struct.Struct("=IH10x")  # nlmsghdr: length and type
 ATTRIBUTE = struct.Struct("=HH")  # rtattr: length and type
 
 # Names and values from <linux/netlink.h>.
+NETLINK_NETFILTER = 12
 _NLMSG_ERROR = 2
 _NLMSG_DONE = 3
+_NLM_F_REQUEST_ACK = 0x5
 _NLM_F_REQUEST_DUMP = 0x301
 _NLA_TYPE_MASK = 0x3FFF
 _SOL_NETLINK = 270
@@ -24,14 +27,13 @@ _NETLINK_GET_STRICT_CHK = 12
 _RECEIVE_BYTES = 65_536
 
 
-def dump(message_type: int, request: bytes) -> Iterator[bytes]:
+def dump(message_type: int, request: bytes, family: int = socket.NETLINK_ROUTE) -> Iterator[bytes]:
     """Iterate over the messages of a dump, without their headers. Raises OSError on a kernel error or a timeout."""
-    header = struct.pack("=IHH8x", HEADER.size + len(request), message_type, _NLM_F_REQUEST_DUMP)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, family) as netlink:
         netlink.settimeout(COMMAND_TIMEOUT_S)
         with contextlib.suppress(OSError):  # Before Linux 4.20, the kernel ignores the request's filters.
             netlink.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
-        netlink.send(header + request)
+        netlink.send(_message(message_type, _NLM_F_REQUEST_DUMP, request))
         while True:
             data = netlink.recv(_RECEIVE_BYTES)
             start = 0
@@ -43,6 +45,26 @@ def dump(message_type: int, request: bytes) -> Iterator[bytes]:
                     return
                 yield data[start + HEADER.size : start + length]
                 start += aligned(length)
+
+
+def delete_each(message_type: int, requests: Iterable[bytes], family: int) -> None:
+    """Send requests that each delete one object, which may be gone already. Raises OSError as `dump` does."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, family) as netlink:
+        netlink.settimeout(COMMAND_TIMEOUT_S)
+        for request in requests:
+            netlink.send(_message(message_type, _NLM_F_REQUEST_ACK, request))
+            code = -struct.unpack_from("=i", netlink.recv(_RECEIVE_BYTES), HEADER.size)[0]
+            if code not in (0, errno.ENOENT):
+                raise OSError(code, os.strerror(code))
+
+
+def _message(message_type: int, flags: int, request: bytes) -> bytes:
+    return struct.pack("=IHH8x", HEADER.size + len(request), message_type, flags) + request
+
+
+def attribute(kind: int, value: bytes) -> bytes:
+    """Return an attribute for a request."""
+    return ATTRIBUTE.pack(ATTRIBUTE.size + len(value), kind) + value.ljust(aligned(len(value)), b"\0")
 
 
 def read_attributes(data: bytes) -> dict[int, bytes]:
