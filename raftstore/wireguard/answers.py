@@ -5,7 +5,7 @@ Keepalives and handshake messages have fixed sizes and a limited rate. Any growt
 A client is **answered** if the gateway sends it data and the client can receive it: it was heard from recently, which
 its keepalives ensure, and is not waiting for a handshake. A client is **asking** if it
 
-- keeps sending data without being answered,
+- keeps sending data without being answered, unless it has an access list, which may be the reason,
 - keeps retrying its handshake initiation without completing a handshake (`counters.py`), or
 - was answered recently, and now does not respond to the gateway's handshake initiations.
 
@@ -71,9 +71,13 @@ class AnswerWatch:
     """Compares each reading of the counters with the previous one.
 
     `initiations` returns how many handshake initiations a client has sent in a row without completing a handshake.
+    `is_restricted` tells by one of its allowed IPs whether it has an access list.
     """
 
-    def __init__(self, initiations: Callable[[str], int]) -> None:
+    def __init__(
+        self, initiations: Callable[[str], int], is_restricted: Callable[[str], bool] = lambda _: False
+    ) -> None:
+        self._is_restricted = is_restricted
         self._initiations = initiations
         self._peers: Mapping[str, Peer] | None = None
         self._clients: dict[str, _Client] = {}
@@ -122,7 +126,8 @@ class AnswerWatch:
         if can_receive and has_data(sent, own_keepalives, has_handshake=has_handshake):
             client.note_answer(now_ns)
             return True
-        if has_data(received, 1 + round(seconds), has_handshake=has_handshake):  # Allow one keepalive per second.
+        is_sending = has_data(received, 1 + round(seconds), has_handshake=has_handshake)  # one keepalive per second
+        if is_sending and not any(map(self._is_restricted, peer.allowed_ips)):
             client.note_question(now_ns)
         return False
 

@@ -34,6 +34,7 @@ from raftstore.store.node.gateway_api import DataPathInfo, Fitness, Node, check_
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.types import Session, Table
+from raftstore.wireguard.access_watch import ACCESS, AccessWatch
 from raftstore.wireguard.answers import AnswerWatch
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.comparison import Comparison
@@ -112,7 +113,7 @@ class WireguardGateway(Gateway, DataPath):
         self._dialer = EndpointDialer(settings.address)
         self._has_had_client = False  # whether the session of any client here has had a real endpoint
         self._counters = CounterWatch(settings.mtu)
-        self._answers = AnswerWatch(self._counters.initiations)
+        self._answers = AnswerWatch(self._counters.initiations, self._path.restrictions.restricts)
         self._sweeps = 0  # the peer watch's sweep count when the counters were last compared
         self._egress = EgressCheck(settings, lambda: self.clients, self._engine.sessions.get)
         self._conntrack = ConntrackWatch(self._needs_conntrack)
@@ -125,6 +126,7 @@ class WireguardGateway(Gateway, DataPath):
         self._guard = EntryGuard(
             node, settings, self._path, self._do, self._known_clients, lambda: bool(self._peers), changes
         )
+        self._access = AccessWatch(node, settings, self._path, self._do, self._known_clients)
         self._probes = MutualProbes(
             self._probe_context(), settings, self._path, self._do, lambda: self._guard.probe_addresses
         )
@@ -133,6 +135,7 @@ class WireguardGateway(Gateway, DataPath):
         self._handshake_loop = HandshakeLoop(self._loops, partial(self._do, self._path.continue_handshakes))
         self._path.handshakes.wake = self._handshake_loop.wake
         self._adding = Batches(self._add_peers)
+        self._adding_restricted = Batches(self._add_peers)  # apart, because only they fail with their access lists
         self._removing = Batches(self._remove_peers)
         self._warm: WarmClients | None = None
         if isinstance(self._path, FloatingPath):
@@ -180,6 +183,7 @@ class WireguardGateway(Gateway, DataPath):
         self._loops.repeat("the endpoints of its clients", self._watch_endpoints, WATCH_EVERY_S)
         self._loops.repeat("the review of its clients", self._guard.watch, ASK_EVERY_S)
         self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
+        self._loops.repeat(ACCESS, self._access.follow, FOLLOW_EVERY_S)
         self._loops.repeat("the expiry of clients", self._expirer.expire, EXPIRE_EVERY_S)
         self._loops.repeat(CONNTRACK, self._conntrack.poll, CONNTRACK_EVERY_S)
         if not self._settings.masquerade:
@@ -229,7 +233,8 @@ class WireguardGateway(Gateway, DataPath):
         remote = usable_endpoint((session.binding or NOWHERE).remote)
         self._peers.setdefault(session.session_id, {})[peer.key] = replace(peer, endpoint=remote)
         endpoint = remote if dialled is None else self._dialer.add(peer.key, dialled, remote)
-        await self._adding.add(replace(peer, endpoint=endpoint))
+        adding = self._adding_restricted if peer.allow else self._adding
+        await adding.add(replace(peer, endpoint=endpoint))
 
     def _known_clients(self) -> Mapping[str, bytes] | None:
         """Return None until the node has caught up, because the table only appears empty before that."""
@@ -241,7 +246,7 @@ class WireguardGateway(Gateway, DataPath):
 
     def _announce_again(self, peers: list[Peer]) -> None:
         """Repeat the gratuitous ARP, which may get lost, unless that would delay thousands of arriving clients."""
-        if not self._adding.is_busy or len(self._peers) <= AT_ONCE:
+        if not (self._adding.is_busy or self._adding_restricted.is_busy) or len(self._peers) <= AT_ONCE:
             self._thread.submit(self._path.announce, peers)
 
     async def _refresh_addresses(self) -> None:
@@ -279,6 +284,7 @@ class WireguardGateway(Gateway, DataPath):
         self._is_hurried = False
         if peers is not self._polled and not self._may_read_later(peers):
             self._read_poll(peers)
+        await self._access.restrict_adopted()
         found = self._found
         self._engine.health.evidence.note_calls_delayed(self._path.handshakes.delayed_until_ns())
         if len(found) <= NOTE_CLIENTS_PER_S or time.monotonic() >= self._note_at_s:
@@ -347,6 +353,7 @@ class WireguardGateway(Gateway, DataPath):
             client = self._path.entries.read_if_among(entry, peers)
             if client is not None and (key := client.peer.key) not in session_ids:
                 session_ids[key] = session_id
+                self._access.adopted.append(client.peer)
                 if client.dialled is not None:
                     self._dialer.add(key, client.dialled, peers[key].endpoint)
         for key, peer in peers.items():

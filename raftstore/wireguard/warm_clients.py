@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -67,9 +68,14 @@ class WarmClients:
         for session_id, warm in zip(clients, read, strict=True):
             if warm is not None and self._session_ids.setdefault(warm.peer.key, session_id) == session_id:
                 taken[session_id] = self._clients[session_id] = warm
-        if taken:
-            await self._do(self._path.warm_peers, [warm.peer for warm in taken.values()])
-        return taken.keys()
+        restricted = {session_id: warm.peer for session_id, warm in taken.items() if warm.peer.allow}
+        if others := [warm.peer for warm in taken.values() if not warm.peer.allow]:
+            await self._do(self._path.warm_peers, others)
+        if restricted:
+            with contextlib.suppress(CommandError):  # The data path warns if it cannot load their access lists.
+                await self._do(self._path.warm_peers, list(restricted.values()))
+                return taken.keys()
+        return taken.keys() - restricted.keys()
 
     async def _read(self, session_id: str, client: WarmClient) -> _Warm | None:
         if session_id in self._clients:

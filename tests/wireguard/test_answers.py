@@ -102,3 +102,15 @@ def test_an_upload_of_full_size_packets_is_answered_at_any_mtu(mtu, every_s):
     packets = next(count for count in (1, 3) if count * (mtu + 32) % 16 == INITIATION % 16)
     growths = [(packets * (mtu + 32) * (second % every_s == 0) + PING, PING) for second in range(60)]
     assert watch(growths) == (list(range(1, 61)), [])
+
+
+def test_a_restricted_client_may_send_in_vain():
+    """Otherwise it could move everybody to another gateway, by sending to a place that it may not reach."""
+    answers = AnswerWatch(lambda _: 0, {"10.8.0.7/32"}.__contains__)
+    for second in range(20):
+        peers = {
+            name: Peer(name, frozenset([address]), last_handshake=1, received_bytes=second * PING)
+            for name, address in (("guest", "10.8.0.7"), ("staff", "10.8.0.8"))
+        }
+        answers.read(peers, (1_000 + second) * SECOND_NS)
+    assert set(answers.traffic.asking) == {"staff"}

@@ -50,12 +50,14 @@ class ClientEntry(NamedTuple):
     networks: tuple[str, ...] = ()  # networks behind it, such as "192.168.7.0/24"
     endpoint: str | None = None  # "host:port" that the gateway dials
     keepalive: int | None = None  # the gateway's persistent keepalive interval, in seconds
+    allow: tuple[str, ...] = ()  # its access list (`access.py`), or none if it is not restricted
 
     @property
     def is_well_typed(self) -> bool:
         """Whether its texts are texts. `read` does not check that, and other programs can write to the table."""
         optional = filter(None, (self.label, self.sealed_key, self.endpoint))
-        return all(isinstance(text, str) for text in (self.key, *self.addresses, *self.networks, *optional))
+        texts = (self.key, *self.addresses, *self.networks, *self.allow, *optional)
+        return all(isinstance(text, str) for text in texts)
 
     def pack(self) -> bytes:
         """Serialize the entry for the table. The value is different on every call.
@@ -63,23 +65,32 @@ class ClientEntry(NamedTuple):
         A client may be removed and added again while a gateway is partitioned, and its address may have gone to another
         client in between. If the value were unchanged, that gateway would not notice and would serve the client
         immediately.
+
+        A restricted client's addresses are stored with its access list. A release that knows no lists would ignore
+        one, but cannot read an entry without addresses. So it neither serves nor rewrites such a client.
         """
         fields = {name: value for name, value in self._asdict().items() if value or name not in self._field_defaults}
+        if self.allow:
+            fields["restricted"] = {name: fields.pop(name) for name in ("addresses", "allow")}
         return with_new_nonce(orjson.dumps(fields))
 
     @classmethod
     def read(cls, value: bytes) -> ClientEntry:
         """Parse a value written by `pack`. Fields added by a newer release are ignored."""
         fields = orjson.loads(value)
+        restricted = fields["restricted"] if "restricted" in fields else None
+        if restricted is not None and not restricted["allow"]:
+            raise ValueError("its access list is empty")
         return cls(
             key=fields["key"],
-            addresses=tuple(fields["addresses"]),
+            addresses=tuple((restricted or fields)["addresses"]),
             server_key=fields["server_key"],
             label=fields.get("label"),
             sealed_key=fields.get("sealed_key"),
             networks=tuple(fields.get("networks", ())),
             endpoint=fields.get("endpoint"),
             keepalive=fields.get("keepalive"),
+            allow=tuple(restricted["allow"]) if restricted else (),
         )
 
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 from ipaddress import ip_network
+from itertools import chain
 from typing import NamedTuple
 
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import InvalidArgument
 from raftstore.system.programs import CommandError
+from raftstore.wireguard.clients.access import access_list
 from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX, ClientEntry, Network, one_address
 from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, public_key
 from raftstore.wireguard.kernel.device import NO_PRESHARED_KEY, Peer
@@ -44,6 +46,14 @@ def prefixes_of(value: bytes) -> Prefixes:
         return Prefixes(addresses, tuple(ip_network(_network(text)) for text in entry.networks))
     except _DAMAGE:
         return Prefixes()
+
+
+def access_of(value: bytes) -> dict[str, tuple[str, ...]]:
+    """Return a restricted client's access list by each of its allowed IPs, and nothing for any other entry."""
+    with contextlib.suppress(*_DAMAGE):
+        if allow := access_list(ClientEntry.read(value).allow):
+            return dict.fromkeys(map(str, chain(*prefixes_of(value))), allow)
+    return {}
 
 
 class EntryReader:
@@ -86,6 +96,7 @@ class EntryReader:
             networks=frozenset(map(_network, entry.networks)),
             preshared_key=self._preshared_key(entry),
             keepalive=_keepalive(entry.keepalive),
+            allow=access_list(entry.allow),
         )
         return ClientSetup(peer, _dialled(entry.endpoint) if entry.endpoint else None)
 

@@ -37,6 +37,7 @@ from raftstore.wireguard.kernel.leftovers import remove_leftovers, remove_old_de
 from raftstore.wireguard.kernel.masquerade import addresses_to_spare, check_masquerade, restore_masquerade
 from raftstore.wireguard.kernel.peer_watch import PeerWatch
 from raftstore.wireguard.kernel.probe_peer import Places, ProbeAdmission, ProbePeer
+from raftstore.wireguard.kernel.restrictions import AccessPlan, Restrictions
 from raftstore.wireguard.kernel.return_path import ReturnPathWatch
 from raftstore.wireguard.kernel.source_routes import source_routes_of
 from raftstore.wireguard.kernel.state import Address
@@ -78,6 +79,7 @@ class KernelPath:
         self.addresses: ClientAddresses
         self._networks = ClientNetworks(settings.device)
         self.absent = AbsentClients(settings, self._restore_masquerade)
+        self.restrictions = Restrictions(settings, self.remove_peers)
         self.virtual_ip: OuterAddress
         self.sockets: list[socket.socket] = []
         self._source_routes = source_routes_of(settings)
@@ -131,7 +133,8 @@ class KernelPath:
         self._gating = Gating(settings, self._node_id, gate)
         self._gating.attach(self.probe_peer.passage)  # before the device gets its first peer
         self.probe_peer.use_key(key)
-        has_peers = self._clean_up()
+        left = self._clean_up()
+        self.restrictions.open(left, has_gate=gate is not None)
         self.probe_peer.begin(self.device, self.addresses, has_gate=gate is not None)
         self.virtual_ip = self._make_virtual_ip()
         self.sockets += self.virtual_ip.readers
@@ -142,15 +145,15 @@ class KernelPath:
             except CommandError:  # The next comparison retries, and reports the error.
                 if not self.is_lenient or step == self._restore_device:
                     raise
-        self._have_sessions_ended &= has_peers
-        self._answers = ReturnPathWatch(settings)
+        self._have_sessions_ended &= bool(left)
+        self._answers = ReturnPathWatch(settings, self.restrictions.restricts)
         self._numbers = numbers
 
     def _make_device(self, key: str) -> Device:
         return Device(self._settings.device, key=key, port=self._settings.port)
 
-    def _clean_up(self) -> bool:
-        """Remove the clients that a previous process left half configured, and return whether any others remain.
+    def _clean_up(self) -> list[Peer]:
+        """Remove the clients that a previous process left half configured, and return the others.
 
         Peers without allowed IPs are removed too: `balanced` mode left them, and only its own device class hides them.
         So are warm peers, and the probe peer, which is recreated once the cluster is known.
@@ -173,13 +176,14 @@ class KernelPath:
         self._gating.cover(addresses_of(whole))
         self._widen_ranges(addresses_of(whole))
         self._need_initiation |= {peer.key for peer in whole if peer.endpoint and not peer.sent_bytes}
-        return bool(whole)
+        return whole
 
     def close(self) -> None:
         """Stop admitting clients. The kernel state is left as it is."""
         self._numbers = {}
         self.handshakes.clear()
         self.watch.close()
+        self.restrictions.close()
         while self.sockets:
             self.sockets.pop().close()
         if self._answers is not None:
@@ -200,6 +204,11 @@ class KernelPath:
         self.probe_peer.admit(admission)
         if self._settings.masquerade:
             self._restore_masquerade()
+
+    def follow_access(self, plan: AccessPlan) -> None:
+        """Load the access lists of all clients, including those that other gateways serve."""
+        self.check_devices()
+        self.restrictions.follow(plan, self.device.keys)
 
     def check_devices(self) -> None:
         """Raise NotReadyYet if a device was recreated since `open`. It has no gate, and may not be ours."""
@@ -230,7 +239,8 @@ class KernelPath:
         self._claim_networks(networks_of(peers))
 
     def _make_room(self, peers: list[Peer]) -> None:
-        """Adjust the probe peer, the gate and forwarding to the addresses of these peers."""
+        """Adjust the access lists, the probe peer, the gate and forwarding to the addresses of these peers."""
+        self.restrictions.admit(peers)
         of_probes = self.probe_peer.addresses
         self.probe_peer.yield_to(peers)
         if self._settings.masquerade and self.probe_peer.addresses != of_probes:
@@ -304,6 +314,7 @@ class KernelPath:
         self.addresses.release(addresses_of(peers), has_tunnel=has_tunnel)
         if has_tunnel:
             self.device.remove(peer.key for peer in peers)
+        self.restrictions.forget(peers)
         if self._networks.release(networks_of(peers), has_tunnel=has_tunnel):
             with contextlib.suppress(CommandError):  # The clients are removed. The next comparison reports the error.
                 self.check_devices()
@@ -322,22 +333,23 @@ class KernelPath:
     def findings(self) -> list[Finding]:
         """Return the problems found with the virtual IP and the routes to clients. Any thread may call this."""
         of_answers = self._answers.findings() if self._answers else []
-        return self._route_findings + self._address_findings + self._gating.findings + of_answers
+        of_filters = self._gating.findings + self.restrictions.findings()
+        return self._route_findings + self._address_findings + of_filters + of_answers
 
     # --- comparing and restoring --------------------------------------------------------------------------------------
     def machine_steps(self) -> list[Step]:
         """Return the steps that restore everything except the clients. Each returns what it changed."""
-        return self._checked(self._steps())
+        return self._checked([self.restrictions.restore, *self._steps()])
 
     def quick_steps(self) -> list[Step]:
         """Return the steps for the sysctls and the multicast address, for which the kernel sends no notifications.
 
-        The NAT table is included, so that a failing `nft` is noticed.
+        The nftables tables are included, so that a failing `nft` is noticed.
         """
-        of_nat = [self._restore_masquerade] if self._settings.masquerade else []
+        tables = [self.restrictions.restore, *([self._restore_masquerade] if self._settings.masquerade else [])]
         of_tunnel = partial(restore_tunnel_addresses, self._settings)
         return self._checked(
-            [*of_nat, of_tunnel, self._restore_proxy_settings, self._restore_virtual_ip, self._age_initiations]
+            [*tables, of_tunnel, self._restore_proxy_settings, self._restore_virtual_ip, self._age_initiations]
         )
 
     def device_steps(self) -> list[Step]:
@@ -374,7 +386,8 @@ class KernelPath:
 
     def _restore_masquerade(self) -> list[str]:
         probes = () if self.has_announce_program else self.probe_peer.addresses
-        return restore_masquerade(self._settings, self.membership.addresses, probes)
+        sources = [*self._ranges, *self._networks.ours.values()]
+        return restore_masquerade(self._settings, self.membership.addresses, probes, sources)
 
     def _restore_virtual_ip(self) -> list[str]:
         """Restore the virtual IP if this node is a member.

@@ -45,6 +45,7 @@ class Peer:
     keepalive: int = 0  # seconds, or 0 for none
     received_bytes: int = field(default=0, compare=False)
     sent_bytes: int = field(default=0, compare=False)
+    allow: tuple[str, ...] = ()  # the client's access list, which the device does not know (`restrictions.py`)
 
     @property
     def allowed_ips(self) -> frozenset[str]:
@@ -57,7 +58,7 @@ class Peer:
         return time.time() - self.last_handshake < HANDSHAKE_EVERY_S
 
     def is_set_like(self, other: Peer) -> bool:
-        """Return whether the two peers agree on everything that a client's entry determines."""
+        """Return whether the two peers agree on everything in the device that a client's entry determines."""
         is_same_client = self.key == other.key and self.preshared_key == other.preshared_key
         if not is_same_client or self.keepalive != other.keepalive:
             return False

@@ -8,7 +8,7 @@ filters once all of this is gone. The sysctls for ARP and NDP stay, because they
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from ipaddress import ip_address
 
@@ -20,6 +20,7 @@ from raftstore.system.programs import run
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel import masquerade, source_routes, virtual_ip
 from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.access_table import devices_with_access_table, remove_access_table
 from raftstore.wireguard.kernel.client_addresses import proxy_entries, routed_elsewhere
 from raftstore.wireguard.kernel.device import host_network
 from raftstore.wireguard.kernel.inspection import ALIAS, is_port_in_use, listen_port
@@ -61,9 +62,7 @@ def _leftover_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedS
         if interface != settings.inner:
             yield from proxy_steps(interface, settings.device)
     links = kernel.links()
-    for device in masquerade.devices_with_table():
-        if device != settings.device and device not in links:
-            yield nat_step(device)
+    yield from nftables_steps(lambda device: device != settings.device and device not in links)
     yield from address_steps(settings, node_id)
 
 
@@ -87,9 +86,12 @@ def proxy_steps(interface: str, tunnel: str) -> Iterator[PlannedStep]:
         yield PlannedStep(f"remove the clients' proxy entries from {interface}", remove)
 
 
-def nat_step(device: str) -> PlannedStep:
-    """Return the step that removes the nftables table named after this device."""
-    return PlannedStep(f"remove the nftables table of {device}", partial(masquerade.remove_table, device))
+def nftables_steps(is_stale: Callable[[str], bool]) -> Iterator[PlannedStep]:
+    """Yield the steps that remove the nftables tables that are named after stale devices."""
+    for device in filter(is_stale, masquerade.devices_with_table()):
+        yield PlannedStep(f"remove the nftables table of {device}", partial(masquerade.remove_table, device))
+    for device in filter(is_stale, devices_with_access_table()):
+        yield PlannedStep(f"remove the access lists of {device}", partial(remove_access_table, device))
 
 
 def address_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedStep]:

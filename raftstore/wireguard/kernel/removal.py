@@ -14,7 +14,7 @@ from functools import partial
 
 from raftstore.config import WireguardTable
 from raftstore.system.steps import PlannedStep
-from raftstore.wireguard.kernel import forwarding, leftovers, masquerade
+from raftstore.wireguard.kernel import forwarding, leftovers
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.fallback_routes import has_fallback_routes, remove_fallback_routes
 from raftstore.wireguard.kernel.inspection import ALIAS
@@ -43,9 +43,7 @@ def removal_steps(settings: WireguardTable, node_id: str, previous_sysctls: Mapp
         yield from leftovers.proxy_steps(interface, ours[0] if ours else "")
     if not others and forwarding.has_remains():
         yield PlannedStep("disable the forwarding that the gateway enabled", forwarding.end_forwarding)
-    for device in masquerade.devices_with_table():
-        if device not in others:
-            yield leftovers.nat_step(device)
+    yield from leftovers.nftables_steps(lambda device: device not in others)
     yield from leftovers.address_steps(replace(settings, address=""), node_id)
     if not others:  # last, because the kernel would answer ARP for the virtual IP
         yield from _restoring_steps(previous_sysctls)

@@ -11,12 +11,13 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from ipaddress import ip_address, ip_network
 
 from raftstore.config import WireguardTable
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.device import host_network
 from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.state import Address, Network
 
@@ -31,9 +32,13 @@ _HEADER_BYTES = 40
 
 
 class ReturnPathWatch:
-    """Watches the ranges that need a route. It reads only the addresses of packets."""
+    """Watches the ranges that need a route. It reads only the addresses of packets.
 
-    def __init__(self, settings: WireguardTable) -> None:
+    `is_restricted` tells by its host network whether a client has an access list, which may be why it gets no reply.
+    """
+
+    def __init__(self, settings: WireguardTable, is_restricted: Callable[[str], bool]) -> None:
+        self._is_restricted = is_restricted
         need_route = [] if settings.masquerade else inspection.ranges_outside(settings)
         self._unanswered = dict.fromkeys(need_route, 0)  # unanswered polls for each unproven range
         self._inner = settings.inner
@@ -55,7 +60,7 @@ class ReturnPathWatch:
         asking: set[Network] = set()
         answered: set[Network] = set()
         for is_to_client, client, host in _packets(self._socket):
-            if client in probes and not is_to_client:
+            if not is_to_client and (client in probes or self._is_restricted(host_network(str(client)))):
                 continue
             if self._is_inside_host(host) and not any(host in network for network in behind_clients):
                 (answered if is_to_client else asking).update(n for n in self._unanswered if client in n)

@@ -1,0 +1,106 @@
+"""A client's access list: the only destinations that the gateways let it reach. Without a list it is not restricted."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from ipaddress import IPv4Network, IPv6Network, ip_interface
+from typing import NamedTuple
+
+from raftstore.config.typed_values import reading
+from raftstore.errors import InvalidArgument
+
+ACCESS_RULES_MAX = 16  # The destinations in one WireGuard client's access list. More raise InvalidArgument.
+# The distinct access lists in a cluster. Any number of clients can share one. One more raises InvalidArgument, because
+# each is a chain that every check of a gateway's firewall has to read.
+ACCESS_LISTS_MAX = 256
+ICMP = "icmp"
+PORT_PROTOCOLS = ("tcp", "udp")
+
+_PORT_MAX = 65_535
+_FORMS = "write it like 10.0.0.0/24, 10.0.0.20:443/tcp, 10.0.0.20:8000-8099 or [fd00::20]:443/tcp"
+_RULE = re.compile(
+    r"""(?: (?P<plain>[0-9.]+) | \[ (?P<bracketed>[0-9a-f:]+ (?:/[0-9]+)?) \]
+          | (?P<bare>[0-9a-f]*:[0-9a-f]*:[0-9a-f:]*) )
+        (?P<length>/[0-9]+)?
+        (?: : (?P<first>[0-9]{1,9}) (?: - (?P<last>[0-9]{1,9}) )? )?
+        (?: / (?P<protocol>[a-z][a-z0-9]*) )?
+    """,
+    re.VERBOSE,
+)
+
+
+class AccessRule(NamedTuple):
+    """One destination. Ports without a protocol mean both TCP and UDP."""
+
+    network: IPv4Network | IPv6Network
+    ports: range | None = None
+    protocol: str | None = None
+
+    def __str__(self) -> str:
+        place = str(self.network.network_address if self.network.num_addresses == 1 else self.network)
+        if self.network.version == 6 and (self.ports or self.protocol):
+            place = f"[{place}]"
+        return place + (f":{self.port_text}" if self.ports else "") + (f"/{self.protocol}" if self.protocol else "")
+
+    @property
+    def port_text(self) -> str:
+        """Its ports, such as "443" or "8000-8099"."""
+        assert self.ports
+        return str(self.ports[0]) if len(self.ports) == 1 else f"{self.ports[0]}-{self.ports[-1]}"
+
+
+def access_list(texts: Iterable[str]) -> tuple[str, ...]:
+    """Return the list in its usual form, so that equal lists compare equal. Raises InvalidArgument."""
+    return _usual_list(tuple(texts))
+
+
+@lru_cache(2 * ACCESS_LISTS_MAX)
+def _usual_list(texts: tuple[str, ...]) -> tuple[str, ...]:
+    with reading("allow"):
+        rules = set(map(read_rule, texts))
+    if len(rules) > ACCESS_RULES_MAX:
+        problem = f"the list has {len(rules)} destinations, and the limit is {ACCESS_RULES_MAX}"
+        raise InvalidArgument("allow", f"{problem}; use larger networks, or ranges of ports")
+    return tuple(map(str, sorted(rules, key=lambda rule: (rule.network.version, rule.network, str(rule)))))
+
+
+def read_rule(text: str) -> AccessRule:
+    """Read a destination. Raises ValueError for anything that could allow more than its writer meant."""
+    found = _RULE.fullmatch(text.lower())
+    if found is None:
+        raise ValueError(f"{text!r} is not an IP address or a network with an optional port; {_FORMS}")
+    try:
+        return _rule(found)
+    except ValueError as problem:
+        raise ValueError(f"{text!r} cannot be used, because {problem}") from None
+
+
+def _rule(found: re.Match[str]) -> AccessRule:
+    protocol = found["protocol"]
+    ports = _ports(int(found["first"]), int(found["last"] or found["first"])) if found["first"] else None
+    if found["bare"] and not found["length"] and (ports or protocol):  # fd00::20:443 is an address, too.
+        raise ValueError("an IPv6 address needs brackets before a port or a protocol, as in [fd00::20]:443/tcp")
+    if protocol not in (None, ICMP, *PORT_PROTOCOLS):
+        raise ValueError("the protocols are tcp, udp and icmp")
+    if ports and protocol == ICMP:
+        raise ValueError("ICMP has no ports")
+    place = (found["plain"] or found["bracketed"] or found["bare"]) + (found["length"] or "")
+    return AccessRule(_network(place), ports, protocol)
+
+
+def _ports(first: int, last: int) -> range:
+    if not 0 < first <= last <= _PORT_MAX:
+        raise ValueError(f"ports go from 1 to {_PORT_MAX}, and a range begins with the lower one")
+    return range(first, last + 1)
+
+
+def _network(text: str) -> IPv4Network | IPv6Network:
+    try:
+        typed = ip_interface(text)
+    except ValueError:
+        raise ValueError(f"{text} is not an IP address or a network; {_FORMS}") from None
+    if typed.ip != typed.network.network_address:
+        raise ValueError(f"it may mean the host {typed.ip} or the network {typed.network}; write one of those")
+    return typed.network

@@ -1,0 +1,177 @@
+"""Decides which access lists a gateway's kernel has, so that no restricted client is ever served without its list.
+
+- **Before its first packet.** A peer gets allowed IPs only after `admit`, which raises unless its list is loaded. Every
+  gateway loads the lists of all clients ahead of time, so a takeover runs no `nft`.
+- **Until its last packet.** A list stays as it was admitted until its peer is gone, whatever the table says by then.
+- **Across a restart.** The previous process's table stays until the gateway has matched the peers that it found with
+  their entries, which it does before it opens the gate.
+- **If the lists are lost** and cannot be loaded again, the restricted peers are removed.
+
+A failure affects only the restricted clients, so it is a warning, and lowers no rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import NamedTuple
+
+from raftstore.config import WireguardTable
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.kernel.access_table import AccessTable, Lists
+from raftstore.wireguard.kernel.device import Peer
+from raftstore.wireguard.kernel.findings import Finding, Impact
+from raftstore.wireguard.kernel.state import Address
+
+_CANNOT = "the gateway cannot restrict clients, so it refuses those with an access list"
+_NEEDS = "access lists need the gate, Linux 5.12 and nftables 1.0"
+
+
+class AccessPlan(NamedTuple):
+    """What the shared table asks for."""
+
+    lists: Lists
+    dns: tuple[Address, ...] = ()  # the servers that every client may query
+
+
+class Restrictions:
+    """The access lists of one data path. All methods block, and run in its thread.
+
+    `remove_peers` takes peers out of the data path.
+    """
+
+    def __init__(self, settings: WireguardTable, remove_peers: Callable[[Collection[Peer]], None]) -> None:
+        self._table = AccessTable(settings)
+        self._remove_peers = remove_peers
+        self._has_gate = False
+        self._plan = AccessPlan({})
+        self._present: dict[str, Peer] = {}  # the restricted peers that may be in the device, by each allowed IP
+        self._loaded: AccessPlan | None = None  # None if a previous process may have left a table
+        self._is_first_open = True
+        self._is_outdated = False
+        self._problem: str | None = None
+        self.awaits_adoption = False  # whether a previous process has left peers, and lists that may be theirs
+
+    @property
+    def is_due(self) -> bool:
+        """Whether `follow` has work to do, even with the same plan. After a failure, `restore` retries instead."""
+        has_work = self._is_outdated or not self._is_complete()
+        return has_work and self._problem is None and not self.awaits_adoption
+
+    def open(self, found: Collection[Peer], *, has_gate: bool) -> None:
+        """Begin with the peers that are already in the device. Until `adopt`, their lists count as empty."""
+        self._has_gate = has_gate
+        if not self._is_first_open:
+            self._is_outdated = True
+            return
+        self._is_first_open = False
+        if self._table.exists():
+            self._present = {prefix: peer for peer in found for prefix in peer.allowed_ips}
+            self.awaits_adoption = bool(found)
+        else:
+            self._loaded = AccessPlan({})
+
+    def close(self) -> None:
+        """Leave the lists in the kernel, but no process."""
+        self._table.disown()
+
+    def follow(self, plan: AccessPlan, keys: Collection[str]) -> None:
+        """Load the lists of all clients, while the device has the peers with these keys."""
+        self._plan = plan
+        self._present = {prefix: peer for prefix, peer in self._present.items() if peer.key in keys}
+        self._is_outdated = True
+        if not self.awaits_adoption:
+            with self._guarding():
+                self._load()
+
+    def admit(self, peers: Collection[Peer]) -> None:
+        """Prepare for these peers. Raises CommandError if one is restricted, and its list cannot be loaded."""
+        restricted = {prefix: peer for peer in peers if peer.allow for prefix in peer.allowed_ips}
+        if restricted and not self._enforces(restricted):
+            self._load(restricted)
+        self._note(peers)
+
+    def adopt(self, peers: Collection[Peer]) -> None:
+        """Restrict these peers, which were found in the device and match their entries, or else remove them."""
+        self._note(peers)
+        self.awaits_adoption = False
+        with self._guarding():
+            self._load()
+
+    def forget(self, peers: Iterable[Peer]) -> None:
+        """Record that these peers have left the device."""
+        for peer in peers if self._present else ():
+            for prefix in peer.allowed_ips:
+                if prefix in self._present and self._present[prefix].key == peer.key:
+                    del self._present[prefix]
+                    self._is_outdated = True
+
+    def restore(self) -> list[str]:
+        """Restore what others have removed, and retry after a failure. Returns what was changed."""
+        if self.awaits_adoption:
+            return []
+        with self._guarding():
+            if self._problem:
+                self._load()
+            if self._loaded is not None and self._loaded.lists:
+                return self._table.restore()
+        return []
+
+    def restricts(self, prefix: str) -> bool:
+        """Return whether a restricted client here has this allowed IP. Any thread may call this."""
+        return prefix in self._present
+
+    def findings(self) -> list[Finding]:
+        """Report why the lists cannot be loaded. Any thread may call this."""
+        problem = self._problem
+        return [] if problem is None else [Finding(Impact.WARNS, f"{_CANNOT}: {problem}", _NEEDS)]
+
+    def _note(self, peers: Iterable[Peer]) -> None:
+        """WireGuard gives an allowed IP to the last peer that asks for it, and so does this."""
+        for peer in peers:
+            if peer.allow:
+                self._present.update(dict.fromkeys(peer.allowed_ips, peer))
+            elif self._present:
+                for prefix in peer.allowed_ips:
+                    self._is_outdated |= self._present.pop(prefix, None) is not None
+
+    def _is_complete(self) -> bool:
+        return self._loaded is not None and (not self._loaded.lists or self._table.is_owned)
+
+    def _enforces(self, peers: dict[str, Peer]) -> bool:
+        if self._loaded is None or not self._table.is_owned:
+            return False
+        return all(self._loaded.lists.get(prefix) == peer.allow for prefix, peer in peers.items())
+
+    def _load(self, arriving: dict[str, Peer] | None = None) -> None:
+        peers = self._present | (arriving or {})
+        lists = {**self._plan.lists, **{prefix: peer.allow for prefix, peer in peers.items()}}
+        wanted = AccessPlan(lists, self._plan.dns if lists else ())
+        try:
+            if wanted != self._loaded or not self._is_complete():
+                self._replace(wanted)
+        except CommandError as problem:
+            self._problem = str(problem)
+            raise CommandError(str(self.findings()[0])) from None
+        self._loaded = wanted
+        self._problem = None
+        self._is_outdated = False
+
+    def _replace(self, wanted: AccessPlan) -> None:
+        if not wanted.lists:
+            self._table.remove()
+        elif not self._has_gate:  # Its peers would outlast its process, and with it the copy that survives a flush.
+            raise CommandError("it runs without a gate")
+        else:
+            self._table.load(wanted.lists, wanted.dns)
+
+    @contextlib.contextmanager
+    def _guarding(self) -> Iterator[None]:
+        """Turn a failure into a warning, and remove the peers whose lists are not safely loaded."""
+        try:
+            yield
+        except CommandError as problem:
+            self._problem = self._problem or str(problem)
+            exposed = {peer.key: peer for prefix, peer in self._present.items() if not self._enforces({prefix: peer})}
+            if exposed:
+                self._remove_peers(list(exposed.values()))
