@@ -6,7 +6,6 @@ import asyncio
 import functools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 import click
@@ -30,6 +29,7 @@ from raftstore.cli.target import STDIN, Option, Target, api_command, slow_comman
 from raftstore.client import Client, Forbidden, Placed
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
+from raftstore.manage.explaining import Service, service_of
 from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
 from raftstore.protocol.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson, Status
@@ -453,24 +453,19 @@ def explain(target: Target, session_id: str) -> None:
     found = _ask_owner(target, session_id, look) if target.config.is_sticky else target.ask(look)
     if found["session"] is None:  # The cluster forgot it between the two requests.
         raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
-    owner = found["session"]["owner"]
-    if found["session"]["state"] == "ATTACHED" and owner != found.get("node") and not found.get("unserved"):
-        found["unserved"] = _ask_why_unserved(target, session_id, owner)
-    show(target.output, found, _explanation(found, found["session"]))
+
+    async def ask(node_id: str) -> Explanation:
+        async with target.at(node_id).connect() as client:
+            return await client.explain(session_id)
+
+    service = asyncio.run(service_of(found, ask))
+    found["unserved"] = service.unserved
+    if service.doubt:
+        print_progress(service.doubt)
+    show(target.output, found, _explanation(found, found["session"], service))
 
 
-def _ask_why_unserved(target: Target, session_id: str, owner: str) -> str | None:
-    """Ask the owner, because while it holds its lease, no other node knows whether it acts for a session."""
-    try:
-        return replace(target, node_id=owner).ask(lambda client: client.explain(session_id)).get("unserved")
-    except RaftstoreError as problem:
-        print_progress(
-            f"Only the owner {owner} knows whether it acts for the session, and it cannot be reached: {problem}"
-        )
-        return None
-
-
-def _explanation(found: Explanation, state: SessionJson) -> Table:
+def _explanation(found: Explanation, state: SessionJson, service: Service) -> Table:
     why = f" ({state['reason']})" if state.get("reason") else ""
     verdict = found.get("reattach_here")
     if found.get("reason"):
@@ -481,7 +476,7 @@ def _explanation(found: Explanation, state: SessionJson) -> Table:
             ("session", state["session_id"]),
             ("state", f"{state['state']}{why}, version {state['state_version']}"),
             ("owner", f"{state['owner']}, epoch {state['epoch']}"),
-            *([("served by", f"nobody, because {found['unserved']}")] if found.get("unserved") else []),
+            *([("served by", service.served_by)] if service.served_by else []),
             *([("owner's address", found["owner_address"])] if "owner_address" in found else []),
             ("owner since", f"log index {found.get('owned_since_index')}"),
             ("preferred owner", state.get("preferred_owner")),

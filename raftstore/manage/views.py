@@ -99,6 +99,31 @@ def best_of(views: Views) -> Status | None:
     return max(answers(views).values(), key=rank, default=None)
 
 
+def knowing(views: Views) -> list[Status]:
+    """The answers of the fewest nodes that know all sessions. A sticky node knows only its own."""
+    best = best_of(views)
+    if best is None:
+        return []
+    return list(answers(views).values()) if is_sticky(best) else [best]
+
+
+def lag_of(name: str, views: Views) -> int | None:
+    """How many log entries a node lacks, or None if that is unknown.
+
+    A leader that has never heard from a peer reports the length of its whole log. The node itself knows better.
+    """
+    best = best_of(views)
+    if best is None:
+        return None
+    own = answers(views).get(name)
+    peer = next((peer for peer in best["peers"] if peer["node"] == name), None)
+    if peer is None or (lag := peer.get("lag")) is None:
+        return 0 if own is not None and own["role"] == "leader" else None
+    if peer.get("match_index") != 0 or lag < best["last_index"] or "snapshot_bytes" in peer:
+        return lag
+    return None if own is None else max(0, best["last_index"] - own["last_index"])
+
+
 def log_ends(statuses: Mapping[str, Status]) -> dict[str, tuple[int, int]]:
     """Return the term and the index of each node's last entry, so that the newest log has the greatest pair."""
     return {name: (status["last_term"], status["last_index"]) for name, status in statuses.items()}
@@ -168,12 +193,8 @@ def rows(views: Views) -> list[Row]:
             lease_ms = view["lease_remaining_ms"]
         counted = lease_of(best_of(current), name) or lease_of(current.get(name), name)
         sessions = counted["sessions"] if counted else None
-        if role == "leader":
-            found.append(Row(name, role, state, sessions, lease_ms, 0, None))
-        elif peer is None:
-            found.append(Row(name, role, state, sessions, lease_ms, None, None))
-        else:
-            found.append(Row(name, role, state, sessions, lease_ms, peer.get("lag"), peer.get("last_contact_ms")))
+        last_contact_ms = None if role == "leader" or peer is None else peer.get("last_contact_ms")
+        found.append(Row(name, role, state, sessions, lease_ms, lag_of(name, views), last_contact_ms))
     return found
 
 

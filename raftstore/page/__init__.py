@@ -1,8 +1,7 @@
 """The web page of `raftstore page`: one self-contained file with its styles and scripts.
 
-`server.py` serves it, and `watch.py` queries the nodes. `headline.py`, `clients.py`, `search.py`, `origins.py`,
-`leases.py`, `lanes.py` and `history.py` turn their answers into what the page shows. `changes.py` carries out what
-`--manage` offers, and `file_names.py` names the files that it hands out.
+`server.py` serves it, and `watch.py` queries the nodes. `changes.py` carries out what `--manage` offers, and
+`file_names.py` names the files that it hands out. Each other module turns the nodes' answers into one part of the page.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ SCRIPTS = (
     "chart.js",
     "zoom.js",
     "verdict.js",
+    "confirmation.js",
     "clients.js",
     "details.js",
     "dialogs.js",

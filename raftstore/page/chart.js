@@ -92,11 +92,12 @@ function drawLane(pen, lane, y, x, width) {
   pen.fillStyle = colours.line;
   pen.fillRect(0, y + LANE - 1, width, 1);
   for (const row of lane.own) drawOwn(pen, row, y + 5, x, width);
-  for (const gap of lane.gaps) drawGap(pen, gap, y + 5, x, width);
+  for (const gap of lane.gaps) drawGap(pen, gap, y + 5, x, width, gap[GAP.to] >= data.end_ms ? "waits" : "waited");
+  for (const gap of lane.unserved) drawGap(pen, gap, y + 5, x, width, "unserved");
   for (const mark of placedMarks(pen, lane, x, width)) drawMark(pen, mark, y + 24);
 }
 
-function drawGap(pen, gap, y, x, width) {
+function drawGap(pen, gap, y, x, width, word) {
   if (gap[GAP.to] < view.from || gap[GAP.from] > view.to) return;
   const right = Math.min(x(gap[GAP.to]), width), left = Math.min(Math.max(x(gap[GAP.from]), 0), right - GAP_WIDTH_MIN);
   for (const style of [colours.paper, hatch("/", colours.bad, 0.6)]) {
@@ -105,7 +106,7 @@ function drawGap(pen, gap, y, x, width) {
   }
   pen.strokeStyle = colours.bad;
   pen.strokeRect(left + 0.5, y + 0.5, right - left - 1, 15);
-  const word = gap[GAP.to] >= data.end_ms ? "waits" : "waited", length = gap[GAP.from] > 0 ? " " + lasting(gap[GAP.to] - gap[GAP.from]) : "";
+  const length = gap[GAP.from] > 0 ? " " + lasting(gap[GAP.to] - gap[GAP.from]) : "";
   const label = [word + length, word].find((each) => pen.measureText(each).width + 12 < right - left);
   if (label === undefined) return;
   pen.fillStyle = colours.paper;
@@ -177,7 +178,9 @@ const hideTip = () => { $("tip").hidden = true; };
 
 function whatWas(lane, at) {
   const least = (GAP_WIDTH_MIN / lanes_.clientWidth) * (view.to - view.from);
-  const gap = lane.gaps.find((each) => Math.min(each[GAP.from], each[GAP.to] - least) <= at && at <= each[GAP.to]);
+  const isHere = (each) => Math.min(each[GAP.from], each[GAP.to] - least) <= at && at <= each[GAP.to];
+  const gap = lane.gaps.find(isHere), lapse = lane.unserved.find(isHere);
+  if (lapse) return `Served by nobody, although ${data.nodes[lapse[GAP.node]]} has a lease.`;
   if (gap && gap[GAP.node] < 0) return "No owner could act before this takeover. The duration is unknown.";
   if (gap) return `No owner may act, because ${data.nodes[gap[GAP.node]]} has no lease.`;
   const row = lane.own.findLast((each) => each[OWN.from] <= at);

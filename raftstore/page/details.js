@@ -23,16 +23,17 @@ async function explain(id, isNew = true) {
   showNames();
 }
 
-function showInternals({ session, nodes, history }) {
+function showInternals({ session, served_by: servedBy, doubt, nodes, history, history_command: historyCommand }) {
   const isGone = shown?.nodes.some((node) => node.node === session?.owner && node.state === "gone") ? ", which is gone" : "";
   const address = session?.binding?.remote, from = address && address !== "none" ? `, client at ${address}` : "";
   showText("session-now", session ? `${session.state.toLowerCase()} at ${session.owner}${isGone}, epoch ${session.epoch}, version ${session.state_version}${from}` :
     "No gateway that answers knows a session with this id.");
+  showText("service", servedBy ? `Served by ${servedBy}.` : doubt ?? "");
   $("reattach").replaceChildren(...nodes.flatMap((node) => {
     const word = node.accepts === null ? "no answer" : node.accepts ? "yes" : "no";
     return [make("dt", { textContent: node.node }), make("dd", { textContent: node.why ? `${word}: ${node.why}` : word })];
   }));
-  showText("history-heading", history.length ? "History, newest first" : "No recent events. To see older ones, run: raftstore audit tail --session ID");
+  showText("history-heading", history.length ? "History, newest first" : `No recent events. To see older ones, run: ${historyCommand}`);
   const when = (at) => (dated(at) === dated(Date.now()) ? zonedClock(at) : zonedDate(at));
   $("history").replaceChildren(...history.map(([at, words]) => make("li", {}, make("time", {}, when(at)), make("span", {}, words))));
 }

@@ -17,13 +17,16 @@ from raftstore.store.ownership.events import Kind
 from raftstore.types import Session, SessionState
 
 EVENTS_MAX = 10_000  # how many recent audit events are kept
+LANES_MAX = 50  # This many sessions are drawn. The search finds the others.
 # How many sessions' last owners are kept. For older ones, the owner before a takeover is drawn as unknown.
 OWNERS_KEPT_MAX = 30_000
+ATTACHED = SessionState.ATTACHED.name
 ENDED = SessionState.TERMINATED.name
-STATES = (SessionState.RECOVERING.name, SessionState.ATTACHED.name, SessionState.FROZEN.name, ENDED)
+STATES = (SessionState.RECOVERING.name, ATTACHED, SessionState.FROZEN.name, ENDED)
 UNKNOWN_NODE = -1
 OWNER_CHANGED: Kind = "OwnerChanged"
 REFUSED: Kind = "Refused"
+RESTORED: Kind = "Restored"
 CREATION_EVENTS: tuple[Kind, ...] = ("SessionCreated", "Revived")
 # The bars show the other events, or they matter little.
 MARKED_EVENTS: tuple[Kind, ...] = ("Reattached", "Detached", "Thawed", REFUSED)
@@ -46,6 +49,14 @@ class Gap(NamedTuple):
     begin_ms: int
     end_ms: int
     node: int
+
+
+class Lapse(NamedTuple):
+    """When a bound session was first and last seen to be unserved, although its owner had a lease."""
+
+    begin_ms: int
+    end_ms: int
+    is_open: bool  # whether it still is
 
 
 class Mark(NamedTuple):
@@ -95,16 +106,19 @@ class SessionHistory(NamedTuple):
 
 
 class TrailCache:
-    """The latest audit events. Each has one extra field, `previous_owner`, which may be None."""
+    """The latest audit events. Each has the extra fields `previous_owner` and `source`, which may be None."""
 
     def __init__(self) -> None:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self.of_address: deque[Event] = deque(maxlen=EVENTS_MAX)  # The clients that follow a move would push these out.
         self._owners: dict[str, tuple[str, int]] = {}  # with the epoch; least recently recorded first
+        self.restored_ms = 0  # Nothing is known about the owners before a restore.
 
-    def add(self, event: Event) -> str | None:
-        """Store the next event, and return its session's previous owner."""
+    def add(self, event: Event, source: str | None = None) -> str | None:
+        """Store the next event, and return its session's previous owner. `source` is the sticky node that has it."""
         previous_owner = None
+        if event["event"] == RESTORED and source is None:
+            self.restored_ms = event["wall_ms"]
         if _is_transition(event):
             previous_epoch = event["epoch"] - (event["event"] == OWNER_CHANGED)
             owner, epoch = self._owners.get(event["session_id"], (None, None))
@@ -113,10 +127,16 @@ class TrailCache:
             elif epoch == previous_epoch:  # A takeover does not name the previous owner.
                 previous_owner = owner
             self._record_owner(event["session_id"], event["owner"], event["epoch"])
-        self.events.append({**event, "previous_owner": previous_owner})
+        self.events.append({**event, "previous_owner": previous_owner, "source": source})
         if event["session_id"] == ADDRESS:
             self.of_address.append(self.events[-1])
         return previous_owner
+
+    def forget(self, source: str | None) -> None:
+        """Forget the events of one sticky node, or all events."""
+        self.events = deque((event for event in self.events if event["source"] != source), maxlen=EVENTS_MAX)
+        self.of_address.clear()
+        self._owners.clear()
 
     def events_of(self, session_id: str) -> list[Event]:
         """Return the events of one session."""
@@ -173,7 +193,12 @@ def _phases(events: Iterable[Event]) -> list[Phase]:
 
 
 def lane(
-    story: SessionHistory, nodes: Sequence[str], leases: LeaseHistory, sure_ms: int, now_ms: int
+    story: SessionHistory,
+    nodes: Sequence[str],
+    leases: LeaseHistory,
+    sure_ms: int,
+    now_ms: int,
+    lapse: Lapse | None = None,
 ) -> dict[str, object]:
     """Return the bars of a session's owners, the gaps in which none could act, and its marks.
 
@@ -194,7 +219,34 @@ def lane(
     gaps += [Gap(at_ms, at_ms, UNKNOWN_NODE) for at_ms in taken_ms if at_ms not in ends_ms]
     marked = [event for event in story.events if event["event"] in MARKED_EVENTS and not _is_second_end(event)]
     marks = [Mark(event["wall_ms"], event["event"] == REFUSED) for event in marked]
-    return {"own": bars, "gaps": _joined(sorted(gaps)), "marks": marks}
+    bars, unserved = (bars, []) if lapse is None else _with_lapse(bars, lapse, story.events)
+    is_unserved = lapse is not None and lapse.is_open
+    return {
+        "own": bars,
+        "gaps": _joined(sorted(gaps)),
+        "unserved": unserved,
+        "is_unserved": is_unserved,
+        "marks": marks,
+    }
+
+
+def _with_lapse(bars: Iterable[Bar], lapse: Lapse, events: Iterable[Event]) -> tuple[list[Bar], list[Gap]]:
+    """Cut a lapse out of the bars. It may have begun at any time since the session last changed."""
+    changes_ms = (event["wall_ms"] for event in filter(_is_transition, events))
+    changed_ms = max((at_ms for at_ms in changes_ms if at_ms <= lapse.begin_ms), default=0)
+    kept = []
+    gaps = []
+    for bar in bars:
+        if STATES[bar.state] != ATTACHED or bar.end_ms < lapse.begin_ms or bar.begin_ms > lapse.end_ms:
+            kept.append(bar)
+            continue
+        gap = Gap(max(bar.begin_ms, lapse.begin_ms), min(bar.end_ms, lapse.end_ms), bar.node)
+        gaps.append(gap)
+        if bar.begin_ms < gap.begin_ms:
+            kept.append(bar._replace(known_ms=min(bar.known_ms, max(bar.begin_ms, changed_ms)), end_ms=gap.begin_ms))
+        if gap.end_ms < bar.end_ms:
+            kept.append(bar._replace(begin_ms=gap.end_ms, known_ms=max(bar.known_ms, gap.end_ms)))
+    return kept, gaps
 
 
 def _is_second_end(event: Event) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import NamedTuple
 
-from raftstore.manage.views import Views, answers, best_of
+from raftstore.manage.views import Views, answers, best_of, is_sticky
 from raftstore.page.history import Event, is_takeover
 from raftstore.status import Status
 
@@ -109,7 +109,7 @@ class LeaseHistory:
     def look(self, views: Views, now_ms: int, events: Iterable[Event]) -> None:
         """Process the nodes' current answers. `events` help to convert cluster time to wall-clock time."""
         best = best_of(views)
-        if best is not None and best["quorum"]:
+        if best is not None and best["quorum"] and not is_sticky(best):
             self._observe_with_majority(best, now_ms, events)
             return
         answered = answers(views)

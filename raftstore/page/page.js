@@ -18,10 +18,11 @@ function showNames() {
       names.set(lane.id, button);
     }
     const button = names.get(lane.id), name = lane.label ?? lane.id;
-    const how = lane.waits ? `waits, because ${lane.owner} cannot act` : `${lane.state.toLowerCase()} at ${lane.owner}`;
+    const how = lane.waits ? `waits, because ${lane.owner} cannot act` : `${lane.state.toLowerCase()} at ${lane.owner}${lane.is_unserved ? ", but served by nobody" : ""}`;
+    const badge = lane.waits ? "waits" : lane.is_unserved ? "unserved" : "";
     const title = [lane.label && isolated(lane.label), lane.id, lane.address, how].filter(Boolean).join(", ");
     if (button.title !== title) {
-      const below = make("small", {}, lane.waits ? make("b", { className: "badge", textContent: "waits" }) : "", lane.address ?? "");
+      const below = make("small", {}, badge && make("b", { className: "badge", textContent: badge }), lane.address ?? "");
       button.replaceChildren(make("span", {}, labelOf(name)), below);
       button.title = title;
       button.setAttribute("aria-label", title);
@@ -56,9 +57,17 @@ function row(node) {
     make("td", { className: "number", textContent: lease }), make("td", { className: "number", textContent: node.lag ?? "–" }));
 }
 
+function aboutOtherSessions() {
+  if (data.has_more) return "There are more sessions. Waiting ones come first, then the most recently moved. Use the search to find the others.";
+  if (data.search === "running") return "Still searching all sessions.";
+  if (data.search === "failed") return "The search is incomplete, because a node does not answer.";
+  return visible.length ? "" : "No sessions to show.";
+}
+
 function show(state) {
-  showVerdict(state, shown);
+  const previous = shown;
   shown = state;
+  showConfirmed(state, previous);
   serverAheadMs = state.now_ms - Date.now();
   setPast(state.past);
   $("cluster").textContent = state.cluster;
@@ -73,7 +82,7 @@ function show(state) {
   if (focused) $("nodes").querySelector(`button[data-node="${CSS.escape(focused)}"]`)?.focus();
   const since = `since ${clock(data.begin_ms).slice(0, 5)} ${zone(data.begin_ms)}`;
   $("past").textContent = `${state.is_floating ? "Where the virtual IP has been" : "Who owned what"} ${data.end_ms - data.begin_ms > 3590000 ? "in the last hour" : since}`;
-  $("more").textContent = !visible.length ? "No sessions to show." : data.has_more ? "There are more sessions. Waiting ones come first, then the most recently moved. Use the search to find the others." : "";
+  $("more").textContent = aboutOtherSessions();
   $("owners").replaceChildren(...data.nodes.map((node) => make("li", {}, swatch(node), node)));
   showManagement(state);
   showControls(state.is_sure ? "" : "Nothing can be changed until the cluster has a majority again.");
@@ -84,13 +93,17 @@ function show(state) {
 
 // -- asking ------------------------------------------------------------------------------------------------------------
 
+const subject = () => (shown?.clients ? "VPN" : "cluster");
+const pause = () => lose("This page is paused.", "It asks the nodes only while it is visible.");
+
 function lose(sentence, advice) {
+  reassuring = null;
   showNoVerdict(sentence, advice);
   showControls(`${sentence} ${advice}`);
 }
 
 function loseConnection() {
-  const risk = `This page is out of date, and the ${shown?.clients ? "VPN" : "cluster"} may be down.`;
+  const risk = `This page is out of date, and the ${subject()} may be down.`;
   lose("The connection is lost.", `${risk} If raftstore page has ended, start it again, and open the URL that it prints.`);
 }
 
@@ -100,25 +113,30 @@ function expectAnswer() {
   clearTimeout(staleTimer);
   staleTimer = setTimeout(() => {
     staleTimer = 0;
-    if (document.hidden) lose("This page is paused.", "It asks the nodes only while it is visible.");
+    if (document.hidden) pause();
     else loseConnection();
   }, STALE_MS);
 }
 
 const read = (path) => fetch(path, { signal: AbortSignal.timeout(READ_MAX_MS) });
 
-let timer = 0;
+let timer = 0, askings = 0, newestShown = 0;
 async function ask() {
   clearTimeout(timer);
   if (!staleTimer) expectAnswer();
-  const asked = query();
+  const asked = query(), number = ++askings;
   try {
     const answer = await read("state?" + asked);
     const state = answer.status === 404 ? null : await answer.json();
     expectAnswer();
     if (!state) lose("This URL is no longer valid.", OLD_TAB);
     else if (state.problem) lose("The nodes cannot be queried.", state.problem);
-    else if (asked === query()) { shownFind = $("find").value.trim(); show(state); showClients(state.clients); }
+    else if (asked === query() && number > newestShown) { // A slow answer must not replace a newer one.
+      newestShown = number;
+      shownFind = $("find").value.trim();
+      show(state);
+      showClients(state.clients);
+    }
   } catch {
     loseConnection();
   }

@@ -34,5 +34,9 @@ class Search:
         """Whether it is one of these addresses in any spelling, or one address or text contains all of its words."""
         return self._address in addresses or any(self._is_in(folded(text)) for text in (*texts, *addresses))
 
+    def finds_session(self, session_id: str, address: str | None) -> bool:
+        """Whether it finds a session with this id, whose client is at this address and port."""
+        return self.finds((session_id, address or ""), ())
+
     def _is_in(self, text: str) -> bool:
         return all(word in text for word in self._words)

@@ -93,6 +93,9 @@ def application(watch: ClusterWatch, token: str, changes: Changes | None = None)
     async def clients(request: web.Request) -> web.Response:
         return web.json_response({"clients": watch.clients(Selection.read(request.query))})
 
+    async def leases(request: web.Request) -> web.Response:
+        return web.json_response({"valid_ms": await watch.lease_check.valid_ms(request.query.getall("node", []))})
+
     async def session(request: web.Request) -> web.Response:
         return web.json_response(await watch.session(request.query.get("id", "")))
 
@@ -124,6 +127,7 @@ def application(watch: ClusterWatch, token: str, changes: Changes | None = None)
             web.get("/{token}/", show),
             web.get("/{token}/state", state),
             web.get("/{token}/clients", clients),
+            web.get("/{token}/leases", leases),
             web.get("/{token}/session", session),
             web.post("/{token}/change", change),
         ]

@@ -27,7 +27,7 @@ from raftstore.status import PeerReplication
 from raftstore.store.codec import MalformedMessage
 from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR, HardenedJournal
 from raftstore.store.raft.messages import Message
-from raftstore.store.raft.replication import SNAPSHOT
+from raftstore.store.raft.replication import PROBE, SNAPSHOT, Progress
 from raftstore.store.raft.seams import FOLLOWER, LEADER, RaftPeer, RaftTiming
 from raftstore.store.raft.snapshots import Snapshots, SnapshotStore
 from raftstore.system.clock import Clock
@@ -327,10 +327,17 @@ class HardenedSyncObj(Snapshots):
             row: PeerReplication = {"node": peer, "connected": self.is_connected(peer)}
             if progress is not None:
                 row["match_index"] = progress.match
-                row["lag"] = self.journal.last_index - progress.match
+                row["lag"] = self.journal.last_index - self._last_known_index(peer, progress)
                 row["last_contact_ms"] = (now - progress.received_ns) // 1_000_000
                 row["voter"] = progress.votes
                 if progress.state == SNAPSHOT:
                     row["snapshot_bytes"] = progress.snapshot_acked
             rows.append(row)
         return rows
+
+    def _last_known_index(self, peer: str, progress: Progress) -> int:
+        """Return how far a peer's log was last known to go. Only the status may use this, because it proves nothing."""
+        if progress.match or progress.state != PROBE:
+            return progress.match
+        last_leader, received = self.last_leader
+        return max(progress.previous_match, received if peer == last_leader else 0)

@@ -143,6 +143,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         self._timing_of = timing_of
         self.role = FOLLOWER
         self.leader_id = None
+        self.last_leader: tuple[str | None, int] = (None, 0)  # the previous leader, and the last entry from it
         self._use_map()
         self.journal.on_new_map = self._use_map
         # No code that runs reads the timeouts in this configuration. Ours are in `timing`.
@@ -200,6 +201,8 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         return self.peers.get(peer_id) in self._SyncObj__connectedNodes
 
     def _set_role(self, role: int, leader_id: str | None) -> None:
+        if self.leader_id not in (None, leader_id):
+            self.last_leader = (self.leader_id, self.journal.last_index)
         self.leader_id = leader_id
         self._SyncObj__setState(role)
 
