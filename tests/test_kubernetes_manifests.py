@@ -85,9 +85,18 @@ def test_separate_zones_are_preferred_but_not_required(shape):
     }
 
 
+def test_workers_share_only_the_sockets_with_their_node():
+    preparing, node, workers = containers_of("workers")
+    assert {mount.get("subPath") for mount in workers["volumeMounts"]} == {"raftstore/run", "workers"}
+    assert preparing["command"][-2:] == ["/tmp/raftstore", "/tmp/raftstore/run"]
+    annotations = MANIFESTS["workers"]["StatefulSet"]["spec"]["template"]["metadata"]["annotations"]
+    assert annotations["kubectl.kubernetes.io/default-container"] == node["name"]
+
+
 def test_the_shapes_differ_only_in_their_containers():
     def outline(shape):
-        return re.sub(r"(?s)^#.*?\n|      initContainers:.*      volumes:", "", deploy.text(f"kubernetes/{shape}.yaml"))
+        text = re.sub(r".*default-container.*\n", "", deploy.text(f"kubernetes/{shape}.yaml"))
+        return re.sub(r"(?s)^#.*?\n|      initContainers:.*      volumes:", "", text)
 
     assert outline("embedded") == outline("workers")
 

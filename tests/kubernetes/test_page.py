@@ -59,10 +59,13 @@ def replacing(cluster, clients, names):
     cluster.type("kubectl exec vpn-1 -- raftstore status")
 
 
-def check_reads_only_its_own_key(cluster, name, container):
+def keys_in(cluster, name, container):
     search = r"find /run /tmp /var/lib -type f '(' -name '*.key' -o -name '*bundle' ')'"
-    files = cluster.type(f"kubectl exec {name} --container {container} -- {search}").split()
-    assert set(files) - {"/run/bundle"} == {f"/tmp/raftstore/{name}.key"}
+    return set(cluster.type(f"kubectl exec {name} --container {container} -- {search}").split())
+
+
+def check_reads_only_its_own_key(cluster, name, container):
+    assert keys_in(cluster, name, container) - {"/run/bundle"} == {f"/tmp/raftstore/{name}.key"}
 
 
 @pytest.mark.usefixtures("bootstrapped")
@@ -84,7 +87,7 @@ class TestEmbedded:
             cluster.type(f"kubectl run plain --image {page.REGISTRY}/pause:1")
 
     def test_a_revoked_key_is_refused(self, cluster, clients):
-        cluster.type("raftstore cert client alice --role operator\nraftstore cert client bob")
+        cluster.type("raftstore cert client alice --role operator\nraftstore cert client bob --role read")
         assert cluster.accepting("alice") == NODES
         with pytest.raises(AssertionError, match="Nothing was revoked"):
             cluster.type("as_operator cert revoke alice")
@@ -159,8 +162,8 @@ class TestWorkers:
         for name in NODES:
             assert cluster.sessions_at(name) == saved
         assert (cluster.accepting("alice"), cluster.accepting("bob")) == ((), NODES)
-        for container in ("node", "workers"):
-            check_reads_only_its_own_key(cluster, "vpn-2", container)
+        check_reads_only_its_own_key(cluster, "vpn-2", "node")
+        assert keys_in(cluster, "vpn-2", "workers") == set()
 
     def test_renewing_the_certificates_keeps_the_majority(self, cluster):
         old = (cluster.directory / "vpn-1.pem").read_text()

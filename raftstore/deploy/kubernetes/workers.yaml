@@ -26,6 +26,7 @@ spec:
   template:
     metadata:
       labels: {app: vpn}
+      annotations: {kubectl.kubernetes.io/default-container: node} # Commands need its key.
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -46,6 +47,14 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app: vpn}}
       initContainers:
+        - name: sockets # Otherwise the kubelet could create the workers' subPath, and the node could not use it.
+          image: registry.example/raftstore:1
+          command: [mkdir, -p, -m, "700", /tmp/raftstore, /tmp/raftstore/run]
+          resources:
+            requests: {cpu: 100m, memory: 16Mi}
+          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
         - name: node
           restartPolicy: Always # a sidecar, so it stops after the workers
           image: registry.example/raftstore:1
@@ -69,15 +78,15 @@ spec:
           image: registry.example/workers:1
           env:
             - {name: NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: RAFTSTORE_CONFIG, value: /tmp/raftstore/cluster.conf}
-            - {name: RAFTSTORE_SOCKET, value: /tmp/raftstore/run/$(NODE_ID).sock}
+            - {name: RAFTSTORE_SOCKET, value: /run/raftstore/$(NODE_ID).sock}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
           # your own check, which returns `host.is_ready`
           readinessProbe: {httpGet: {path: /, port: 8000}, periodSeconds: 2, timeoutSeconds: 2}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-          volumeMounts:
-            - {name: tmp, mountPath: /tmp}
+          volumeMounts: # Never mount all of tmp, because it has the node's key.
+            - {name: tmp, mountPath: /run/raftstore, subPath: raftstore/run, readOnly: true}
+            - {name: tmp, mountPath: /tmp, subPath: workers}
       volumes:
         - {name: bundles, secret: {secretName: vpn, defaultMode: 0440}}
         - {name: tmp, emptyDir: {medium: Memory}}
