@@ -20,6 +20,7 @@ from raftstore.manage.bundles.writing import offer_bundle, refresh_bundles
 from raftstore.manage.certificates.issuing import after_revocations, certify, check_metrics_role_is_known, read_ca
 from raftstore.manage.certificates.renewal import names_to_renew
 from raftstore.manage.certificates.revocation import (
+    NotEnforcedError,
     Revoked,
     forget_revocations,
     revoke_certificates,
@@ -48,8 +49,9 @@ def cert() -> None:
 def renew(target: Target, names: Sequence[str], renew_all: bool) -> None:
     """Replace the certificates and keys of these nodes with new ones.
 
-    Then install each node's new bundle, or copy both files to it. The node uses them for new connections, without a
-    restart. The name "operator" refers to the certificate that the command line uses.
+    Then install each node's new bundle, or copy both files to it. The node needs no restart. The name "operator"
+    refers to the certificate that the command line uses. The old keys keep working until they expire, so revoke a
+    stolen one first.
 
     --all leaves out a name whose certificate is revoked, because a new one would let it back in. Give that name to
     renew it. Certificates from `raftstore cert client` are not renewed either, so issue those again.
@@ -131,38 +133,48 @@ def client(target: Target, name: str, directory: Path, role: str) -> None:
 
 @cert.command("revoke")
 @click.argument("names", metavar="NAME...", nargs=-1)
-@click.option("--require-cluster", is_flag=True, help="Exit with 1 unless the cluster has committed the revocation.")
+@click.option("--file-only", is_flag=True, help="Only write the file. The keys work until the nodes have it.")
+@click.option("--require-cluster", is_flag=True, hidden=True, expose_value=False, help="This is the default.")
 @click.option(
     "--from-file",
     is_flag=True,
     help="Commit the file's existing lines with their times, and add none. Without NAME, commit all lines.",
 )
 @common_options(timeout_option(SLOW_TIMEOUT_S))
-def revoke(target: Target, names: tuple[str, ...], require_cluster: bool, from_file: bool) -> None:
+def revoke(target: Target, names: tuple[str, ...], file_only: bool, from_file: bool) -> None:
     """Revoke the current certificates of these people, programs or nodes.
 
     The command adds the names to the file `revoked`, next to the CA certificate, and commits them to the cluster. Each
     node then closes their connections within a second. Certificates that you issue for them later are valid.
 
-    If the cluster cannot commit the revocation, for example without a majority, the command reports that but still
-    exits with status 0. In that case, copy the file to all nodes.
+    It exits with 1 unless the cluster has committed the revocation, and each node that answers has it. The file keeps
+    the names anyway. Without a majority, or if this machine cannot reach the nodes, use --file-only.
 
     \b
       raftstore cert revoke alice
       raftstore cert revoke --from-file
     """
+    if from_file and file_only:
+        raise click.UsageError("Use either --from-file or --file-only.")
     if from_file:
-        done = asyncio.run(share_revocations(target, names, progress=print_progress))
+        revoking = share_revocations(target, names, progress=print_progress)
     elif names:
         _warn_of_unknown(target.config, names)
-        done = asyncio.run(revoke_certificates(target, names, progress=print_progress))
+        revoking = revoke_certificates(target, names, progress=print_progress, file_only=file_only)
     else:
         raise click.UsageError("Give the names to revoke, or use --from-file.")
+    try:
+        done = asyncio.run(revoking)
+    except NotEnforcedError as failure:
+        _conclude(target, failure.revoked)
+        raise
+    _conclude(target, done)
+
+
+def _conclude(target: Target, done: Revoked) -> None:
     for line in _report(target.config, done):
         print_step(line)
     _refresh_bundles(target)
-    if require_cluster and done.problem is not None:
-        raise Failure(f"the cluster has not confirmed the revocation: {done.problem}")
 
 
 def _warn_of_unknown(config: ClusterConfig, names: tuple[str, ...]) -> None:
@@ -184,8 +196,7 @@ def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
     if done.problem is None:
         yield f"{path} names {names}, and the cluster has committed that."
     else:
-        yield f"The cluster has NOT confirmed the revocation: {done.problem}."
-        yield "The certificates keep working at each node that does not have it."
+        yield "The certificates keep working at each node that does not have the revocation."
         yield f"{path} names {names}. Copy it to all nodes, into the directory of their ca.pem."
         revocation = shell_command("raftstore cert revoke --from-file", *done.before)
         yield f"To commit it later, run: {revocation}"
@@ -221,7 +232,10 @@ def forget(target: Target, names: tuple[str, ...]) -> None:
       raftstore cert forget alice
     """
     asyncio.run(forget_revocations(target, names, progress=print_progress))
-    click.echo(f"The cluster map does not revoke {', '.join(names)}. A line in the file `revoked` still applies.")
+    click.echo(
+        f"The cluster map does not revoke {', '.join(names)}. Delete their lines in each file `revoked` too, because "
+        "those still apply, and `raftstore status` reports them."
+    )
 
 
 def _issuer(target: Target, names: Sequence[str]) -> Issued:

@@ -11,17 +11,19 @@ of a backup that has them.
 
 from __future__ import annotations
 
+import heapq
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
+from operator import itemgetter
 from types import MappingProxyType
 from typing import Final
 
 # Revoked names in the cluster map, which then still fits into a request of the default size. Beyond that, or beyond
-# `limits.entry_bytes_max`, `cert revoke` writes only the file and reports that. `cert forget` makes room.
+# `limits.entry_bytes_max`, `cert revoke` and `member remove` fail. `cert forget` makes room.
 REVOKED_NAMES_MAX: Final = 512
-# How far a new entry's time may be ahead of the leader's clock. Beyond that, `cert revoke` writes only the file.
+# How far a new entry's time may be ahead of the leader's clock. Beyond that, `cert revoke` and `member remove` fail.
 REVOKED_AHEAD_MAX_S: Final = 300
 NOBODY: Final[Mapping[str, int]] = MappingProxyType({})
 
@@ -45,6 +47,11 @@ def read_revoked_names(text: str) -> Mapping[str, int] | None:
 def beyond(revoked: Mapping[str, int], known: Mapping[str, float]) -> dict[str, int]:
     """Return the entries of `revoked` that refuse a certificate which `known` does not refuse."""
     return {name: before for name, before in revoked.items() if before > known.get(name, 0)}
+
+
+def latest(revoked: Mapping[str, float]) -> dict[str, float]:
+    """Return the REVOKED_NAMES_MAX entries with the latest times."""
+    return dict(heapq.nlargest(REVOKED_NAMES_MAX, revoked.items(), key=itemgetter(1)))
 
 
 def time_text(before: float) -> str:

@@ -86,7 +86,7 @@ def test_renewing_needs_either_names_or_all(cluster: Path, arguments: tuple[str,
 
 
 def test_all_leaves_out_a_name_for_as_long_as_its_certificate_is_revoked(cluster: Path, tmp_path: Path) -> None:
-    assert cli("cert", "revoke", "-c", str(cluster), "vpn-1", "vpn-2").exit_code == 0
+    assert cli("cert", "revoke", "--file-only", "-c", str(cluster), "vpn-1", "vpn-2").exit_code == 0
     assert cli("cert", "renew", "-c", str(cluster), "vpn-1").exit_code == 0
     with (tmp_path / "revoked").open("a") as file:
         file.write("vpn-3\n")
@@ -102,15 +102,17 @@ def test_all_leaves_out_a_name_for_as_long_as_its_certificate_is_revoked(cluster
 def test_revoking_an_unknown_name_is_reported(cluster: Path, tmp_path: Path) -> None:
     """It is revoked anyway, because its holder's files may be elsewhere."""
     assert cli("cert", "client", "-c", str(cluster), "alice", str(tmp_path / "people")).exit_code == 0
-    assert cli("cert", "revoke", "-c", str(cluster), "alice", "vpn-1").stderr == ""
-    result = cli("cert", "revoke", "-c", str(cluster), "alcie")
+    assert cli("cert", "revoke", "--file-only", "-c", str(cluster), "alice", "vpn-1").stderr == ""
+    result = cli("cert", "revoke", "--file-only", "-c", str(cluster), "alcie")
     assert "is named alcie" in result.stderr and "Did you mean alice?" in result.stderr
     assert "alcie" in read_revoked(tmp_path / "ca.pem")
 
 
-def test_an_unconfirmed_revocation_says_that_the_key_still_works(cluster: Path) -> None:
-    result = cli("cert", "revoke", "-c", str(cluster), "alice")
-    assert (result.exit_code, "keep working" in result.stdout, "is revoked" in result.output) == (0, True, False)
+@pytest.mark.parametrize(("options", "status"), [((), 1), (("--require-cluster",), 1), (("--file-only",), 0)])
+def test_an_unconfirmed_revocation_fails_unless_only_the_file_was_wanted(cluster: Path, options, status) -> None:
+    result = cli("cert", "revoke", *options, "-c", str(cluster), "alice")
+    assert (result.exit_code, "keep working" in result.stdout, "is revoked" in result.output) == (status, True, False)
+    assert "alice" in read_revoked(cluster.with_name("ca.pem"))
 
 
 def test_a_revocation_that_cannot_be_written_claims_no_effect(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,7 +122,7 @@ def test_a_revocation_that_cannot_be_written_claims_no_effect(cluster: Path, mon
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
     monkeypatch.setattr(os, "replace", read_only)
-    result = cli("cert", "revoke", "-c", str(cluster), "alice")
+    result = cli("cert", "revoke", "--file-only", "-c", str(cluster), "alice")
     assert (result.exit_code, result.stdout, read_revoked(cluster.with_name("ca.pem"))) == (1, "", {})
     assert "is revoked" not in result.stderr
     assert "Read-only file system. Nothing was revoked" in result.stderr
@@ -160,7 +162,7 @@ def test_a_client_certificate_has_its_role(cluster: Path, tmp_path: Path, monkey
 def test_a_revoked_name_gets_a_newer_certificate(cluster: Path, tmp_path: Path) -> None:
     """The node's previous certificate is refused, and the new one is accepted."""
     config = ClusterConfig.load(cluster)
-    result = cli("cert", "revoke", "-c", str(cluster), "vpn-2", "alice")
+    result = cli("cert", "revoke", "--file-only", "-c", str(cluster), "vpn-2", "alice")
     assert f"{tmp_path / 'revoked'} names vpn-2, alice. Copy it to all nodes" in result.stdout
     before = read_revoked(config.ca_path)["vpn-2"]
 
@@ -171,9 +173,12 @@ def test_a_revoked_name_gets_a_newer_certificate(cluster: Path, tmp_path: Path) 
     assert began("vpn-2") < before
     assert cli("cert", "renew", "-c", str(cluster), "vpn-1", "vpn-2").exit_code == 0
     assert began("vpn-2") == before > began("vpn-1")
-    assert "a name in a certificate must be" in cli("cert", "revoke", "-c", str(cluster), "alice smith").stderr
+    assert (
+        "a name in a certificate must be"
+        in cli("cert", "revoke", "--file-only", "-c", str(cluster), "alice smith").stderr
+    )
     (tmp_path / "revoked").write_text("vpn-2")
-    assert cli("cert", "revoke", "-c", str(cluster), "bob").exit_code == 0
+    assert cli("cert", "revoke", "--file-only", "-c", str(cluster), "bob").exit_code == 0
     assert read_revoked(config.ca_path).keys() == {"vpn-2", "bob"}
     assert "all certificates with this name are revoked" in cli("cert", "renew", "-c", str(cluster), "vpn-2").stderr
 
@@ -228,14 +233,14 @@ def test_a_workstation_without_the_operator_files_gets_one_hint_about_its_own(tm
         file.unlink()
     config = str(tmp_path / "cluster.conf")
     assert "name it with RAFTSTORE_CERT and RAFTSTORE_KEY" in cli("status", "-c", config).stderr
-    said = cli("cert", "revoke", "-c", config, "alice").stdout
+    said = cli("cert", "revoke", "-c", config, "alice").stderr
     assert "no node can be reached: vpn-1, vpn-2, vpn-3 (" in said
     assert said.count("no such file") == 1
 
 
 def test_config_check_lists_revoked_names_and_ambiguous_lines(cluster: Path, tmp_path: Path) -> None:
     (tmp_path / "revoked").write_text("alice\n", encoding="utf-8-sig")
-    assert cli("cert", "revoke", "-c", str(cluster), "bob").exit_code == 0
+    assert cli("cert", "revoke", "--file-only", "-c", str(cluster), "bob").exit_code == 0
     result = cli("config", "check", str(cluster))
     assert result.exit_code == 0 and "Revoked: alice, bob." in result.stdout
     (tmp_path / "revoked").write_text("alice, bob\n")

@@ -10,7 +10,6 @@ from raftstore import manage
 from raftstore.cli.main import COMMANDS
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument
-from raftstore.manage.certificates import revocation
 from raftstore.store.transport.certs import read_revoked
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, clients_in
 from raftstore.wireguard.clients.expiry import expiry_of
@@ -150,11 +149,10 @@ def test_all_commands_accept_the_same_lists_of_networks(gateways, tmp_path, type
     assert ClusterConfig.load(tmp_path / "new" / "cluster.conf").wireguard.networks == usual
 
 
-def test_a_single_name_is_not_revoked_letter_by_letter(tmp_path, monkeypatch):
-    monkeypatch.setattr(revocation, "REVOKE_RETRY_MAX_S", 0)  # No node is running, so only the file is written.
+def test_a_single_name_is_not_revoked_letter_by_letter(tmp_path):
     assert cli("init", str(tmp_path / "new"), "--nodes", "1").exit_code == 0
     cluster = manage.Cluster(tmp_path / "new" / "cluster.conf")
-    asyncio.run(manage.revoke_certificates(cluster, "alice"))
+    asyncio.run(manage.revoke_certificates(cluster, "alice", file_only=True))
     assert list(read_revoked(cluster.config.ca_path)) == ["alice"]
 
 

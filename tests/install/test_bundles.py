@@ -148,7 +148,7 @@ def test_commands_keep_the_bundles_in_sync(desk):
     assert "raftstore install - <" in run("cert", "renew", "vpn-2").stdout and holds("vpn-2", "node.key", "vpn-2.key")
     run("bundle")
     assert (desk.directory / "vpn-1.bundle").read_bytes() == first
-    run("cert", "revoke", "alice")
+    run("cert", "revoke", "alice", "--file-only")
     assert holds("vpn-1", "revoked", "revoked")
     assert "vpn-3.bundle" in run("cert", "rotate-ca").stdout and holds("vpn-3", "ca.pem", "ca.pem")
     desk.add("# edited")

@@ -22,13 +22,28 @@ from tests.support.site import OperatedCluster
 pytestmark = pytest.mark.slow
 
 
+async def not_enforced(revoking):
+    with pytest.raises(manage.NotEnforcedError) as failure:
+        await revoking
+    return failure.value.revoked
+
+
+async def test_a_revocation_fails_while_a_running_node_lacks_it(running):
+    async with running() as site:
+        site.nodes["vpn-3"].isolate({"vpn-1", "vpn-2"})
+        await until(lambda: not site.nodes["vpn-3"].status()["quorum"])
+        await site.serving("vpn-1", "vpn-2")
+        done = await not_enforced(manage.revoke_certificates(site.cluster, ["alice"]))
+        assert done.confirmed == await site.refusing("alice") == ["vpn-1", "vpn-2"] and "running vpn-3" in done.problem
+
+
 async def test_all_nodes_refuse_a_revoked_holder_even_after_a_restart(running):
     async with running() as site:
         await site.stop("vpn-3")
         await site.serving("vpn-1", "vpn-2")
         async with site.client("alice", "vpn-2") as connected:
             await connected.status()
-            output = await site.type("cert", "revoke", "alice", "--require-cluster")
+            output = await site.type("cert", "revoke", "alice")
 
             async def ask_again():
                 await connected.status()
@@ -63,7 +78,7 @@ async def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run
             rows = [row for node_id in others for row in site.nodes[node_id].status()["nodes"] if row["node"] == leader]
             return not any(row["may_act_ms"] or row["sessions"] for row in rows)
 
-        both = await manage.revoke_certificates(site.cluster, others)
+        both = await not_enforced(manage.revoke_certificates(site.cluster, others))
         assert "would have no majority" in both.problem and both.confirmed == []
         (site.here / "revoked").unlink()
 
@@ -74,7 +89,7 @@ async def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run
         await until(lambda: not any(peer["connected"] for peer in site.nodes[leader].status()["peers"]))
         await until(lambda: not site.nodes[leader].owns("client"), "its lease has run out")
         await site.serving(*others)
-        second = await manage.revoke_certificates(site.cluster, others[:1])
+        second = await not_enforced(manage.revoke_certificates(site.cluster, others[:1]))
         assert "would have no majority" in second.problem
         await site.nodes[others[0]].create("meanwhile")
         await site.nodes[others[0]].terminate("client", expected_version=session.state_version, operator=True)
@@ -102,7 +117,7 @@ async def test_without_a_majority_the_file_applies_and_is_committed_later(runnin
             patch.setattr("raftstore.manage.certificates.revocation.REVOKE_RETRY_MAX_S", 0)
             output = await site.type("cert", "revoke", "alice", "vpn-2", "vpn-3")
             assert (
-                output.exit_code == 0 and "NOT confirmed" in output.stdout and "Copy it to all nodes" in output.stdout
+                output.exit_code == 1 and "NOT confirmed" in output.stderr and "Copy it to all nodes" in output.stdout
             )
         assert await site.refusing("operator") == []
 
@@ -116,7 +131,7 @@ async def test_without_a_majority_the_file_applies_and_is_committed_later(runnin
 
         with (site.here / "revoked").open("a") as file:
             file.write("radius\n")
-        output = await site.type("cert", "revoke", "--from-file", "--require-cluster")
+        output = await site.type("cert", "revoke", "--from-file")
         assert output.exit_code == 0 and "Only the file refuses radius" in output.output
         # The command does not wait for the nodes that it revokes.
         await until(lambda: all("alice" in node.cluster_map().revoked for node in site.nodes.values()))
@@ -144,7 +159,7 @@ async def test_other_changes_and_other_roles_leave_revocations_alone(running):
             with pytest.raises(Forbidden):
                 await client.change_map(node.cluster_map().with_revoked({}))
 
-        assert (await site.type("cert", "client", "alice", str(site.here / "new"))).exit_code == 0
+        assert (await site.type("cert", "client", "alice", str(site.here / "new"), "--role", "read")).exit_code == 0
         assert await site.refusing("new/alice") == []
         assert (await manage.revoke_certificates(site.cluster, ["alice"])).problem is None
         assert await site.refusing("new/alice") == ["vpn-1"], "even if all that has happened within a second"
@@ -154,7 +169,7 @@ async def test_operators_revoke_themselves_only_with_the_ca_key(running, monkeyp
     monkeypatch.setattr(server, "REVOCATION_POLL_S", 600)  # Otherwise the node may disconnect before it responds.
     async with running(1) as site:
         (site.here / "ca.key").rename(site.root / "ca.key")
-        done = await manage.revoke_certificates(site.cluster, ["operator", "alice"])
+        done = await not_enforced(manage.revoke_certificates(site.cluster, ["operator", "alice"]))
         assert "let another operator revoke it" in done.problem and done.confirmed == []
         assert (await site.refusing("operator"), await site.refusing("alice")) == ([], ["vpn-1"])
 
@@ -209,7 +224,8 @@ async def test_a_new_member_with_a_revoked_name_joins_and_refuses_the_others(run
 async def test_a_list_that_is_too_long_stays_in_the_file(running):
     async with running(1) as site:
         names = [f"{number:064}" for number in range(REVOKED_NAMES_MAX + 1)]
-        assert f"can hold {REVOKED_NAMES_MAX}" in (await manage.revoke_certificates(site.cluster, names)).problem
+        with pytest.raises(manage.NotEnforcedError, match=f"can hold {REVOKED_NAMES_MAX}"):
+            await manage.revoke_certificates(site.cluster, names)
         assert (await manage.share_revocations(site.cluster, names[1:])).problem is None
         with pytest.raises(RaftstoreError, match="cert forget"):
             await manage.change_settings(site.cluster, {"limits.entry_bytes_max": 4_096})
@@ -220,7 +236,7 @@ async def test_a_list_that_is_too_long_stays_in_the_file(running):
 async def test_each_sticky_node_is_asked(running):
     async with running(2, strategy="sticky") as site:
         await site.stop("vpn-2")
-        done = await manage.revoke_certificates(site.cluster, ["alice"])
+        done = await not_enforced(manage.revoke_certificates(site.cluster, ["alice"]))
         assert (done.confirmed, done.unconfirmed) == (["vpn-1"], ["vpn-2"]) and "vpn-2 is sticky" in done.problem
         await site.start("vpn-2")
         await site.serving("vpn-2")

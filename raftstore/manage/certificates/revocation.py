@@ -1,7 +1,7 @@
 """Revokes certificates: in the local file `revoked`, and on all nodes through the cluster map.
 
-The file comes first, because it does not depend on any node. So it is not an error if the cluster does not accept a
-revocation. The result says why, and which nodes have it.
+The file comes first, because it does not depend on any node. It keeps its lines even if the cluster does not accept
+them, and `raftstore status` then fails until the nodes have them (`unenforced.py`).
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.polling import Polling
 from raftstore.types import Reason
 
-# How long a revocation is retried while there is no leader or the map changes. After that, only the file has it.
+# How long a revocation is retried while there is no leader or the map changes. After that, the command fails.
 REVOKE_RETRY_MAX_S = 5.0
-# How long reachable nodes have to apply a committed revocation. The command names those that have not.
+# How long reachable nodes have to apply a committed revocation. After that, the command fails.
 REVOKE_SPREAD_MAX_S = 3.0
 _POLL_S = 0.1
 
@@ -49,14 +49,24 @@ class Revoked(NamedTuple):
     unconfirmed: list[str]
     """The other nodes, except those whose own certificate it revokes."""
     problem: str | None
-    """None if the cluster has committed it. Otherwise the reason, and you must copy the file to the nodes."""
+    """None if the cluster enforces it. Otherwise the reason, and you must copy the file to the nodes."""
 
 
-async def revoke_certificates(cluster: Cluster, names: Iterable[str], *, progress: Progress = silent) -> Revoked:
+class NotEnforcedError(ProcedureError):
+    """The local file has a revocation, but the key may still work. `revoked` says why, and which nodes refuse it."""
+
+    def __init__(self, revoked: Revoked) -> None:
+        super().__init__(f"the cluster has NOT confirmed the revocation: {revoked.problem}.")
+        self.revoked = revoked
+
+
+async def revoke_certificates(
+    cluster: Cluster, names: Iterable[str], *, progress: Progress = silent, file_only: bool = False
+) -> Revoked:
     """Revoke the current certificates of these people, programs or nodes. Certificates issued later are valid.
 
-    This adds lines to the file `revoked`, and then commits them to the cluster. **Check the result's `problem`**,
-    because nothing is raised if only the second step fails.
+    This adds lines to the file `revoked`, and then commits them to the cluster. Raises NotEnforcedError if the
+    cluster does not commit them, or if a node that answers does not get them. With `file_only`, no node is asked.
     """
     config = cluster.config
     names = _listed(names)
@@ -72,7 +82,10 @@ async def revoke_certificates(cluster: Cluster, names: Iterable[str], *, progres
     except OSError as problem:
         problem.add_note("Nothing was revoked. Run this in the operator's directory, which must be writable")
         raise
-    return await _share(cluster, dict.fromkeys(names, now_s), progress)
+    before = dict.fromkeys(names, now_s)
+    if file_only:
+        return Revoked(before, [], [name for name in config.node_ids if name not in before], "no node was asked")
+    return await _share(cluster, before, progress)
 
 
 async def share_revocations(cluster: Cluster, names: Iterable[str] = (), *, progress: Progress = silent) -> Revoked:
@@ -80,7 +93,8 @@ async def share_revocations(cluster: Cluster, names: Iterable[str] = (), *, prog
 
     Certificates issued since then therefore stay valid. Without `names`, this commits every line whose time has passed.
     A line without a time stays in the file only, because no new certificate could override it. Raises ProcedureError if
-    the file has an invalid line, or no suitable line for one of `names`.
+    the file has an invalid line, or no suitable line for one of `names`. Raises NotEnforcedError as
+    `revoke_certificates` does.
     """
     names = _listed(names)
     ca_path = cluster.config.ca_path
@@ -149,7 +163,7 @@ def _listed(names: Iterable[str]) -> list[str]:
 
 
 async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -> Revoked:
-    """Commit the revocations, and find out which nodes have them."""
+    """Commit the revocations, and find out which nodes have them. Raises NotEnforcedError."""
     cluster = cluster.at(None)  # This concerns all nodes.
     config = cluster.config
     caller = _caller_locked_out(cluster, before)
@@ -184,7 +198,12 @@ async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -
             break
     confirmed = [node_id for node_id in members if has_it(node_id)]
     unconfirmed = [node_id for node_id in members if node_id not in confirmed and node_id not in before]
-    return Revoked(before, confirmed, unconfirmed, problem)
+    if cut_off := [node_id for node_id in unconfirmed if isinstance(answers.get(node_id), ClusterMap)]:
+        problem = problem or f"a majority has it, but it has not reached the running {' and '.join(cut_off)}"
+    revoked = Revoked(before, confirmed, unconfirmed, problem)
+    if problem is not None:
+        raise NotEnforcedError(revoked)
+    return revoked
 
 
 async def _commit_at_each(

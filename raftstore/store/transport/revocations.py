@@ -17,15 +17,15 @@ from __future__ import annotations
 
 import heapq
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 
 from raftstore.errors import ConfigError, TransportError
-from raftstore.members.revoked_names import time_text
+from raftstore.members.revoked_names import beyond, latest, time_text
 from raftstore.system.file_owners import why_unreadable
 from raftstore.system.foreign_links import open_input
 from raftstore.system.saved_text import SavedText
@@ -66,6 +66,7 @@ class Revocations:
     before: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)  # Each names the file, the line and the cause.
     first_names: list[str] = field(default_factory=list)  # sorted, so that no status has to sort all names
+    latest: dict[str, float] = field(default_factory=dict)  # likewise
 
     def refuse(self, name: str, before: float) -> None:
         """Refuse the certificates of this name up to that time. If there are several, the latest wins."""
@@ -75,6 +76,11 @@ class Revocations:
         """Return the names together with those of `also`, shortened for a message."""
         others = [name for name in also if name not in self.before]
         return _shortened(sorted([*self.first_names, *others]), len(self.before) + len(others))
+
+    def shown_times(self, also: Mapping[str, int]) -> dict[str, int | None]:
+        """Return the latest entries together with those of `also`, for the status. None stands for no time."""
+        both = latest({**self.latest, **beyond(also, self.latest)})
+        return {name: None if before == inf else ceil(before) for name, before in both.items()}
 
     def shown_problems(self) -> list[str]:
         """Return the problems, shortened for a message."""
@@ -182,6 +188,7 @@ def _take_lines(found: Revocations, lines: list[str], path: Path) -> None:
         if (words := line.partition("#")[0].split()) and (cause := _take_line(found, words)):
             found.problems.append(f"{path}: line {number}: {cause}")
     found.first_names = heapq.nsmallest(REVOKED_SHOWN_MAX, found.before)
+    found.latest = latest(found.before)
 
 
 def _take_line(found: Revocations, words: list[str]) -> str | None:
