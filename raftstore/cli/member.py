@@ -8,7 +8,6 @@ from collections.abc import Callable
 import click
 from rich.table import Table
 
-from raftstore.cli.node import force_drain
 from raftstore.cli.output import print_progress, show, table_of
 from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.config import Address
@@ -36,6 +35,10 @@ member_id = click.argument("member_id", metavar="ID")
 address_of_member = click.argument("address", metavar="ADDRESS", type=_address)
 public_address_option = click.option(
     "--public-address", type=_public_address, metavar="HOST:PORT", help="The address at which VPN clients reach it."
+)
+
+force_drain = click.option(
+    "--force", is_flag=True, help="Drain a working gateway even if no other gateway can serve its clients."
 )
 
 

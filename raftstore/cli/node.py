@@ -10,15 +10,12 @@ from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress, show, shown, table_of_one
 from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership, undrain_node
+from raftstore.manage.majority import check_dispensable
 from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.system.durations import format_duration
 from raftstore.system.time_options import Duration
 from raftstore.system.wording import counted
 from raftstore.types import OpId
-
-force_drain = click.option(
-    "--force", is_flag=True, help="Drain a working gateway even if no other gateway can serve its clients."
-)
 
 
 @click.command()
@@ -27,14 +24,20 @@ force_drain = click.option(
     type=Duration("ms", 0, NUMBER_MAX, whole=True, needs_unit=True),
     help="With strategy sticky: end the remaining sessions after this time, such as 30m.",
 )
-@force_drain
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Drain it even if the majority needs its vote, or if no other gateway can serve its clients.",
+)
 @slow_command
 def drain(target: Target, end_in: int | None, force: bool) -> None:
     """Move all sessions off a node before you stop it.
 
     Name the node with --node. It takes no new sessions until `raftstore undrain` or a restart. If some sessions could
     not be moved, the exit status is 1. The command waits for as long as sessions keep leaving, unless you set a limit
-    with --timeout. A witness has nothing to drain, so the command just succeeds.
+    with --timeout. A witness has nothing to drain.
+
+    With three or more voters, the command refuses if the cluster would lose its majority when this node stops.
 
     A working gateway refuses to drain if no other gateway can serve its clients. If that happens during the drain, the
     remaining clients stay and the drain is cancelled.
@@ -49,6 +52,8 @@ def drain(target: Target, end_in: int | None, force: bool) -> None:
     """
     if target.node_id is None:
         raise click.UsageError("Specify the node to drain with --node ID.")
+    if not force:
+        asyncio.run(check_dispensable(target, target.node_id))
 
     done = asyncio.run(
         drain_node(

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from raftstore.config.tables import FLOATING
 from raftstore.manage.full_tables import with_full_table
+from raftstore.manage.majority import has_majority_without
 from raftstore.manage.views import (
     DRAINING,
     GONE,
@@ -83,13 +84,6 @@ def _holder(views: Views, gateways: list[Row]) -> str | None:
     return max(silent, key=lambda row: row.sessions or 0).node if silent else None
 
 
-def _has_majority_without(status: Status, holder: str) -> bool:
-    """Whether this node is connected to a majority of the voters if the holder fails."""
-    voters = set(status["voters"])
-    reached = {status["node"], *(peer["node"] for peer in status["peers"] if peer["connected"])} - {holder}
-    return len(voters & reached) > len(voters) // 2
-
-
 def _is_gateway(row: Row, views: Views) -> bool:
     """Return whether a node is a gateway.
 
@@ -107,7 +101,7 @@ def _judge(row: Row, view: View, holder: str | None, *, is_alone: bool) -> Takeo
         return Takeover(Readiness.UNKNOWN, "no answer") if is_unknown else Takeover(Readiness.NO, row.state)
     if row.state == DRAINING or not view["quorum"]:
         return Takeover(Readiness.NO, row.state)
-    if holder is not None and holder != row.node and not _has_majority_without(view, holder):
+    if holder is not None and holder != row.node and not has_majority_without(view, holder):
         return Takeover(Readiness.NO, f"no majority without {holder}")
     if failing := _steps(view, "fails"):
         return Takeover(Readiness.NO, f"the probe fails at {failing[0]}")
@@ -118,7 +112,7 @@ def _judge(row: Row, view: View, holder: str | None, *, is_alone: bool) -> Takeo
         return Takeover(Readiness.NO, _shortened(view["not_ready"]) or row.state)
     if "announce_problem" in view:  # Its rank is unaffected, so it would still try.
         return Takeover(Readiness.DOUBTFUL, "the check of its announce program fails")
-    if "vpn_problem" in view:  # likewise
+    if "vpn_problem" in view:  # Its rank is unaffected if the check has no verdict.
         return Takeover(Readiness.DOUBTFUL, "its VPN does not answer, or admits nobody")
     if differing := view.get("differs_in"):  # It is unknown which gateway is right.
         return Takeover(Readiness.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
