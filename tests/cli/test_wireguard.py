@@ -387,7 +387,7 @@ def test_a_site_gets_everything_it_needs(gateways, addresses):
     entry = entries(gateways)["south"]
     secret = PresharedKeySeal(SERVER_KEY).open(entry.sealed_key, entry.key)
     networks = ("192.168.2.0/24", "192.168.3.0/24")
-    assert entry[3:] == ("Süd, 2nd floor", entry.sealed_key, networks, "south.example.org:4500", 20)
+    assert entry[3:] == ("Süd, 2nd floor", entry.sealed_key, networks, "south.example.org:4500", 20, ())
     shown = gateways.run("wireguard", "show", "south").stdout
     assert shown == re.sub("PrivateKey = .*", "PrivateKey = YOUR-PRIVATE-KEY", text)
     assert shown.splitlines()[2:] == [

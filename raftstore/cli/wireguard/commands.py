@@ -115,6 +115,12 @@ def _client_options(removable: type[click.Option]) -> Option:
             metavar="TIME",
             help='When to disable the client, such as 30d, "2027-03-31 18:00" or never. A date alone means 00:00.',
         ),
+        click.option(
+            "--allow",
+            multiple=True,
+            metavar="DESTINATION",
+            help="Let it reach only this and DNS, such as 10.0.0.20:443/tcp or 10.0.1.0/24. May be repeated.",
+        ),
     )
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -144,6 +150,7 @@ def add(
     endpoint: str | None,
     keepalive: int | None,
     expires: int | None,
+    allow: tuple[str, ...],
 ) -> None:
     """Add a client, and print or save its WireGuard configuration.
 
@@ -168,6 +175,7 @@ def add(
         endpoint=endpoint,
         keepalive=keepalive,
         expires_at=expires,
+        allow=allow or None,
         progress=print_progress,
     )
     with client_output(target.output, qr=qr, path=path, has_new_key=not public_key) as output:
@@ -181,6 +189,7 @@ def add(
     "--new-key", is_flag=True, help="Replace its key pair, and any preshared key. Its old file stops working."
 )
 @click.option("--no-preshared-key", is_flag=True, help="Remove its preshared key.")
+@click.option("--unrestricted", is_flag=True, help="Remove the access list that --allow gave it.")
 @yes_option
 @api_command
 def set_(
@@ -198,15 +207,17 @@ def set_(
     endpoint: str | None,
     keepalive: int | None,
     expires: int | None,
+    allow: tuple[str, ...],
     new_key: bool,
     no_preshared_key: bool,
+    unrestricted: bool,
     yes: bool,
 ) -> None:
-    """Change a client, and print its configuration unless only its label or expiry date changes.
+    """Change a client, and print its configuration unless only its label, expiry date or access list changes.
 
-    Settings that you omit are kept. --address and --network replace all previous values, and "" clears a value. A new
-    label or date does not interrupt the tunnel. Any other change does, for up to timing.lease_ttl_ms. A new date
-    re-enables an expired client.
+    Settings that you omit are kept. --address, --network and --allow replace all previous values, and "" clears any
+    value but --allow. A new label or date does not interrupt the tunnel. Any other change does, for up to
+    timing.lease_ttl_ms. A new date re-enables an expired client.
 
     A new key is in its --file, or on the terminal, before it takes effect. A pipe gets it afterwards, also if the
     outcome is unknown. If you are logged in with SSH through this client, the command asks before it interrupts the
@@ -215,7 +226,7 @@ def set_(
     \b
       raftstore wireguard set alice --label "Alice's phone"
       raftstore wireguard set alice --new-key --qr
-      raftstore wireguard set guest --expires 7d
+      raftstore wireguard set guest --expires 7d --allow 10.0.0.20:443/tcp
       raftstore wireguard set office --network 192.168.7.0/24 --endpoint ""
     """
     if qr and not new_key:
@@ -227,7 +238,9 @@ def set_(
     secret = _preshared_key(preshared_key, preshared_key_file)
     if secret and no_preshared_key:
         raise click.UsageError("Either give it a preshared key, or use --no-preshared-key.")
-    has_flag = secret or no_preshared_key or new_key or public_key or wanted or networks
+    if allow and unrestricted:
+        raise click.UsageError("Use either --allow or --unrestricted.")
+    has_flag = secret or no_preshared_key or new_key or public_key or wanted or networks or allow or unrestricted
     if not has_flag and all(value is None for value in (label, endpoint, keepalive, expires)):
         raise click.UsageError("Specify what to change, such as --label or --address.")
     change = client_change(
@@ -240,6 +253,7 @@ def set_(
         public_key=public_key,
         new_key=new_key,
         preshared_key=False if no_preshared_key else secret or None,
+        allow=False if unrestricted else allow or None,
     )
     with client_output(target.output, qr=qr, path=path, has_new_key=new_key) as output:
         set_client(target, name, change, output, yes=yes)

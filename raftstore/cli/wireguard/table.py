@@ -24,6 +24,7 @@ DISPENSABLE = (
     ("RECEIVED", "SENT"),
     ("GATEWAY",),
     ("EXPIRES",),
+    ("ALLOW",),
     ("LABEL",),
     ("ADDRESS",),
 )
@@ -34,9 +35,12 @@ def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | s
     cells = {heading: [shown(cell(each)) for each in found] for heading, cell in _COLUMNS.items()}
     if not any(each.expires_at for each in found):
         del cells["EXPIRES"]
+    if not any(each.allow for each in found):
+        del cells["ALLOW"]
     if width >= PIPED_WIDTH:
         return long_table(cells, full_widths(cells))
-    cells["ADDRESS"] = [text.replace(" ", "\n") for text in cells["ADDRESS"]]
+    for heading in cells.keys() & {"ADDRESS", "ALLOW"}:
+        cells[heading] = [text.replace(" ", "\n") for text in cells[heading]]
     cells["LAST MOVE"] = [shown(_last_move(each)) for each in found]
     if "EXPIRES" in cells:
         cells["EXPIRES"] = [shown(_until(each.expires_at)) for each in found]
@@ -103,5 +107,6 @@ _COLUMNS: Mapping[str, Callable[[WireguardClient], object]] = {
     "RECEIVED": lambda found: byte_size(found.received_bytes),
     "SENT": lambda found: byte_size(found.sent_bytes),
     "EXPIRES": lambda found: found.expires_at and format_time(found.expires_at * 1000),
+    "ALLOW": lambda found: printable(" ".join(map(str, found.allow))) or "all",
     "LABEL": lambda found: found.label and printable(found.label),
 }

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from raftstore.client import Client
 from raftstore.config import Address, WireguardTable
@@ -22,6 +22,7 @@ from raftstore.errors import InvalidArgument
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
+from raftstore.manage.wireguard.access import check_can_restrict, check_within_reach, given_access_list
 from raftstore.manage.wireguard.clients import (
     about_expiry,
     change_table,
@@ -56,7 +57,7 @@ class ChangedWireguardClient(NamedTuple):
     public_key: str
     """Its public key."""
     configuration: str | None
-    """Its WireGuard configuration, with the private key if that is new. None if only the label or date changed."""
+    """Its WireGuard configuration, with the private key if that is new. None if the change does not concern it."""
 
     def __repr__(self) -> str:
         return repr_without(self, "configuration")
@@ -74,8 +75,8 @@ class ClientChange(NamedTuple):
 
     @property
     def keeps_file(self) -> bool:
-        """Whether only the label or the date changes."""
-        return self.fields.keys() <= {"label"} and not self.sets_preshared_key
+        """Whether only the label, the date or the access list changes."""
+        return self.fields.keys() <= {"label", "allow"} and not self.sets_preshared_key
 
     def __repr__(self) -> str:
         return repr_without(self, "private_key", "preshared_key", "next_preshared_key")
@@ -103,6 +104,7 @@ async def set_wireguard_client(
     new_key: bool = False,
     preshared_key: str | bool | None = None,
     expires_at: int | None = None,
+    allow: Sequence[str] | Literal[False] | None = None,
     progress: Progress = silent,
     before_commit: Callable[[ChangedWireguardClient], None] | None = None,
 ) -> ChangedWireguardClient:
@@ -111,6 +113,8 @@ async def set_wireguard_client(
     Arguments that are None are left unchanged. An empty value clears a setting, and so do 0 and `preshared_key=False`.
     `new_key` generates a key pair, and `preshared_key=True` a preshared key. If the client has a preshared key,
     `new_key` replaces that too, because whoever has the old file has both.
+
+    `allow` replaces the client's access list. Only `allow=False` removes it, and an empty list is an error.
 
     A client that is disabled only because it has expired is enabled by a new `expires_at`.
 
@@ -127,6 +131,7 @@ async def set_wireguard_client(
         new_key=new_key,
         preshared_key=preshared_key,
         expires_at=expires_at,
+        allow=allow,
     )
     return await apply_change(cluster, name, change, progress=progress, before_commit=before_commit)
 
@@ -142,6 +147,7 @@ def client_change(
     new_key: bool = False,
     preshared_key: str | bool | None = None,
     expires_at: int | None = None,
+    allow: Sequence[str] | Literal[False] | None = None,
 ) -> ClientChange:
     """Check the arguments of `set_wireguard_client`, and generate the keys that they ask for."""
     refuse_empty(public_key=public_key)
@@ -157,6 +163,7 @@ def client_change(
         "networks": None if networks is None else read_list("networks", networks, may_be_empty=True),
         "endpoint": endpoint and check_endpoint(endpoint),
         "keepalive": keepalive,
+        "allow": None if allow is None else () if allow is False else given_access_list(allow),
     }
     given = {field: value for field, value in fields.items() if value is not None}
     next_secret = keys.new_preshared_key() if new_key else None
@@ -238,6 +245,8 @@ class _ClientEdit:
         keeps_file = self._change.keeps_file
         self.applied = await client.cluster_map()
         check_expiry(self._change.expires_at)
+        if self._change.fields.get("allow"):
+            check_can_restrict(self.applied)
         statuses = await statuses_in_reach(self._cluster)
         table = await client.read_table()
         if self._secret is not None:
@@ -258,6 +267,8 @@ class _ClientEdit:
         if self._basis not in (None, _basis(previous)) and previous.key != change.fields.get("key"):
             raise RefusedError(f"{name} has changed since this configuration was made. Discard it, and start again.")
         entry = in_usual_form(previous._replace(**change.fields))
+        if entry.allow != previous.allow:
+            check_within_reach(self._gateways, entries, entry)
         if not change.sets_preshared_key and not change.keeps_file:
             self._secret = stored_preshared_key(self._gateways, name, previous)
             if self._secret is not None and entry.key != previous.key:
@@ -297,9 +308,9 @@ class _ClientEdit:
 def _basis(entry: ClientEntry) -> str:
     """Return a hash of the entry that a client's file is based on.
 
-    The label is left out, because a client's file does not depend on it.
+    The label and the access list are left out, because a client's file does not depend on them.
     """
-    return hashlib.sha256(repr(entry._replace(label=None)).encode()).hexdigest()
+    return hashlib.sha256(repr(entry._replace(label=None, allow=())).encode()).hexdigest()
 
 
 def _retiring(entries: Mapping[str, bytes], previous: ClientEntry, entry: ClientEntry) -> dict[str, bytes | None]:

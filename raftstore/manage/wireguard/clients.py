@@ -17,6 +17,7 @@ from raftstore.errors import ConfigError, InvalidArgument, RaftstoreError, Rejec
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
+from raftstore.manage.wireguard.access import check_can_restrict, check_within_reach, given_access_list
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.members import SHORT_LEASE
@@ -74,6 +75,7 @@ async def add_wireguard_client(
     endpoint: str | None = None,
     keepalive: int | None = None,
     expires_at: int | None = None,
+    allow: Sequence[str] | None = None,
     progress: Progress = silent,
     before_commit: Callable[[NewWireguardClient], None] | None = None,
 ) -> NewWireguardClient:
@@ -85,6 +87,8 @@ async def add_wireguard_client(
     `preshared_key` is a key, or True to generate one. `networks` are behind the client. Its gateway connects to
     `endpoint` ("host:port"), and sends a keepalive every `keepalive` seconds. The client is disabled at the Unix time
     `expires_at`, in seconds.
+
+    With `allow`, the client reaches only these destinations, such as "10.0.0.20:443/tcp", and the DNS servers.
 
     The gateways serve the client within one logged lease. `progress` is notified if that wait is noticeable.
 
@@ -112,6 +116,7 @@ async def add_wireguard_client(
         networks=read_list("networks", networks),
         endpoint=None if endpoint is None else check_endpoint(endpoint),
         keepalive=keepalive,
+        allow=() if allow is None else given_access_list(allow),
     )
     added: NewWireguardClient | None = None
 
@@ -124,6 +129,7 @@ async def add_wireguard_client(
         except ClashError as clash:
             raise RefusedError(clash.problem) from None
         entry = roster.admit(name, wanted._replace(addresses=wanted.addresses or roster.free_addresses()))
+        check_within_reach(gateways, entries, entry)
         expiry = Expiry(key, expires_at) if expires_at else None
         changes = _without_label(entries, name) | storing(entries, name, expiry) | {CLIENTS + name: entry.pack()}
         text = client_file(in_file, entry, others, endpoints, private_key=private_key, preshared_key=secret)
@@ -134,6 +140,8 @@ async def add_wireguard_client(
 
     async with cluster.connect() as client:
         applied = await client.cluster_map()
+        if wanted.allow:
+            check_can_restrict(applied)
         statuses = await statuses_in_reach(cluster)
         table = await client.read_table()
         check_server_key(gateways, wanted.server_key, statuses, table)

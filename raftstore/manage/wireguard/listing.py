@@ -67,6 +67,8 @@ class WireguardClient(NamedTuple):
     """The interval of its gateway's keepalives, in seconds."""
     expires_at: int | None = None
     """When it expires or expired, as Unix time in seconds."""
+    allow: tuple[str, ...] = ()
+    """The only destinations that it may reach, or none if it is not restricted."""
 
 
 async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> list[WireguardClient]:
@@ -126,6 +128,7 @@ def _described(
         dialled_endpoint=entry.endpoint,
         keepalive=entry.keepalive,
         expires_at=None if expiry is None else expiry.at_s,
+        allow=entry.allow,
     )
 
 

@@ -148,6 +148,8 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     Disabled and expired clients are commented out. A plain server has no expiry dates, so `progress` is notified of
     each upcoming one. The dates are kept in comments, from which an import restores them.
 
+    Restricted clients are commented out too, because a plain server would let them reach everything.
+
     A stored value that `wg-quick` would reject is left out, and so is a client that cannot be served at all. Each is
     reported to `progress` and in a comment at the top of the file.
 
@@ -162,7 +164,7 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     entries = await asyncio.to_thread(_own_entries, cluster, progress) if local else await _agreed_entries(cluster)
     table = ExportableTable(entries, gateways, private_key)
     peers = [_as_peer(stored, seal) for stored in _as_of_now(table.entries, progress)]
-    remarks = [*table.remarks, *names_to_resolve(peers)]
+    remarks = [*table.remarks, *_about_restricted(table.entries), *names_to_resolve(peers)]
     if auto_keys(gateways):
         try:
             gateways = with_interface(gateways, lan_interface(gateways, kernel.links()))
@@ -175,11 +177,23 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     return wg_quick_file(gateways, private_key, sorted(peers, key=lambda peer: peer.name), remarks)
 
 
+def _about_restricted(entries: Mapping[str, bytes]) -> Iterator[str]:
+    for name, entry in sorted(clients.all_clients_in(entries).items()):
+        if entry.allow:
+            advice = f"Enable it only where it is restricted to {', '.join(entry.allow)}."
+            yield clients.printable(f"{name} is commented out, because this file has no access lists. {advice}")
+
+
 def _as_of_now(entries: Mapping[str, bytes], progress: Progress) -> Iterator[_Stored]:
-    """Apply expiry dates, because a cluster without a majority cannot disable the clients that have expired."""
+    """Apply expiry dates, because a cluster without a majority cannot disable the clients that have expired.
+
+    Also disable the restricted clients.
+    """
     for stored in _stored_in(entries):
         expiry = stored.expiry
-        if expiry is None or stored.is_disabled:
+        if stored.entry.allow:  # Only an operator may enable it, and no new date.
+            yield stored._replace(is_disabled=True, expiry=expiry and expiry._replace(has_disabled=False))
+        elif expiry is None or stored.is_disabled:
             yield stored
         elif expiry.at_s <= time.time():
             yield stored._replace(is_disabled=True, expiry=expiry._replace(has_disabled=True))

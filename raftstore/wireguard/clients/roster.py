@@ -13,6 +13,7 @@ from raftstore.config.pasted_addresses import read_endpoint, read_network
 from raftstore.config.typed_values import reading
 from raftstore.errors import InvalidArgument
 from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
+from raftstore.wireguard.clients.access import access_list
 from raftstore.wireguard.clients.entry import (
     DISABLED,
     KEEPALIVE_S_MAX,
@@ -27,6 +28,7 @@ from raftstore.wireguard.clients.entry import (
 from raftstore.wireguard.clients.expiry import with_expired
 from raftstore.wireguard.clients.hosts import HostsInUse, named_in, sites_of
 from raftstore.wireguard.clients.keys import check_key
+from raftstore.wireguard.clients.restricted import RestrictedClients
 from raftstore.wireguard.clients.retired import Retired
 from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.kernel.state import covers
@@ -73,6 +75,7 @@ class Roster:
         self._allowed: dict[Network, str] = {}  # A single address is stored as a host network.
         self._sites: dict[Host, Collection[Network]] = {}
         self._unaddressed: dict[Network, str] = {}  # networks of clients that have no address of that IP version
+        self._restricted = RestrictedClients(self._networks_of_ranges)
         for address in (*tunnel_addresses, *(() if gateways is None else gateways.tunnel_addresses)):
             self._allowed[ip_network(address)] = "the gateways in the tunnel"
         for name, entry in clients_in(entries, DISABLED).items():
@@ -100,6 +103,7 @@ class Roster:
             self._check_is_free("address", address, in_use)
         for network in entry.networks:
             self._check_is_free("network", network, in_use)
+        self._restricted.check(entry, self._allowed)
         self._note(name, entry, disabled=disabled)
         return entry
 
@@ -186,6 +190,7 @@ class Roster:
         try:
             self._allowed |= {_parsed_network(text): whose for text in (*entry.addresses, *entry.networks)}
             self._keys[entry.key] = whose
+            self._restricted.note(whose, entry)
             self._sites |= sites_of(entry.addresses, entry.networks)
             for network in map(ip_network, entry.networks):
                 if not any(ip_address(text).version == network.version for text in entry.addresses):
@@ -216,6 +221,7 @@ def in_usual_form(entry: ClientEntry) -> ClientEntry:
         label=_label(entry.label) if entry.label else None,
         endpoint=_stored_endpoint(entry.endpoint, [*singles, *networks]) if entry.endpoint else None,
         keepalive=_keepalive(entry.keepalive) if entry.keepalive else None,
+        allow=access_list(entry.allow),
     )
     if (size := len(entry.pack())) > TABLE_VALUE_BYTES_MAX:
         problem = f"its entry would take {size} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"

@@ -67,7 +67,7 @@ class ExportableTable:
 
     def _usable_parts(self, name: str, whole: ClientEntry) -> ClientEntry:
         """Add the parts to a bare entry one by one. Raises InvalidArgument if no address or network is usable."""
-        kept = ClientEntry(whole.key, (), whole.server_key, sealed_key=whole.sealed_key)
+        kept = ClientEntry(whole.key, (), whole.server_key, sealed_key=whole.sealed_key, allow=whole.allow)
         remarks = []
         for field, value in _parts(whole):
             change: dict[str, Any] = {field: (*getattr(kept, field), value) if field in _LISTS else value}
