@@ -6,14 +6,11 @@ const CONFIRM_EVERY_MAX_MS = 1000;
 let reassuring = null; // the state whose verdict needs confirmation
 let isConfirmed = true, isConfirming = false, lapseTimer = 0, confirmTimer = 0;
 
-// Shows the verdict of a new state, unless it was overtaken by the end of a lease.
+// Shows the verdict of a new state, unless the end of a lease has overtaken it. A state never confirms itself, because
+// its answers may be seconds old.
 function showConfirmed(state, previous) {
-  const holders = String(reassuring?.lease_holders);
   reassuring = state.severity !== "outage" && state.lease_holders.length ? state : null;
-  if (String(reassuring?.lease_holders) !== holders) {
-    isConfirmed = true;
-    lapseIn(CONFIRM_EVERY_MAX_MS + VALID_MIN_MS);
-  }
+  if (!previous) lapseIn(CONFIRM_EVERY_MAX_MS + VALID_MIN_MS);
   showVerdict(state, previous);
   if (reassuring && !isConfirmed) lapse();
   confirmLeases();
@@ -41,9 +38,8 @@ async function confirmLeases() {
   const spanMs = Math.max(validMs ?? 0, VALID_MIN_MS, ROUND_TRIPS_MIN * (performance.now() - began));
   isConfirming = false;
   confirmTimer = setTimeout(confirmLeases, Math.min(spanMs / ROUND_TRIPS_MIN, CONFIRM_EVERY_MAX_MS));
-  if (String(holders) !== String(reassuring?.lease_holders)) return;
-  if (validMs === 0) lapse();
-  if (!validMs) return;
+  if (validMs === 0 && String(holders) === String(reassuring?.lease_holders)) lapse();
+  if (!validMs || !reassuring) return;
   lapseIn(spanMs);
   if (!isConfirmed) showVerdict(reassuring, reassuring);
   isConfirmed = true;

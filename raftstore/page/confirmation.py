@@ -48,4 +48,8 @@ class LeaseCheck:
 
 
 def _lease_ms(status: Status) -> int:
-    return status["lease_remaining_ms"] if status["quorum"] else 0
+    if not status["quorum"]:
+        return 0
+    if status["is_witness"]:  # It has no lease, but it may be the only node that has answered.
+        return max((lease["lease_remaining_ms"] for lease in status["nodes"]), default=0)
+    return status["lease_remaining_ms"]

@@ -143,3 +143,19 @@ def test_the_banner_is_withdrawn_with_a_lease_although_no_poll_ends(cluster, add
             page.until("document.body.dataset.severity === 'healthy'")
     finally:
         cluster.call(resumed.set)
+
+
+def test_a_late_poll_does_not_bring_the_banner_back(cluster, address, page):
+    """Its answers are from before the outage, and it lacks those of the nodes that were silent."""
+    cluster.nodes["vpn-1"].extra_status = {"nodes": []}
+    page.open(address)
+    page.until("document.body.dataset.severity === 'healthy'")
+    late = "lapse(), show({ ...shown, lease_holders: ['vpn-1'] }), document.body.dataset.severity"
+    assert page.ask(late) == "unknown"
+
+
+def test_a_witness_confirms_the_leases_that_it_knows_of(cluster, address):
+    cluster.nodes["vpn-3"].extra_status = {"is_witness": True, "lease_remaining_ms": 0}
+    assert "vpn-3" in ask(address, "state")["lease_holders"]
+    cluster.nodes["vpn-3"].leader = None
+    assert ask(address, "leases?node=vpn-3") == {"valid_ms": 0}
