@@ -26,6 +26,8 @@ from jepsen_like.checkers.coverage import lines
 from jepsen_like.checkers.verdict import Valid, Verdict
 from jepsen_like.cluster import hosts as host_kinds
 from jepsen_like.defects.store import STORE_DEFECTS
+from jepsen_like.history import HistoryError
+from jepsen_like.integrity import DamagedRunError, require_whole
 from jepsen_like.nemeses import schedule
 from jepsen_like.options import defect_option, opening_option
 from jepsen_like.report import write_report
@@ -206,15 +208,21 @@ def _worst(statuses: Sequence[int]) -> int:
 def analyze_command(directory: Path) -> None:
     """Recheck a stored run.
 
-    DIRECTORY is the run's directory. Its report is regenerated too.
+    DIRECTORY is the run's directory. Its report is regenerated too. A run that is damaged, incomplete or too large for
+    this machine's memory gets no verdict, and the exit status is 254.
     """
     if not (directory / "history.jsonl").exists() or not (directory / "test.json").exists():
         _bad(f"{directory} is not a run directory: history.jsonl or test.json is missing")
     if (directory / runs.OF_A_CHECK).exists():
         _bad(f"{directory} is a run of `check`, whose verdict cannot be recomputed from its files")
     try:
+        require_whole(directory)
         results = runs.judge(directory, runs.kept_verdicts(directory))
         write_report(directory)
+    except (DamagedRunError, HistoryError, OSError) as problem:
+        _bad(f"cannot analyze {directory}: {problem}")
+    except MemoryError:
+        _bad(f"cannot analyze {directory}: it is too large for the memory that this process may use")
     except Exception:
         traceback.print_exc()
         sys.exit(CRASH)

@@ -4,7 +4,7 @@
     history.jsonl    what happened
     history.edn      the same in Jepsen's format
     final/NODE.json  the final state of each node: its sessions, its audit trail and the head of the hash chain
-    results.json     the verdict of each checker, the table of rules, and what the run covered
+    results.json     the verdict of each checker, the table of rules, what the run covered, and digests of the above
 
 The node logs and cluster.conf are in the same directory, and so is the nodes' data if the run did not pass. `latest`
 links to the newest run.
@@ -22,7 +22,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from jepsen_like import edn, history
+from jepsen_like import edn, history, integrity
 from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.coverage import covered
 from jepsen_like.checkers.verdict import Verdict, worst
@@ -90,6 +90,7 @@ def judge(run_dir: Path, more: Sequence[Verdict] = ()) -> dict[str, Any]:
     results = {
         "valid": worst(verdict.valid for verdict in all_verdicts.values()),
         "events": len(loaded.events),
+        "digests": integrity.digests(run_dir),
         "covered": covered(loaded.events, finals, verdicts),
         "checkers": {name: verdict.as_dict() for name, verdict in all_verdicts.items()},
     }
