@@ -16,6 +16,8 @@ TAKES_MAX = 8  # After these the scene has missed for good, and the run's verdic
 TAKE_WAIT_S = 90.0  # longer than a restart of all nodes may take
 RETAKE_PAUSE_S = 0.25  # so that one hiccup does not spoil all takes
 STEPS_SHOWN = 8  # of those that led to a failure
+CHANGES_SHOWN = 24  # of the earlier ones that may have changed its session, such as the first use of a nonce
+QUESTIONS = ("get", "owns", "promise", "status")  # the calls that change nothing
 MISS_CHARS_MAX = 200
 
 Record = Callable[[str, dict[str, Any]], None]  # writes an event's `f` and `value` into the history
@@ -29,10 +31,20 @@ class Broken(Exception):  # noqa: N818 - says what happened
     """A rule is broken. That ends the scene, because its later steps would only report consequences."""
 
 
+class Call(NamedTuple):
+    """A call of the store, as the report draws it. The fields are those of a completion in the history."""
+
+    f: str
+    node: str
+    type: str = "ok"
+    value: Mapping[str, Any] | None = None
+
+
 class _Step(NamedTuple):
     text: str
     about: str | None
     take: Take
+    is_question: bool
 
 
 @dataclass
@@ -51,7 +63,7 @@ class Take:
         self._record = record
         self._transcript = transcript or Transcript()
 
-    def step(self, text: str, about: str | None = None, began_s: float | None = None) -> None:
+    def step(self, text: str, about: str | None = None, began_s: float | None = None, call: Call | None = None) -> None:
         """Record a call with its answer, or a fault.
 
         `about` is the id of the session, unless the step concerns all. `began_s` is the `time.monotonic()` of the call.
@@ -59,8 +71,9 @@ class Take:
         now_s = time.monotonic()
         zero_s = self._transcript.began_s
         line = f"{(began_s or now_s) - zero_s:.3f} to {now_s - zero_s:.3f} s  {text}"
-        self._transcript.steps.append(_Step(line, about, self))
-        self._record("step", {"scene": self._scene, "text": line})
+        self._transcript.steps.append(_Step(line, about, self, call is not None and call.f in QUESTIONS))
+        drawn = {"session_id": about, "lasted_ns": round((now_s - (began_s or now_s)) * 1e9)}
+        self._record("step", {"scene": self._scene, "text": line, **drawn, "call": call and call._asdict()})
 
     def judge(self, rule: Rule, holds: bool, otherwise: str, about: str | None = None) -> None:
         """Record one trial of a rule. Unless it `holds`, record `otherwise` with the last steps, and raise Broken.
@@ -71,15 +84,20 @@ class Take:
         if holds:
             self._record("trial", trial)
             return
-        self._record("trial", {**trial, "broken": otherwise, "steps": self._last_steps(about)})
+        own = (step.about for step in reversed(self._transcript.steps) if step.take is self)
+        session_id = about or next(filter(None, own), None)
+        self._record(
+            "trial", {**trial, "broken": otherwise, "steps": self._last_steps(about), "session_id": session_id}
+        )
         raise Broken(otherwise)
 
     def _last_steps(self, about: str | None) -> list[str]:
-        """Return the last steps about a session, and each fault of this take however long ago it was."""
+        """Return the last steps about a session, its earlier changes, and the faults of this take."""
         steps = self._transcript.steps
         if about is None:
             return [step.text for step in steps if step.take is self][-STEPS_SHOWN:]
-        calls = [step for step in steps if step.about == about][-STEPS_SHOWN:]
+        calls = [step for step in steps if step.about == about]
+        calls[:-STEPS_SHOWN] = [step for step in calls[:-STEPS_SHOWN] if not step.is_question][-CHANGES_SHOWN:]
         faults = [step for step in steps if step.about is None and step.take is self][-STEPS_SHOWN:]
         return [step.text for step in steps if step in calls or step in faults]
 

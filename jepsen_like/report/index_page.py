@@ -20,9 +20,10 @@ from jepsen_like.report.material import Material
 from jepsen_like.report.ownership_page import part
 from jepsen_like.report.places import Places
 from jepsen_like.rules import tally
+from jepsen_like.rules.store import STORE_FINDINGS, STORE_RULES
 
 EXAMPLES_SHOWN = 2  # of each kind of error; the others are collapsed
-ERROR_CHARACTERS_MAX = 2_000
+ERROR_CHARACTERS_MAX = 2_000  # in each line of an error
 VALUE_CHARACTERS_MAX = 400
 FAULTS_SHOWN = 200
 FILES_SHOWN = 200
@@ -56,14 +57,16 @@ def render(material: Material, plots: Mapping[str, str], *, with_lanes: bool = T
     timeline page exists, so that this one may link to it.
     """
     word, look = word_of(material.valid)
+    places = Places(material.events if with_lanes else ())
     body = [
         f'<div class="top"><div class="verdict {look}" id="verdict">{word}</div>'
         f"<div><h1>{_text(material.name)}</h1><div>{_text(_summary(material))}</div></div></div>",
         '<p><a href="ownership.html">See who owned which session when</a>, and the faults.</p>' if with_lanes else "",
+        _failures(material, places),
         f'<ul id="covered">{_items(map(_text, material.covered))}</ul>' if material.covered else "",
         _missing(material, plots),
         _rules(material),
-        _checks(material, with_lanes),
+        _checks(material, places),
         _again(material),
         _plots(plots),
         _availability(material),
@@ -110,35 +113,54 @@ def _again(material: Material) -> str:
     return f"<h2>Repeat this run{said}</h2>{shown}"
 
 
+def _failures(material: Material, places: Places) -> str:
+    """Return each broken rule, and then each other kind of error, with its first example."""
+    of_rules: dict[str, str] = {}
+    others = []
+    for check in material.checks:
+        for kind in check.kinds:
+            example = f"<ul><li>{_example(kind.examples[0], places)}</li></ul>" if kind.examples else ""
+            count = f'<a href="#check-{_text(quote(check.checker))}">{_text(check.checker)} found {kind.total}</a>'
+            if rule := tally.rule_of(check.checker, kind.what, STORE_RULES, STORE_FINDINGS):
+                title = f'<h2 id="broken-{rule.name}">The rule {rule.name} is broken: {_text(rule.text)}</h2>'
+                of_rules[rule.name] = f"{of_rules.get(rule.name, title)}{example}<p>The checker {count} like this.</p>"
+            else:
+                title = f"<h2>Error: {_text(figures.error_title(kind.what))}</h2>"
+                others.append(f"{title}{example}<p>The checker {count} like this.</p>")
+    found = "".join([*of_rules.values(), *others])
+    return found and f'<section id="failures">{found}</section>'
+
+
 def _rules(material: Material) -> str:
-    """Return the table of rules. The calls that broke one are among the errors of the checker `rules`."""
+    """Return the table of rules, with the broken ones first."""
     try:
         [rows] = (tally.rows_of(check) for check in material.checks if check.checker == tally.NAME)
     except KeyError, TypeError, ValueError:  # The run has no such table, or its results are damaged.
         return ""
     body = []
-    for row in rows:
+    for row in sorted(rows, key=lambda row: row.result != "BROKEN"):
         look = RULE_LOOKS.get(row.result, "none")
+        link = f' <a href="#broken-{_text(row.name)}">see how</a>' if row.result == "BROKEN" else ""
         body.append(
             f'<tr class="rule"><td>{_text(row.name)}</td><td>{_text(row.text)}</td>'
             f'<td class="number">{_text(row.tried)}</td>'
-            f'<td><span class="word {look}">{_text(row.result)}</span> {_text(row.why)}</td></tr>'
+            f'<td><span class="word {look}">{_text(row.result)}</span> {_text(row.why)}{link}</td></tr>'
         )
     heads = "<tr><th>rule</th><th>what it says</th><th>tried</th><th>result</th></tr>"
     return f'<h2>Rules</h2><div class="scroll"><table id="rules">{heads}{"".join(body)}</table></div>'
 
 
-def _checks(material: Material, with_lanes: bool) -> str:
+def _checks(material: Material, places: Places) -> str:
     if not material.checks:
         return "<h2>Checkers</h2><p>No checker results.</p>"
-    places = Places(material.events if with_lanes else ())
     rows = []
     for check in material.checks:
         is_cut_short = check.checker == dual_owner.NAME and check.valid is True and places.ends_with_two_owners
         shown = replace(check, valid="not checked", why=CUT_SHORT) if is_cut_short else check
         word, look = word_of(shown.valid)
         rows.append(
-            f'<tr class="check"><td>{_text(check.checker)}</td><td><span class="word {look}">{word}</span></td>'
+            f'<tr class="check"><td id="check-{_text(check.checker)}">{_text(check.checker)}</td>'
+            f'<td><span class="word {look}">{word}</span></td>'
             f"<td>{_said_by(shown, places)}</td></tr>"
         )
     heads = "<tr><th>checker</th><th>verdict</th><th>details</th></tr>"
@@ -153,15 +175,7 @@ def _said_by(check: Verdict, places: Places) -> str:
 
 def _errors(kind: ErrorKind, places: Places) -> str:
     """Return one kind of error: how many there are, the first examples, and the rest in a collapsed list."""
-    items = []
-    for error in kind.examples:
-        place = places.find(error)
-        first_line, _, steps = _cut(places.worded(error), ERROR_CHARACTERS_MAX).partition("\n")
-        shown = _text(first_line)
-        if place is not None:
-            where = urlencode({"t": f"{place.begin / 1e9:.6f}", "session": place.key}, quote_via=quote)
-            shown += f' <a href="ownership.html#{_text(where)}">show</a>'
-        items.append(f"{shown}<pre>{_text(steps)}</pre>" if steps else shown)
+    items = [_example(error, places) for error in kind.examples]
     first = items[:EXAMPLES_SHOWN]
     others = items[EXAMPLES_SHOWN:]
     more = (
@@ -169,6 +183,15 @@ def _errors(kind: ErrorKind, places: Places) -> str:
     )
     title = _text(figures.error_title(kind.what))
     return f'<div class="errors"><b>{kind.total} &times; {title}</b><ul>{_items(first)}</ul>{more}</div>'
+
+
+def _example(error: str, places: Places) -> str:
+    """Return one error with a link to its calls, and with the steps that it lists."""
+    first_line, *steps = (_text(_cut(line, ERROR_CHARACTERS_MAX)) for line in places.worded(error).split("\n"))
+    if place := places.find(error):
+        where = urlencode({"t": f"{place.begin / 1e9:.6f}", "session": place.key}, quote_via=quote)
+        first_line += f' <a href="ownership.html#{_text(where)}">show</a>'
+    return f"{first_line}<pre>{'\n'.join(steps)}</pre>" if steps else first_line
 
 
 def _figures(check: Verdict) -> str:

@@ -1,12 +1,12 @@
 // The data of the page, and every query on it that needs no DOM. Rows are arrays with these column indices:
-const OP = { at: 0, lasted: 1, f: 2, outcome: 3, node: 4, reason: 5, version: 6, owner: 7, epoch: 8, event: 9 };
+const OP = { at: 0, lasted: 1, f: 2, outcome: 3, node: 4, reason: 5, version: 6, owner: 7, epoch: 8, event: 9, text: 10 };
 const BAR = { from: 0, to: 1, node: 2, epoch: 3, count: 4, exact: 5 };
 const BAD = { from: 0, to: 1, checker: 2, text: 3, two: 4, owners: 5 };
 const LEADER = { from: 0, to: 1, node: 2, term: 3 };
 const OUTCOMES = ["ok", "refused", "unknown"];
 const ROOM_AT_THE_END = 0.2; // the share of the axis after the end of a simulation that found a violation
 const SPAN_MIN = 200; // microseconds across the full width at maximum zoom
-const READS = ["get", "get-local"];
+const READS = ["get", "get-local", "owns", "promise", "status", "scene"];
 
 const data = JSON.parse(document.getElementById("data").textContent);
 
@@ -57,6 +57,7 @@ function sayOwn(row, at) {
 }
 
 function sayOp(op) {
+  if (op[OP.text]) return `${op[OP.text]}; asked ${seconds(op[OP.at])}, after ${lasted(op[OP.lasted])}, event ${op[OP.event]}`;
   const shown = op[OP.version] < 0 ? "" :
     `, showing version ${op[OP.version]}, owner ${text(data.nodes, op[OP.owner])}, epoch ${op[OP.epoch]}`;
   const reason = op[OP.reason] < 0 ? "" : " (" + data.reasons[op[OP.reason]] + ")";

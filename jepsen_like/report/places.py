@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 from jepsen_like.history import Event
 from jepsen_like.history_values import with_seconds
+from jepsen_like.report import opening
+from jepsen_like.rules import tally
 
 _RESTS_ON = re.compile(r"\bevents? (\d+)(?: to (\d+))?")
 _TWO_OWNERS = ("dual_owner", "two_gateways")  # among the kinds of violation in a simulation
@@ -29,6 +31,11 @@ class Places:
     """Locates errors in one history."""
 
     def __init__(self, events: Iterable[Event]) -> None:
+        events = list(events)
+        self._in_opening = {
+            tally.failure_of(trial): Place(trial["session_id"], time, time)
+            for time, trial in opening.broken_trials(events)
+        }
         self._by_index: dict[int, Event] = {}
         self._keys: set[str] = set()
         self._seen_at: dict[str, int] = {}  # when the simulation detected each error, keyed by message
@@ -59,6 +66,8 @@ class Places:
 
     def find(self, error: str) -> Place | None:
         """Return the place of an error, from the events that it names, or None if they belong to no session."""
+        if error in self._in_opening:
+            return self._in_opening[error]
         named = [int(number) for pair in _RESTS_ON.findall(error) for number in pair if number]
         events = [self._by_index[number] for number in named if number in self._by_index]
         events = [event for event in events if event.get("key") is not None]

@@ -10,6 +10,8 @@ The page has a lane for each session, with four kinds of items:
           at single moments, which are joined while no more than SIGHT_GAP_NS lies between them.
     bad   Anomalies that a checker found, at the time of the events that it names. Two owners stand out.
 
+The sessions of the opening come last, unless they have anomalies.
+
 Times are microseconds since the run began. The constants below bound all sizes, and `notes` says what was left out.
 """
 
@@ -17,10 +19,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Any
 
 from jepsen_like.checkers import dual_owner
 from jepsen_like.history import Op
+from jepsen_like.report import opening
 from jepsen_like.report.material import Material, natural
 from jepsen_like.report.places import Places
 
@@ -70,6 +74,8 @@ class Timeline:
         self.checkers = Names()
         self.notes = list(material.missing)
         self.places = Places(material.events)
+        self.opening = opening.calls(material.events)
+        self.ops = [*self.opening, *material.ops]
 
     def data(self) -> dict[str, Any]:
         """Return the data that the page embeds."""
@@ -95,7 +101,7 @@ class Timeline:
             "name": self.material.name,
             "valid": self.material.valid,
             "end": max(us(self.material.end_ns), 1),
-            "faults": self._faults(),
+            "faults": self._faults() + self._common_steps(),
             "leaders": self._leaders(),
             "lanes": lanes,
             "nodes": self.nodes.texts,
@@ -115,7 +121,7 @@ class Timeline:
         Ops of sessions with anomalies come first, then changes and failures, then successful reads and
         renewals. If a group does not fit as a whole, its ops are picked evenly from the whole run.
         """
-        ops = [op for op in self.material.ops if op.key is not None]
+        ops = [op for op in self.ops if op.key is not None]
         if len(ops) <= OPS_MAX:
             return ops
         self.notes.append(f"{len(ops) - OPS_MAX} of {len(ops)} ops are not drawn: successful reads and renewals first")
@@ -129,16 +135,17 @@ class Timeline:
         return [ops[place] for place in sorted(kept)]
 
     def _kept_keys(self, keys: set[str], bad: Mapping[str, Any]) -> list[str]:
-        ordered = sorted(keys, key=natural)
+        last = {op.key for op in self.opening} - bad.keys()
+        ordered = sorted(keys, key=lambda key: (key in last, natural(key)))
         if len(ordered) > LANES_MAX:
             self.notes.append(f"{len(ordered) - LANES_MAX} of {len(ordered)} sessions have no lane")
-            ordered = sorted(ordered, key=lambda key: key not in bad)[:LANES_MAX]
-        return sorted(ordered, key=natural)
+        kept = set(sorted(ordered, key=lambda key: key not in bad)[:LANES_MAX])
+        return [key for key in ordered if key in kept]
 
     # -- rows ----------------------------------------------------------------------------------------------------------
 
-    def _op(self, op: Op) -> list[int]:
-        """[begin, duration, f, outcome, node, reason, version, owner, epoch, event]"""
+    def _op(self, op: Op) -> list[Any]:
+        """[begin, duration, f, outcome, node, reason, version, owner, epoch, event], and in the opening its text"""
         begin = us(int(op.invoke["time"]))
         lasted = OPEN if op.completion is None else us(int(op.completion["time"])) - begin
         shown: Mapping[str, Any] = op.session or {}
@@ -153,12 +160,13 @@ class Timeline:
             self.nodes.number(shown.get("owner")),
             _number(shown.get("epoch")),
             op.index,
+            *([_text(op.invoke["text"])] if "text" in op.invoke else []),
         ]
 
     def _owners(self) -> dict[str, list[list[int]]]:
         """By session: [from, known until, to, owner, epoch, state, first version, last version]"""
         lanes: dict[str, list[list[int]]] = {}
-        answers = [op for op in self.material.ops if op.ret is not None and op.key is not None and op.session]
+        answers = [op for op in self.ops if op.ret is not None and op.key is not None and op.session]
         for op in sorted(answers, key=lambda op: op.ret or 0):
             assert op.completion is not None and op.session is not None
             row = [
@@ -216,6 +224,11 @@ class Timeline:
             for fault in found[:FAULTS_MAX]
         ]
 
+    def _common_steps(self) -> list[list[Any]]:
+        """The opening's faults and procedures, as rows of `_faults`. Only their moments are known."""
+        steps = islice(opening.common_steps(self.material.events), FAULTS_MAX)
+        return [[self.kinds.number(opening.SCENE), us(time), us(time), "", _text(text), 0] for time, text in steps]
+
     def _leaders(self) -> list[list[int]]:
         """[begin, end, node, term]: while a node reported being leader."""
         found: list[list[int]] = []
@@ -246,7 +259,7 @@ class Timeline:
             if count <= BAD_MAX:
                 owners = [self.nodes.number(node) for node in self.places.owners_in(error, self.nodes.texts)]
                 two = int(checker == dual_owner.NAME or bool(owners))
-                text = _text(self.places.worded(error))
+                text = _text(self.places.worded(error).partition("\n")[0])
                 row = [us(place.begin), us(place.end), self.checkers.number(checker), text, two, owners]
                 lanes.setdefault(place.key, []).append(row)
         if count > BAD_MAX:

@@ -3,7 +3,7 @@
 The opening writes these events, as the process "opening":
 
     plan    `scenes` has the rules of each scene that is due. `left_out` says why each other rule is not tried.
-    step    A call with its answer, or a fault, in `text`.
+    step    A call with its answer, or a fault, in `text`. The report also reads `session_id`, `lasted_ns`, `call`.
     trial   One occasion on which `rule` could have failed. If it did, `broken` says how, and `steps` led to it.
     scene   A `scene` is over. If it has never produced its situation, `missed` says why.
 
@@ -51,12 +51,29 @@ def verdict(
     results = {row.result for row in rows}
     valid = next(valid for result, valid in _VALID.items() if result in results)
     kinds = [
-        ErrorKind(f"broken rule: {rule.text}", len(failures), failures[:EXAMPLES_MAX])
+        ErrorKind(_kind_of(rule), len(failures), failures[:EXAMPLES_MAX])
         for rule in rules
         if (failures := opening.failures.get(rule.name))
     ]
     stats = {COMPARED: opening.trials.total(), NAME: [row._asdict() for row in rows]}
     return Verdict(valid, NAME, kinds, _why(valid, rows), stats)
+
+
+def _kind_of(rule: Rule) -> str:
+    return f"broken rule: {rule.text}"
+
+
+def failure_of(trial: Mapping[str, Any]) -> str:
+    """Return the error for a broken trial: how the rule was broken, and then one line for each step."""
+    return "\n".join([trial["broken"], *trial["steps"]])
+
+
+def rule_of(checker: str, kind: str, rules: Sequence[Rule], findings: Sequence[Finding]) -> Rule | None:
+    """Return the rule that an error of this kind breaks, if any."""
+    if checker == NAME:
+        return next((rule for rule in rules if _kind_of(rule) == kind), None)
+    by_kind = {finding.kind: finding.rule for finding in findings if finding.checker == checker}
+    return by_kind.get(kind) or by_kind.get(None)
 
 
 def _why(valid: Valid, rows: Sequence[Row]) -> str:
@@ -85,7 +102,7 @@ class _Opening:
         elif f == "trial":
             self.trials[value["rule"]] += 1
             if value["broken"]:
-                self.failures.setdefault(value["rule"], []).append("\n".join([value["broken"], *value["steps"]]))
+                self.failures.setdefault(value["rule"], []).append(failure_of(value))
         elif f == "scene":
             self._missed[value["scene"]] = value["missed"]
 
@@ -106,10 +123,9 @@ class _Opening:
 
 def _accusers(findings: Sequence[Finding], verdicts: Iterable[Verdict]) -> dict[Rule, list[str]]:
     """Return the checkers that have found each rule broken."""
-    rules = {(finding.checker, finding.kind): finding.rule for finding in findings}
     accusers: dict[Rule, list[str]] = {}
     for one in verdicts:
-        broken = {rules.get((one.checker, kind.what)) or rules.get((one.checker, None)) for kind in one.kinds}
+        broken = {rule_of(one.checker, kind.what, (), findings) for kind in one.kinds}
         for rule in filter(None, broken):
             accusers.setdefault(rule, []).append(one.checker)
     return accusers

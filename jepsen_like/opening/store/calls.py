@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from jepsen_like.opening.scenes import Missed, Take
+from jepsen_like.opening.scenes import Call, Missed, Take
 from jepsen_like.opening.store.stage import Change, Refusal, Stage
 from jepsen_like.rules import store as rules
 from jepsen_like.rules.rule import Rule
@@ -102,7 +102,7 @@ class Calls:
         shown = "".join(f" {name}={_argument(value)}" for name, value in arguments.items() if value is not None)
         call = self.stage.clients[node].op(op, session_id, **arguments)
         try:
-            session = (await self._recorded(f"{op} {session_id}{shown} at {node}", session_id, call)).session
+            session = (await self._recorded(op, node, session_id, call, shown)).session
         except Rejected as refusal:
             if op != "attach":  # It refuses on its own, before the cluster sees a request.
                 self.stage.refusals.append(Refusal(node, session_id, refusal.reason))
@@ -165,11 +165,11 @@ class Calls:
 
     async def get(self, node: str, session_id: str, timeout_ms: int | None = None) -> Session:
         call = self.stage.clients[node].get(session_id, timeout_ms=timeout_ms)
-        return await self._recorded(f"get {session_id} at {node}", session_id, call)
+        return await self._recorded("get", node, session_id, call)
 
     async def owns(self, node: str, session_id: str) -> bool:
         call = self.stage.clients[node].owns(session_id)
-        return await self._recorded(f"owns {session_id} at {node}", session_id, call)
+        return await self._recorded("owns", node, session_id, call)
 
     async def does_not_act(self, rule: Rule, node: str, session: Session, after: str) -> None:
         """Require that the node does not claim the session, which `rule` forbids `after` what the scene has seen."""
@@ -180,14 +180,14 @@ class Calls:
         """Return the `time.monotonic()` until which the node promises to own the session, or None if it does not."""
         asked_s = time.monotonic()
         call = self.stage.clients[node].promise(session_id, for_ms=for_ms)
-        answer = await self._recorded(f"promise {session_id} at {node}", session_id, call)
+        answer = await self._recorded("promise", node, session_id, call)
         return asked_s + answer["valid_ms"] / 1_000 if answer["owns"] else None
 
     async def lease_until_s(self, node: str, about: str) -> float:
         """Return the `time.monotonic()` until which the node claims to have its lease."""
         asked_s = time.monotonic()
         left_ms = (await self.stage.clients[node].status())["lease_remaining_ms"]
-        self.take.step(f"status at {node}: {left_ms} ms of its lease are left", about, asked_s)
+        self.take.step(f"status at {node}: {left_ms} ms of its lease are left", about, asked_s, Call("status", node))
         return asked_s + left_ms / 1_000
 
     async def cluster_time_ms(self, node: str) -> int:
@@ -206,14 +206,16 @@ class Calls:
             await asyncio.sleep(ROUND_PAUSE_S)
         return False
 
-    async def _recorded[T](self, what: str, session_id: str, call: Awaitable[T]) -> T:
+    async def _recorded[T](self, f: str, node: str, session_id: str, call: Awaitable[T], arguments: str = "") -> T:
+        what = f"{f} {session_id}{arguments} at {node}"
         began_s = time.monotonic()
         try:
             answer = await call
         except RaftstoreError as problem:
-            self.take.step(f"{what}: {_words(problem)}", session_id, began_s)
+            self.take.step(f"{what}: {_words(problem)}", session_id, began_s, _drawn(f, node, problem))
             raise
-        self.take.step(f"{what}: {_words(getattr(answer, 'session', answer))}", session_id, began_s)
+        result = getattr(answer, "session", answer)
+        self.take.step(f"{what}: {_words(result)}", session_id, began_s, _drawn(f, node, result))
         return answer
 
 
@@ -232,6 +234,15 @@ def _accepted(outcome: Outcome) -> Session:
 
 def _argument(value: object) -> str:
     return value.decode() if isinstance(value, bytes) else str(getattr(value, "transport_id", value))
+
+
+def _drawn(f: str, node: str, answer: object) -> Call:
+    if isinstance(answer, Session):
+        shown = {"owner": answer.owner, "epoch": answer.epoch, "state_version": answer.state_version}
+        return Call(f, node, "ok", {**shown, "state": answer.state.name})
+    if isinstance(answer, Rejected | Unavailable):
+        return Call(f, node, "fail", {"reason": str(answer.reason)})
+    return Call(f, node, "info" if isinstance(answer, RaftstoreError) else "ok")
 
 
 def _words(answer: object) -> str:

@@ -54,7 +54,9 @@ def test_a_failure_says_why_and_where(tmp_path: Path) -> None:
     write_report(run)
     text = (run / "index.html").read_text()
     link = f"ownership.html#t={events[where]['time'] / 1e9:.6f}&amp;session=s1"
-    in_sight, behind_a_click = text.split("<details>", 1)
+    at_the_top, below = text.split("</section>")
+    assert at_the_top.count(link) == 1
+    in_sight, behind_a_click = below.split("<details>", 1)
     assert "335 &times; something is wrong" in in_sight and in_sight.count(link) == 2
     assert "23 more examples" in behind_a_click and behind_a_click.count(link) == 23
     assert "FAIL" in text and text.index("dual_owner</td>") < text.index("leaders</td>")

@@ -81,9 +81,11 @@ async def test_rules_that_were_tried_have_held():
 
 
 async def test_a_failure_shows_the_calls_of_its_session_with_the_faults():
+    shown = scenes.STEPS_SHOWN + scenes.CHANGES_SHOWN
+
     async def breaks_one(stage, take):
         take.step("fault: n1 cut off")
-        for number in range(20):
+        for number in range(shown + 5):
             take.step(f"call {number}", about="alice")
             take.step("another call", about="bob")
         take.judge(ONE, False, "n1 accepted it", about="alice")
@@ -95,7 +97,7 @@ async def test_a_failure_shows_the_calls_of_its_session_with_the_faults():
     assert ONE.text in title
     first, fault, *calls = example.splitlines()
     assert (first, fault.partition(" s  ")[2]) == ("n1 accepted it", "fault: n1 cut off")
-    assert [call.partition(" s  ")[2] for call in calls] == [f"call {n}" for n in range(20 - scenes.STEPS_SHOWN, 20)]
+    assert [call.partition(" s  ")[2] for call in calls] == [f"call {n}" for n in range(5, shown + 5)]
 
 
 async def test_a_later_scene_shows_the_calls_of_an_earlier_one():
@@ -214,6 +216,7 @@ def test_each_finding_names_a_checker():
 @pytest.mark.usefixtures("no_pictures")
 def test_a_stored_run_without_an_opening_has_no_verdict_on_the_rules(tmp_path):
     run = write_run(tmp_path / "run", history(1, ops=0, sessions=1))
+    store.judge(run)
     output = CliRunner().invoke(main, ["analyze", str(run)]).output
     assert json.loads((run / "results.json").read_text())["checkers"]["rules"]["valid"] == "not checked"
     assert tally.NO_OPENING in output.splitlines()[-3]
