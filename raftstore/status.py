@@ -32,6 +32,7 @@ class PeerStatus(PeerReplication):
     rtt_min_us: int | None  #: The minimum of the last five, or None.
     queued_bytes: int | None  #: Bytes queued for the peer, or None if disconnected.
     level_max: NotRequired[int | None]  #: The highest protocol level that it announces, or None. Not in 0.10.0.
+    keeps_commits: NotRequired[bool]  #: Whether it has stopped with `COMMITS_FORGOTTEN`. Not in 0.10.0.
 
 
 class LeaseStatus(TypedDict):

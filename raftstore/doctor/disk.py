@@ -15,7 +15,7 @@ from raftstore.errors import StorageError
 from raftstore.store.storage.failures import advice_on_read_only, is_stopped_by_error
 from raftstore.store.storage.identity import check_identity, read_identity
 from raftstore.store.storage.inodes import FREE_INODES, INODES_MIN, about_shortage
-from raftstore.store.storage.marks import check_not_copied, check_not_replaced
+from raftstore.store.storage.marks import check_may_start
 from raftstore.system.disk import OsDisk, free_inodes_in
 from raftstore.system.file_owners import FileOwner
 from raftstore.system.mounts import mount_of
@@ -127,8 +127,7 @@ def _check_data(config: ClusterConfig, node: NodeConfig) -> Check:
             return Check("data", Verdict.OK, f"{directory} has no node data yet")
         wanted = found._replace(cluster=config.cluster, node_id=node.id, strategy=config.strategy)
         check_identity(directory, found, wanted)
-        check_not_replaced(OsDisk(), directory)
-        check_not_copied(OsDisk(), directory)
+        check_may_start(OsDisk(), directory)
     except PermissionError:
         return Check("data", Verdict.UNCHECKED, f"this user cannot read {directory}", AS_ROOT)
     except StorageError as problem:

@@ -33,7 +33,7 @@ class Cause(StrEnum):
     NO_NODE_ANSWERS = auto()
     """No node answers."""
     HISTORIES_DIFFER = auto()
-    """Two nodes have different audit chains at one log index."""
+    """Two nodes have different audit chains at one log index, or one has committed entries that the others lack."""
     NOT_BOOTSTRAPPED = auto()
     """The nodes belong to no cluster yet."""
     NO_MAJORITY = auto()

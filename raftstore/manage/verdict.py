@@ -110,6 +110,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     if two_holders := about_two_holders(views):
         yield Problem(Cause.TWO_HOLDERS, two_holders)
     yield from _expired_certificates(views)
+    yield from _forgotten_commits(views)
     yield from _divergence(views)
     if not any(status["quorum"] for status in answered.values()):
         yield _without_majority(views, config)
@@ -202,6 +203,17 @@ def _certificate_has_expired(view: View) -> bool:
     if isinstance(view, Unanswered):
         return view.certificate_expired
     return _has_come(view["certificate_end_ms"])
+
+
+def _forgotten_commits(views: Views) -> Iterator[Problem]:
+    """Yield a problem if nodes have stopped, because they have committed entries that their cluster lacks."""
+    peers = [peer for status in answers(views).values() for peer in status["peers"]]
+    if keepers := " and ".join(sorted({peer["node"] for peer in peers if peer.get("keeps_commits")})):
+        sentence = (
+            f"The cluster has FORGOTTEN committed changes, and {keepers} stopped to keep them. `raftstore recover` "
+            'brings them back. See "Machines were restored from images" in the manual'
+        )
+        yield Problem(Cause.HISTORIES_DIFFER, sentence)
 
 
 def _divergence(views: Views) -> Iterator[Problem]:

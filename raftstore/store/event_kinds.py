@@ -25,6 +25,8 @@ class Severity(StrEnum):
 FATAL_KINDS: Mapping[str, Severity] = {
     # The node has met a cluster that `recover` or `snapshot restore` created from its own. See "Old nodes come back".
     "CLUSTER_REPLACED": Severity.PAGE,
+    # The node has committed entries that its leader lacks, and keeps its log. See "Machines were restored from images".
+    "COMMITS_FORGOTTEN": Severity.PAGE,
     # The path now points to a different data directory, as after a late mount. The node exits with status 75, so
     # systemd restarts it on that directory.
     "DIRECTORY_CHANGED": Severity.TICKET,
@@ -39,8 +41,8 @@ FATAL_KINDS: Mapping[str, Severity] = {
     # This is a bug. The log has its traceback. Keep the log and start the node again. If it fails at the same entry,
     # rebuild the node and keep the old directory.
     "INTERNAL_ERROR": Severity.TICKET,
-    # The node saw something impossible in a correct cluster: two leaders in one term, or a committed entry that is
-    # contradicted. Find out whether someone restored a directory from a copy. Then proceed as for `STATE_DIVERGENCE`.
+    # The node saw something impossible in a correct cluster, such as two leaders in one term. Find out whether someone
+    # restored a directory from a copy. Then proceed as for `STATE_DIVERGENCE`.
     "INVARIANT_VIOLATION": Severity.PAGE,
     # Another process answers at this node's address, so a peer has refused this one. Disable the service on the
     # machine that is the copy. If the message names the file `copied`, the node does not start again while its data
@@ -130,6 +132,8 @@ OTHER_KINDS: Mapping[str, Severity] = {
     # A crash left a torn write at the end of the log, or in one copy of the vote. It was never acknowledged, and the
     # node has removed it. If there was no crash or power loss, check the disk.
     "PARTIAL_WRITE": Severity.TICKET,
+    # The named member has stopped with `COMMITS_FORGOTTEN`. See "Machines were restored from images".
+    "PEER_KEEPS_COMMITS": Severity.PAGE,
     # The newest snapshot was damaged. The node used the previous one and the log. Check the disk. The bad file is kept
     # as `.bad` until you delete it.
     "SNAPSHOT_CORRUPT": Severity.TICKET,

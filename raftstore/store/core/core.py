@@ -45,6 +45,7 @@ from raftstore.members.rivals import needs_mark
 from raftstore.protocol import ops
 from raftstore.store.codec import MalformedMessage
 from raftstore.store.core.agreement import Agreement
+from raftstore.store.core.forgotten import ForgottenCommits, proven_commit
 from raftstore.store.core.leader import LeaderDuties
 from raftstore.store.core.leadership import Leadership
 from raftstore.store.core.lease import ClusterClock, LeaseKeeper, Owned
@@ -62,6 +63,7 @@ from raftstore.store.raft.entries import unknown_entry_format
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import HardenedJournal
 from raftstore.store.raft.messages import Outbox
+from raftstore.store.raft.replication import CommitsForgotten
 from raftstore.store.raft.seams import InvariantViolation, RaftTiming
 from raftstore.store.raft.snapshots import SnapshotStore
 from raftstore.store.storage import marks
@@ -162,6 +164,8 @@ class Core:
             before_applying=self._before_applying,
             cluster_ms=self.cluster_clock.witnessed_ms,
         )
+        self.raft.proven_commit = proven_commit(journal)
+        self.forgotten_commits = ForgottenCommits(self)
         self.lease = LeaseKeeper(self)
         self.short_lease = ShortLease(self, loop)
         self.leader = LeaderDuties(self)
@@ -196,6 +200,7 @@ class Core:
         self._was_admitted = True
         self.levels[peer_id] = hello.level_min, hello.level_max
         self.exchange.link_up(peer_id, hello.incarnation)
+        self.forgotten_commits.peer_connected(peer_id, hello.incarnation)
         self.membership.greeted(hello.map_version)
         self.raft.peer_connected(peer_id, hello.store_id, hello.cluster_id)
         self.ask_step()
@@ -229,6 +234,8 @@ class Core:
         except MalformedMessage as problem:
             self.observer.report("MALFORMED_MESSAGE", f"{peer_id}: {problem}")
             self._links.drop(peer_id)
+        except CommitsForgotten as proof:
+            self.forgotten_commits.stop(str(proof))
         self._step_asked = True
 
     def on_durable(self, job: int) -> None:

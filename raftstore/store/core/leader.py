@@ -37,7 +37,9 @@ from raftstore.store.ownership.nodes import removable
 from raftstore.store.ownership.records import acts_until_ms, is_lost
 from raftstore.store.raft.seams import LEADER
 
-ENTRIES_IN_FLIGHT_MAX = 4  # With this many entries in flight, operations accumulate for the next one.
+# With this many entries in flight, operations accumulate for the next one. Raising it needs a new protocol level,
+# because nodes infer from it which entries of their logs are committed (forgotten.py).
+ENTRIES_IN_FLIGHT_MAX = 4
 FORWARDED_GROUPS_MAX = 64  # how many groups from other nodes may be queued here. Further ones must be resent later.
 RENEWALS_GATHER_MS = 10  # how long frequent renewals wait for those of the other nodes
 FORGET_AFTER_MS = 10_000  # A follower works through its due index this far behind. If it is elected, it has the rest.

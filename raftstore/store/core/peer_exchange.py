@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftstore.node")
 
+KEEPS_COMMITS_LEVEL = 5  # the first protocol level at which a node tells its peers that they have forgotten entries
+
 _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/store/codec.py explains.
     "forward": (32, "group"),  # a packed group of operations for the leader
     "forward_refused": (33, ""),  # The receiver is not a ready leader, or its queue is full. Resend the group later.
@@ -54,6 +56,7 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/sto
     "state_sum": (36, "index total origin"),  # see agreement.py
     # An operator wants all nodes to take over from this one. The name is empty if the embedding program asked.
     "take_over": (42, "node asked_by"),
+    ("keeps_commits", KEEPS_COMMITS_LEVEL): (53, "incarnation"),  # see forgotten.py
     # See membership.py. Strings are sent as bytes.
     "bootstrap": (37, "asked_by"),  # An operator wants to bootstrap the cluster.
     "map_request": (38, "number entry"),  # A node asks its leader for a new cluster map.
@@ -408,6 +411,8 @@ class PeerExchange:
         elif kind == "state_sum":
             state_sum = StateSum(message["index"], message["total"], message["origin"])
             self._agreement.note(peer_id, self._raft.peers[peer_id].store_id, state_sum)
+        elif kind == "keeps_commits":
+            self._core.forgotten_commits.peer_stopped(peer_id, message["incarnation"])
         elif kind in ("release", "hand_over"):
             self._on_hand_over(peer_id, message)
         elif kind in ("released", "declined", "hand_over_response"):

@@ -167,6 +167,7 @@ class Runtime(ServingNode):
         self.core.lease.on_extended = self._follow_lease
         self.core.mark_replaced = persistence.mark_replaced
         self.core.mark_copied = persistence.mark_copied
+        self.core.forgotten_commits.mark = persistence.mark_forgotten
         self._watchdog = self.environment.watchdog(
             clock=self.clock,
             stall_max_ms=self.core.config.timing.loop_stall_max_ms,

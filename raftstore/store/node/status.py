@@ -211,6 +211,7 @@ def _peers(runtime: Runtime) -> list[PeerStatus]:
                 "rtt_min_us": None if link is None else link.rtt_min_us,
                 "queued_bytes": None if link is None else link.queued_bytes,
                 "level_max": None if levels is None else levels[1],
+                "keeps_commits": replication["node"] in runtime.core.forgotten_commits.keepers,
             }
         )
     return rows

@@ -7,7 +7,7 @@ An entry is committed when a majority has it on disk. After that, no crash can r
   from other terms (H3).
 - The leader counts only entries of its own term (paper, figure 8). Earlier entries are committed together with them.
 - A follower keeps entries that it already has, and removes only those that conflict (H2a). If a committed entry
-  conflicted, something impossible would have happened, and the node stops.
+  conflicts, the cluster has forgotten it, and the node stops (`CommitsForgotten`).
 - A follower considers an entry committed only if the current leader has confirmed that the logs match up to there (H1).
 
 The leader sends its log to all members of the newest cluster map, but only seats count (raftstore/members).
@@ -62,6 +62,10 @@ LOST_ENTRIES = (
 )
 
 log = logging.getLogger("raftstore.node")
+
+
+class CommitsForgotten(InvariantViolation):
+    """The leader's log contradicts a committed entry of this node. The node's log is still unchanged."""
 
 
 class Progress:
@@ -230,6 +234,7 @@ class Replication(Elections):
         self._probe = 0  # the number of the last round of heartbeats
         self._lone_entry = (0, 0)  # an entry that only some followers were sent, and their deadline to respond
         self._verified = (0, 0)  # (term, entry): this log matches that of the term's leader up to this entry
+        self.proven_commit = 0  # an entry that was known to be committed when this process started
         self._noop_index = 0  # the first entry of this leader's term
         self._has_sent_timeout_now = False  # whether this leader has told a transfer target to campaign in this term
 
@@ -580,17 +585,31 @@ class Replication(Elections):
         if previous > self.journal.last_index:
             return self.journal.last_index + 1
         if previous < self.journal.base_index:
+            self._check_leaders_entry(previous, previous_term)
             return None  # A snapshot covers it, so it is committed, and every leader has it (Raft paper, 5.4.3).
         if self.journal.term_at(previous) == previous_term:
             return None
-        self._check_replaceable(previous)
-        return max(self.journal.first_index_of_term_at(previous), self.commit_index + 1)
+        self._check_leaders_entry(previous, previous_term)
+        return max(self.journal.first_index_of_term_at(previous), self._known_commit + 1)
 
-    def _check_replaceable(self, index: int) -> None:
-        """Stop this node if the leader has an entry that conflicts with a committed one."""
-        if index <= self.commit_index:
-            raise InvariantViolation(
-                f"the leader {self.leader_id} has an entry {index} that differs from the committed one"
+    @property
+    def _known_commit(self) -> int:
+        """The last entry that this node knows to be committed. After a start, it is ahead of the commit index."""
+        return max(self.commit_index, self.proven_commit)
+
+    def _check_leaders_entry(self, index: int, term: int) -> None:
+        """Raise CommitsForgotten if a log with this entry cannot contain all that this node knows to be committed.
+
+        The terms in a log never decrease. So even an entry beyond the committed ones, or one that this node has only in
+        its snapshot, can contradict the nearest committed entry that is still in the log.
+        """
+        nearest = min(max(index, self.journal.base_index), self._known_commit)
+        own_term = self.journal.term_at(nearest)
+        assert own_term is not None
+        if (index <= nearest and term > own_term) or (index >= nearest and term < own_term):
+            raise CommitsForgotten(
+                f"the leader {self.leader_id} has entry {index} of term {term}, so it lacks entry {nearest} of term "
+                f"{own_term}, which was committed"
             )
 
     def _store_entries(self, entries: list[tuple[bytes, int, int]]) -> None:
@@ -600,14 +619,17 @@ class Replication(Elections):
         acknowledged it (H2a).
         """
         journal = self.journal
-        for position, (_, index, term) in enumerate(entries):
+        for position, (command, index, term) in enumerate(entries):
             if index <= journal.base_index:
+                self._check_leaders_entry(index, term)
                 continue
             held = journal.term_at(index)
             if held == term:
+                if journal[index - journal.base_index][0] != command:  # A majority has forgotten this term.
+                    raise CommitsForgotten(f"the leader {self.leader_id} has another entry {index} of term {term}")
                 continue
             if held is not None:
-                self._check_replaceable(index)
+                self._check_leaders_entry(index, term)
                 journal.truncate_from(index)
             for entry in entries[position:]:
                 self._add(*entry)

@@ -132,6 +132,7 @@ class Snapshots(Reads):
             return
         if self.is_installing or self.journal.disk >= DiskState.STALLED:
             return  # The leader will resend the chunk.
+        self._check_leaders_entry(message["index"], message["snapshot_term"])
         if message["index"] <= self.commit_index:
             # This log holds everything up to its commit index, and so does every leader (Raft paper, section 5.4.3).
             # The logs therefore match up to there, and the leader can continue with entries.

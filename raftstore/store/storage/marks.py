@@ -11,8 +11,11 @@ the next start, and the old nodes could then form a majority again.
 may have forgotten its votes. It is recognized only while the original runs, and a reboot or a container runtime
 restarts a node after any exit.
 
-The last two have no format, because only their existence matters. Their text is informational, and deleting the file
-undoes its effect.
+**`forgotten_commits`** keeps a node from starting once it has found that its cluster has forgotten committed entries
+(raftstore/store/core/forgotten.py).
+
+The last three have no format, because only their existence matters. Their text is informational, and deleting the
+file undoes its effect.
 """
 
 from __future__ import annotations
@@ -34,6 +37,9 @@ CLUSTER_REPLACED = "CLUSTER_REPLACED"  # the reason with which the node stops, a
 
 COPY_MARK = "copied"
 DIRECTORY_COPIED = "DIRECTORY_COPIED"  # the reason with which a node refuses to start on a copy
+
+FORGOTTEN_MARK = "forgotten_commits"
+COMMITS_FORGOTTEN = "COMMITS_FORGOTTEN"  # the reason with which the node stops, and refuses to start
 
 
 class StartMark(NamedTuple):
@@ -98,8 +104,7 @@ def has_replaced_mark(disk: Disk, directory: str) -> bool:
     return disk.exists(f"{directory}/{REPLACED_MARK}")
 
 
-def check_not_replaced(disk: Disk, directory: str) -> None:
-    """Raise StorageError if the directory contains the marker, in which case no node may run on it."""
+def _check_not_replaced(disk: Disk, directory: str) -> None:
     if has_replaced_mark(disk, directory):
         raise StorageError(
             f"{CLUSTER_REPLACED}: {directory} contains data from a cluster that was replaced by `raftstore recover` "
@@ -125,8 +130,7 @@ def write_copy_mark(disk: Disk, directory: str, text: str) -> None:
     replace_file(disk, f"{directory}/{COPY_MARK}", f"{text}\n".encode())
 
 
-def check_not_copied(disk: Disk, directory: str) -> None:
-    """Raise StorageError if the directory contains the marker, in which case no node may run on it."""
+def _check_not_copied(disk: Disk, directory: str) -> None:
     mark = f"{directory}/{COPY_MARK}"
     if disk.exists(mark):
         raise StorageError(
@@ -134,4 +138,28 @@ def check_not_copied(disk: Disk, directory: str) -> None:
             "changes: a peer has refused its node as a duplicate, or its files were replaced while the node ran; that "
             "file says which, and what to do; if this is the real node with all its data, and no other process has "
             f"its id, delete {mark} and start the node again"
+        )
+
+
+def remedy_for_forgotten(directory: str) -> str:
+    """Return what an operator can do about a node that has entries which its cluster has forgotten."""
+    return (
+        "a majority was probably started from old copies of its disks; to go back to this node's data, stop all nodes "
+        f"and run `raftstore recover` here; to give that data up instead, move {directory} away and start the node"
+    )
+
+
+def write_forgotten_mark(disk: Disk, directory: str, text: str) -> None:
+    """Write the marker to the directory. It is durable on return."""
+    replace_file(disk, f"{directory}/{FORGOTTEN_MARK}", f"{text}\n".encode())
+
+
+def check_may_start(disk: Disk, directory: str) -> None:
+    """Raise StorageError if the directory contains a marker that keeps nodes from running on it."""
+    _check_not_replaced(disk, directory)
+    _check_not_copied(disk, directory)
+    if disk.exists(f"{directory}/{FORGOTTEN_MARK}"):
+        raise StorageError(
+            f"{COMMITS_FORGOTTEN}: {directory} contains committed changes that its cluster has forgotten; "
+            + remedy_for_forgotten(directory)
         )

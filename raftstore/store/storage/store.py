@@ -39,7 +39,13 @@ from raftstore.store.storage import identity as identities
 from raftstore.store.storage import last_values
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.hard_state import HardStateFile
-from raftstore.store.storage.marks import read_start_mark, remove_start_mark, write_copy_mark, write_replaced_mark
+from raftstore.store.storage.marks import (
+    read_start_mark,
+    remove_start_mark,
+    write_copy_mark,
+    write_forgotten_mark,
+    write_replaced_mark,
+)
 from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotReader, SnapshotReceiver, SnapshotWriter
 from raftstore.store.storage.survey import check_formats
 from raftstore.store.storage.values import (
@@ -365,6 +371,11 @@ class Store:
         """Prevent any node from starting on this directory, because it seems to be a copy. `text` says why."""
         with self._guard("recording that this directory is a copy"):
             write_copy_mark(self._disk, self.directory, text)
+
+    def mark_forgotten(self, text: str) -> None:
+        """Prevent any node from starting on this directory, because its cluster would overwrite committed entries."""
+        with self._guard("recording that the cluster has forgotten committed entries"):
+            write_forgotten_mark(self._disk, self.directory, text)
 
     def keep_last_values(self, values: Sequence[last_values.KeptValue]) -> int:
         """Store these values in place of any earlier ones, and return how many of the first ones have fitted."""

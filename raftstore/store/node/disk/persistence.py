@@ -46,7 +46,7 @@ from raftstore.store.raft.seams import LEADER
 from raftstore.store.storage.failures import with_remedy
 from raftstore.store.storage.inodes import FREE_INODES, INODES_MIN, INODES_RECOVERED, about_shortage
 from raftstore.store.storage.last_values import KeptValue, read_last_values
-from raftstore.store.storage.marks import check_not_copied, check_not_replaced
+from raftstore.store.storage.marks import check_may_start
 from raftstore.store.storage.owned_disk import OwnedDisk, is_run_for_another
 from raftstore.store.storage.pinned_disk import PinnedDisk
 from raftstore.store.storage.store import Store
@@ -216,8 +216,7 @@ class Persistence:
             raise StorageError(f"{self._directory}: opening the data directory failed: {problem}") from error
 
     def _recover_store(self) -> tuple[Store, StoredState]:
-        check_not_replaced(self.files, self._directory)
-        check_not_copied(self.files, self._directory)
+        check_may_start(self.files, self._directory)
         store, recovered = Store.open(
             self.files,
             self._directory,
@@ -294,6 +293,10 @@ class Persistence:
     def mark_copied(self, text: str) -> None:
         """Queue the mark of a copy, which has the same effect."""
         self._worker.submit(lambda store: store.mark_copied(text))
+
+    def mark_forgotten(self, text: str) -> None:
+        """Queue the mark of a log whose committed entries the cluster has forgotten, which has the same effect."""
+        self._worker.submit(lambda store: store.mark_forgotten(text))
 
     # --- the last values that a stop could not save (ValueFile) --------------------------------------------------
     def take_last_values(self) -> list[KeptValue]:

@@ -1,0 +1,76 @@
+"""A follower never gives up an entry that it knows to be committed, and never mistakes another one for that."""
+
+import pytest
+
+from raftstore.store.core.forgotten import proven_commit
+from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX
+from raftstore.store.raft.journal import NO_OP
+from raftstore.store.raft.replication import CommitsForgotten
+from tests.support.raft_messages import Alone, append, chunks, entry
+
+TERMS = [1, 1, 3, 3, 3, 3, 3, 3, 3, 3]
+PROVEN = 6
+
+
+def restarted():
+    """A follower that has not heard since its start which of its entries are committed."""
+    node = Alone()
+    node.hear("b", append(3, entries=[entry(index, term) for index, term in enumerate(TERMS, 1)]))
+    node.raft.proven_commit = proven_commit(node.raft.journal)
+    return node
+
+
+def snapshot(index, term):
+    return chunks([], index, term)[0] | {"term": 4}
+
+
+def test_the_bound_on_entries_in_flight_is_that_of_all_releases():
+    """With a higher one, the nodes of those releases would take uncommitted entries for committed ones."""
+    assert ENTRIES_IN_FLIGHT_MAX == 4
+
+
+def test_only_a_batch_proves_a_commit():
+    """Any number of leaders may add their empty entries while nothing is committed."""
+    node = restarted()
+    node.hear("c", append(20, (10, 3), [(NO_OP, index, index) for index in range(11, 21)]))
+    assert (node.raft.journal.last_index, proven_commit(node.raft.journal)) == (20, PROVEN)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        pytest.param(append(4, (PROVEN - 1, 3), [entry(PROVEN, 4)]), id="another entry"),
+        pytest.param(append(4, (PROVEN - 1, 3), [entry(PROVEN, 3, b"other")]), id="another entry of the same term"),
+        pytest.param(append(4, (PROVEN, 4)), id="a probe"),
+        pytest.param(append(4, (PROVEN + 2, 2)), id="a later entry of an earlier term"),
+        pytest.param(snapshot(PROVEN, 4), id="a snapshot"),
+        pytest.param(snapshot(99, 2), id="a later snapshot of an earlier term"),
+    ],
+)
+def test_a_leader_without_a_committed_entry_changes_nothing(message):
+    node = restarted()
+    with pytest.raises(CommitsForgotten):
+        node.hear_only("c", message)
+    assert node.terms() == TERMS
+
+
+@pytest.mark.parametrize("message", [append(4, (5, 4)), append(4, (4, 1), [entry(5, 4)]), snapshot(5, 4)])
+def test_a_snapshot_is_proof_too(message):
+    node = Alone()
+    for chunk in chunks([], 9):
+        node.hear("b", chunk)
+    assert node.raft.journal.base_index == 9
+    with pytest.raises(CommitsForgotten):
+        node.hear_only("c", message)
+
+
+def test_the_entries_that_may_have_been_in_flight_are_replaced():
+    node = restarted()
+    node.hear("c", append(4, (PROVEN, 3), [entry(PROVEN + 1, 4)]))
+    assert node.terms() == [*TERMS[:PROVEN], 4]
+
+
+def test_a_leader_is_sent_to_the_last_committed_entry():
+    """Its log may begin later than the term of that entry. It would then send a snapshot, which proves nothing."""
+    [answer] = restarted().hear("c", append(4, (10, 4)))
+    assert (answer["success"], answer["next_node_idx"]) == (False, PROVEN + 1)
