@@ -28,6 +28,7 @@ CHECKS: dict[str, str] = {
     ),
     "exception": "Something raises that never should.",
     "fenced": "`owns()` becomes false, or true again, and no callback notifies the program.",
+    "forgotten": "A node runs again, although its cluster has forgotten entries that it knows to be committed.",
     "fork": "A forked child owns sessions.",
     "gate_shut": "A gate stays closed, although its node has a lease and a healthy kernel.",
     "gives_up": "A node still acts for a session that it is giving up.",
@@ -56,6 +57,7 @@ CHECKS: dict[str, str] = {
         "A process owns a session while the `promise` of another one is valid, in real time. A session has a handle "
         "and a valid promise at once, or promises keep it from getting its handle."
     ),
+    "proven_commit": "A node infers from its log that an entry is committed, although no node has committed it.",
     "recipe": (
         "The manual's recipe lacks a peer for a session that its node owns, or keeps one for a session that is lost."
     ),

@@ -202,6 +202,7 @@ class Simulation:
                 "STORAGE_FAILED": disk_failed,
                 "STATE_DIVERGENCE": machine.disk.is_wrong,
                 "CLUSTER_REPLACED": self.world.is_lost(process),
+                "COMMITS_FORGOTTEN": self.world.is_rolled_back,
                 "RELEASE_TOO_OLD": own is not None and own.level > process.release,
                 "NODE_REMOVED": own is not None
                 and (
@@ -217,6 +218,8 @@ class Simulation:
         if isinstance(machine.refused, HookError) and was_paused:
             return
         if "CLUSTER_REPLACED" in str(machine.refused) and machine.disk.cluster_id in self.world.lost:
+            return
+        if "COMMITS_FORGOTTEN" in str(machine.refused) and self.world.is_rolled_back:
             return
         if machine.refused is not None and not (machine.disk.is_damaged or disk_failed):
             self.world.violation("cannot_start", f"{machine.node_id}: {machine.refused}")

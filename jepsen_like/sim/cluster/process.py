@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary
 
 from jepsen_like.history import BINDS
 from jepsen_like.sim.cluster.certificates import Certificates
+from jepsen_like.sim.cluster.commits import Commits
 from jepsen_like.sim.cluster.offers import Offers
 from jepsen_like.sim.cluster.pace import Pace
 from jepsen_like.sim.cluster.watch import Promise, Tracker
@@ -61,6 +62,7 @@ class MachineWorld(Protocol):
     promise: Promise
     certificates: Certificates
     pace: Pace
+    commits: Commits
     data_paths: DataPaths
     kernels: Kernels
     is_ending: bool
@@ -387,6 +389,7 @@ class Process:
         if raft.cluster_id != disk.cluster_id:
             disk.cluster_id = raft.cluster_id
             self.world.note_cluster(self.machine)
+        self.world.commits.poll(self.core)
         is_lost = self.world.is_lost(self)
         role = (raft.term, raft.role)
         if role != self._role:

@@ -16,6 +16,7 @@ from typing import Any
 
 from jepsen_like.sim.cluster.absences import Absences
 from jepsen_like.sim.cluster.certificates import Certificates
+from jepsen_like.sim.cluster.commits import Commits
 from jepsen_like.sim.cluster.losses import Losses
 from jepsen_like.sim.cluster.maps import Maps, has_majority
 from jepsen_like.sim.cluster.pace import Pace
@@ -60,6 +61,7 @@ class World:
         self.config = plan.config()  # the cluster's initial `cluster.conf`
         self.maps = Maps()
         self.clusters_lost = 0
+        self.is_rolled_back = False  # whether a majority runs on old copies of its disks, which only a schedule does
         self.lost: dict[str, int] = {}  # the ids of lost clusters, with their numbers
         self._belongs: dict[str, int] = {}  # the number of the cluster that each node's data is from
         self.slowest_timing = dict(plan.timing)  # the highest values in any cluster map of this run
@@ -87,6 +89,7 @@ class World:
         self.promise = Promise(self.scheduler, self.record, self.violation)
         self.certificates = Certificates(self.violation)
         self.pace = Pace(plan, self.scheduler, self.violation)
+        self.commits = Commits(self.violation)
         self.data_paths = DataPaths(self.violation, lambda: self.scheduler.now)
         self.kernels = Kernels(self.violation, lambda: self.scheduler.now)
         if plan.is_calm:

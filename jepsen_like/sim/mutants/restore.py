@@ -7,6 +7,7 @@ from typing import Any
 from jepsen_like.sim.faults import restore as faults_restore
 from jepsen_like.sim.patching import Defect, attribute, several
 from raftstore.manage.backup import recovery
+from raftstore.store.core import core
 from raftstore.store.core.core import Core
 from raftstore.store.ownership import nodes
 from raftstore.store.ownership.machine import StateMachine
@@ -108,6 +109,23 @@ RESTORE_MUTANTS: dict[str, Defect] = {
         "A node that has contacted its cluster's successor stops, but forgets why after a restart.",
         "lost",
         attribute(Store, "mark_replaced", lambda _: lambda self, text: None),
+    ),
+    "commits-not-proven": Defect(
+        "After a restart, a node lets a majority that was started from old copies overwrite its committed entries.",
+        "forgotten",
+        attribute(core, "proven_commit", lambda _: lambda journal: 0),
+    ),
+    "commits-overestimated": Defect(
+        "After a restart, a node takes one entry too many for committed.",
+        "proven_commit",
+        attribute(
+            core, "proven_commit", lambda original: lambda journal: min(original(journal) + 1, journal.last_index)
+        ),
+    ),
+    "forgotten-commits-not-marked": Defect(
+        "A node stops because its cluster has forgotten committed entries, but tries again after a restart.",
+        "forgotten",
+        attribute(Store, "mark_forgotten", lambda _: lambda self, text: None),
     ),
     "former-cluster-let-in": Defect(
         "Nodes of the previous cluster are accepted as nodes of the restored one.",

@@ -7,9 +7,12 @@ from copy import deepcopy
 from random import Random
 
 from jepsen_like.sim.callers.load import Known
+from jepsen_like.sim.cluster.clone import copy_of
 from jepsen_like.sim.cluster.process import Process, SimMachine
 from jepsen_like.sim.faults.restore import Source, begin_again, read_backup, read_survivor
+from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
+from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX
 
 WAITS_MS = 8_000  # longer than an old lease plus an election
 TRIES_MAX = 500
@@ -169,8 +172,54 @@ def old_majority_returns(run: ScriptedRun) -> None:
     run.until_ready()
 
 
+def majority_starts_from_images(run: ScriptedRun) -> None:
+    """Two machines go back to images of their disks, and the third one starts last. It is recovered in the end."""
+    world = run.world
+    run.until_ready()
+    newest = run.leader.machine
+    others = [machine for machine in world.machine_list if machine is not newest]
+    images = {machine: copy_of(machine.disk, world.scheduler.now, Random(1)) for machine in others}
+    run.do(run.leader, "create")
+    run.wait(WAITS_MS)
+    for machine in world.machine_list:
+        world.kill(machine)
+    world.is_rolled_back = True
+    for machine, image in images.items():
+        machine.disk = image
+        world.start(machine)
+    run.until("the old copies have a leader", lambda: world.leader() is not None)
+    world.start(newest)
+    end = world.scheduler.now + WAITS_MS * MS
+    if not world.scheduler.run_until(end, lambda: "COMMITS_FORGOTTEN" in str(newest.refused)):
+        world.violation("forgotten", f"{newest.node_id} still starts, and may lose the last copy of committed entries")
+        return
+    run.faults.recover_from(newest)
+    world.is_rolled_back = False
+    for machine in world.machine_list:
+        world.start(machine)
+    run.until_ready()
+
+
+def leader_restarts_with_uncommitted_entries(run: ScriptedRun) -> None:
+    """An isolated leader has as many entries in flight as it may. It restarts, and the next leader replaces them."""
+    run.until_ready()
+    old = run.leader
+    heal = run.cut(old)
+    for slot in range(ENTRIES_IN_FLIGHT_MAX + 1):
+        run.load.do(old, Known(slot), "create", Usual())
+        run.wait(10)
+    run.world.kill(old.machine)
+    run.world.start(old.machine)
+    run.until("the others have a leader", lambda: run.world.leader() is not None)
+    heal()
+    run.until_ready()
+
+
 RESTORE_SCHEDULES: dict[str, Schedule] = {
     "audit-trail-overlaps": Schedule(quiet_plan(), log_behind_the_audit_trail),
+    "commits-not-proven": Schedule(quiet_plan(), majority_starts_from_images),
+    "commits-overestimated": Schedule(quiet_plan(), leader_restarts_with_uncommitted_entries),
+    "forgotten-commits-not-marked": Schedule(quiet_plan(), majority_starts_from_images),
     "former-owners-forgotten": Schedule(quiet_plan(), old_owner_keeps_running),
     "joins-beside-former-owners": Schedule(quiet_plan(), owner_of_an_unknown_session_keeps_running),
     "replaced-cluster-goes-on": Schedule(quiet_plan(), old_majority_returns),
