@@ -41,6 +41,7 @@ from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, check_name
 
 RUNNING_MAX = 8  # changes at a time, from all browsers
 GENERATE = "generate"  # in place of a preshared key
+UNRESTRICTED = "unrestricted"  # in place of an access list, to remove it
 ONLY_FOR_ADD = ("addresses", "public_key", "preshared_key")
 
 
@@ -55,6 +56,7 @@ class Order(NamedTuple):
     addresses: str | None = None  # as for --address
     public_key: str | None = None
     preshared_key: str | None = None  # a key, or GENERATE
+    allow: str | None = None  # as for --allow, or UNRESTRICTED
 
     @classmethod
     def read(cls, body: Any) -> Order:
@@ -147,6 +149,7 @@ async def _add(cluster: Cluster, order: Order, note: Progress) -> Result:
         label=order.label,
         preshared_key=_preshared_key(order),
         expires_at=expires_at,
+        allow=_allow(order) or None,
         progress=note,
     )
     result = Result("done", f"Added {order.name}.", added.configuration, file_name=file, expires_ms=_ms(expires_at))
@@ -155,7 +158,9 @@ async def _add(cluster: Cluster, order: Order, note: Progress) -> Result:
 
 async def _update(cluster: Cluster, order: Order, note: Progress) -> Result:
     expires_at = _expires_at(order)
-    await set_wireguard_client(cluster, order.name, label=order.label, expires_at=expires_at, progress=note)
+    await set_wireguard_client(
+        cluster, order.name, label=order.label, expires_at=expires_at, allow=_allow(order), progress=note
+    )
     return Result("done", f"Updated {order.name}.", expires_ms=_ms(expires_at))
 
 
@@ -207,6 +212,12 @@ def _preshared_key(order: Order) -> str | bool:
     if order.preshared_key is None:
         return False
     return True if order.preshared_key == GENERATE else order.preshared_key
+
+
+def _allow(order: Order) -> list[str] | Literal[False] | None:
+    if order.allow is None:
+        return None
+    return False if order.allow == UNRESTRICTED else [order.allow]
 
 
 def _ms(expires_at: int | None) -> int | None:

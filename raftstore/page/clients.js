@@ -110,10 +110,11 @@ function clientRow(client) {
   const handshake = handshakeMs && counting(make("span", { title: zonedDate(handshakeMs) }), () => ago(handshakeMs));
   const expiry = expiresMs && counting(make("small"), () => dueIn(expiresMs));
   const received = client.state !== "never_seen" && client.received && `${client.received} received`;
+  const restriction = client.allow.length ? make("small", { textContent: "restricted", title: `It reaches only ${client.allow.join(", ")}.` }) : "";
   return make("tr", { className: isWithdrawn(client) ? "withdrawn" : "" },
     make("th", { scope: "row" }, rowButton(client, "explain", {}, labelOf(client.label ?? client.id)), below(client.label && client.id)),
     cell("address", line(address), ...moreAddresses.map(below)),
-    cell("state", stateOf(client), below(client.problem)),
+    cell("state", stateOf(client), below(client.problem), restriction),
     cell("gateway", client.gateway && make("span", {}, swatch(client.gateway), client.gateway)),
     cell("endpoint", client.endpoint && endpointOf(client.endpoint)),
     cell("handshake", handshake),

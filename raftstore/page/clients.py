@@ -178,6 +178,7 @@ class ClientList:
             "label": self.label(client.client),
             "stored_label": client.label,
             "addresses": client.addresses,
+            "allow": client.allow,
             "gateway": client.gateway,
             "endpoint": _endpoint(client),
             "handshake_ms": client.last_handshake * 1_000 if client.last_handshake else None,

@@ -40,6 +40,7 @@ function openEditor(client, hint = "") {
   $("edit-name").value = client?.id ?? "";
   $("edit-label").value = withSymbols(client?.stored_label ?? "");
   $("edit-expires").value = dayOf(client?.expires_ms);
+  $("edit-allow").value = client?.allow.join(", ") ?? "";
   $("actions").hidden = !client;
   $("disable").hidden = !client || isWithdrawn(client);
   $("enable").hidden = Boolean(hint) || client?.state !== "disabled"; // A new date enables an expired client.
@@ -66,10 +67,11 @@ function closeEditor() {
 
 // Only what the user has changed is sent, so that a time of day or somebody else's change survives.
 function editorsOrder() {
-  const { name, label, expires, addresses, public_key: publicKey, has_preshared: hasPreshared, preshared_key: presharedKey } = typedFields();
+  const { name, label, expires, allow, addresses, public_key: publicKey, has_preshared: hasPreshared, preshared_key: presharedKey } = typedFields();
   const order = { action: edited ? "update" : "add", name: name.trim() };
   if (label !== savedFields.label) order.label = withBreaks(label, edited?.stored_label ?? "");
   if (expires !== savedFields.expires) order.expires = expires ? `@${startOf(expires) / 1000}` : "never";
+  if (allow !== savedFields.allow) order.allow = allow.trim() || "unrestricted";
   if (addresses.trim()) order.addresses = addresses;
   if (publicKey.trim()) order.public_key = publicKey;
   if (hasPreshared) order.preshared_key = presharedKey.trim() || "generate";
@@ -92,8 +94,10 @@ function submit(action) {
   const day = $("edit-expires").value, saving = editorsOrder();
   const orders = [...(!action || isUnsaved() ? [saving] : []), ...(action ? [{ action, name: edited.id }] : [])];
   const endsSooner = day && (!savedFields.expires || day < savedFields.expires);
-  if (!edited?.is_login || !(action === "disable" || endsSooner)) change(orders);
-  else confirmChange(action === "disable" ? orders.at(-1) : saving, true, () => change(orders, true));
+  const restricts = saving.allow && saving.allow !== "unrestricted";
+  const risky = action === "disable" ? orders.at(-1) : restricts ? { ...saving, action: "restrict" } : endsSooner && saving;
+  if (edited?.is_login && risky) confirmChange(risky, true, () => change(orders, true));
+  else change(orders);
 }
 
 // The row that opened a dialog may have been redrawn or removed since.

@@ -9,6 +9,7 @@ const QUESTIONS = {
   disable: (name) => ["Disable", `Disable ${name}?`, "Its tunnel stops. It keeps its keys and addresses, so you can enable it again."],
   remove: (name) => ["Remove", `Remove ${name}?`, "Its tunnel stops, and its file never works again."],
   update: (name) => ["Save", `Let ${name} expire?`, "Its tunnel stops when that day begins."],
+  restrict: (name) => ["Save", `Restrict ${name}?`, "It then reaches only the allowed destinations."],
   move: (name) => ["Move", `Move the virtual IP to ${name}?`, "All clients follow after a short pause. With NAT, their connections may break."],
 };
 
@@ -71,7 +72,8 @@ function setChanging(is) {
 function confirmChange(order, cutsOff = false, carryOut = () => change([order], cutsOff)) {
   if (isChanging) return;
   const [yes, question, consequence] = QUESTIONS[order.action](order.name);
-  const warning = cutsOff ? `You are logged in through ${order.name}. This cuts you off, and you need another way in to undo it.` : "";
+  const effect = order.action === "restrict" ? "may cut" : "cuts";
+  const warning = cutsOff ? `You are logged in through ${order.name}. This ${effect} you off, and you need another way in to undo it.` : "";
   askFirst({ question, consequence, yes, warning, isChange: true }, carryOut);
 }
 
@@ -82,7 +84,7 @@ async function change(orders, cutsOff = false) {
   const messages = [];
   let order, result;
   for (order of orders) {
-    const isCutOff = cutsOff && ["disable", "remove"].includes(order.action);
+    const isCutOff = cutsOff && (["disable", "remove"].includes(order.action) || "allow" in order);
     result = await (isCutOff ? sendOrGiveUp(order) : sendAndWait(order));
     messages.push(result.outcome === "unknown" ? aboutUnknown(order, result.message, isCutOff) : result.message);
     if (result.outcome !== "done") break;
