@@ -125,7 +125,7 @@ def run(
     and balanced modes, a gateway always drains before it stops.
 
     With --hook, the node is a gateway for OpenVPN, or another VPN whose clients try the next server on their own.
-    Specify the VPN's device and the port that its clients connect to:
+    Specify the VPN's device and the port that its clients connect to, or else --no-gate:
 
     \b
       raftstore run --node vpn-1 --hook ./openvpn-hook --gate tun0 --gate eth0:1194/udp

@@ -40,6 +40,11 @@ class RunOptions:
             return "--hook conflicts with the [wireguard] table in cluster.conf. Remove one of them."
         if config.is_sticky:
             return '--hook needs strategy = "shared", because sticky sessions never move.'
+        if not self.gates and not self.no_gate:
+            return (
+                "--hook needs the VPN's device and port, such as --gate tun0 --gate eth0:1194/udp. To run without a "
+                "gate, add --no-gate. Then all clients wait for an operator when a gateway is lost."
+            )
         if self.gates and all(place.port is None for place in self.gates):
             return (
                 "Name the port of the VPN too, such as --gate eth0:1194/udp. Otherwise a dead gateway would still "

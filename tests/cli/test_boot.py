@@ -258,7 +258,7 @@ def test_a_hung_command_counts_as_a_transient_problem(monkeypatch) -> None:
 
 def test_a_gateway_that_gives_up_is_restarted(machine) -> None:
     node = machine(sessions={"ttl_default_ms": 1_000, "ttl_max_ms": 1_000})
-    node.run("--hook", node.hook('#!/bin/sh\n[ "$1" != release ]\n'))
+    node.run("--no-gate", "--hook", node.hook('#!/bin/sh\n[ "$1" != release ]\n'))
 
     async def attach_a_client() -> None:
         await node.bootstrap()
@@ -277,21 +277,21 @@ def test_a_gateway_that_gives_up_is_restarted(machine) -> None:
 @pytest.mark.parametrize(("hook", "status"), [("#!/bin/sh\nexit 3\n", 75), ("#!/no/such/shell\n", 1)])
 def test_a_hook_that_fails_at_startup_is_retried_unless_it_cannot_run(machine, hook: str, status: int) -> None:
     node = machine()
-    node.run("--hook", node.hook(hook))
+    node.run("--no-gate", "--hook", node.hook(hook))
     assert node.exit_status() == status
 
 
 def test_a_gateway_with_damaged_data_or_a_wrong_configuration_stays_down(machine) -> None:
     node = machine()
-    node.run("--hook", "/bin/true")
+    node.run("--no-gate", "--hook", "/bin/true")
     identity = node.config.node("vpn-1").data_dir / "identity"
     wait_until(identity.exists)
     assert node.stop() == 0
     identity.write_text("damaged")
-    node.run("--hook", "/bin/true")
+    node.run("--no-gate", "--hook", "/bin/true")
     assert node.exit_status() == 1 and not is_restarted(1)
     (node.directory / CONFIG_NAME).write_text("mistake = 1")
-    node.run("--hook", "/bin/true")
+    node.run("--no-gate", "--hook", "/bin/true")
     assert node.exit_status() == 2 and not is_restarted(2)
 
 

@@ -13,6 +13,7 @@ from tests.support.fake_cluster import FakeCluster
         (["--gate", "tun0"], "--gate needs --hook"),
         (["--hook", "./nothing"], "does not exist"),
         (["--hook", "/etc/passwd"], "is not executable"),
+        (["--hook", "/bin/true"], "To run without a gate, add --no-gate"),
         (["--hook", "/bin/true", "--gate", "tun0"], "Name the port of the VPN too, such as --gate eth0:1194/udp"),
         (["--hook", "/bin/true", "--gate", "eth0:1194"], "'eth0:1194' is neither a device, such as tun0, nor one with"),
         (["--hook", "/bin/true", "--gate", "eth0:65536/udp"], "'eth0:65536/udp' is neither a device"),

@@ -374,7 +374,7 @@ def test_a_custom_data_directory_is_writable_in_the_sandbox(desk, host):
 
 @pytest.mark.parametrize("place", ["home/me", "root", "tmp", "var/tmp"])
 def test_programs_that_the_sandbox_hides_are_refused(desk, host, place):
-    refused(host, desk.bundle(), "cannot see", options=RunOptions(hook=f"{host.root}/{place}/hook"))
+    refused(host, desk.bundle(), "cannot see", options=RunOptions(f"{host.root}/{place}/hook", no_gate=True))
     host.machine.python.parent.mkdir(parents=True)
     host.machine.python.symlink_to(host.root / place / "python3")
     refused(host, desk.bundle(), "cannot see .* Install it elsewhere.* a Python from /opt or /usr")
@@ -388,6 +388,7 @@ def test_options_are_quoted_and_kept(desk, host):
     assert f'ExecStart="{host.root}/opt/my 100%%/python" -I' in host.unit()
     assert ' json --hook "/opt/a \\"$$b\\"" --gate tun0 --gate eth0:1194/udp --drain\n' in host.unit()
     refused(host, desk.bundle(), "--gate needs --hook", ConfigError, options=replace(options, hook=None))
+    refused(host, desk.bundle(), "add --no-gate", ConfigError, options=replace(options, gates=()))
     host.install(desk.bundle(), options=RunOptions())
     assert " json\n" in host.unit()
 

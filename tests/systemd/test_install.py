@@ -218,7 +218,7 @@ def test_the_sandbox_lets_a_node_use_its_own_paths_whatever_their_names(alone):
         raftstore init made --nodes 1 --host 10.0.0.1
         sed -i '/^id = "vpn-1"/a data_dir = "/usr/local/100% vpn"' made/cluster.conf
         raftstore bundle --config made/cluster.conf
-        raftstore install made/vpn-1.bundle --allow-path /usr/local --hook '/opt/a "$b" 100%'
+        raftstore install made/vpn-1.bundle --allow-path /usr/local --no-gate --hook '/opt/a "$b" 100%'
         raftstore bootstrap
     """)
     machine.wait_state("active")
