@@ -122,6 +122,15 @@ class Reason(StrEnum):
     # This is the reason of an `OutcomeUnknown` after a timeout.
     DEADLINE_PASSED = "DEADLINE_PASSED"
 
+    # Only a gateway with a hook rejects an `attach` with the next two.
+
+    # The VPN's files at some gateway deny this client. The message names the gateway and the file. To admit the client
+    # again, remove the denial at every gateway that has it.
+    ACCESS_DENIED = "ACCESS_DENIED"
+    # The gate does not cover a device or a port of the VPN, or the VPN could admit clients without asking. Send the
+    # client to its next gateway. `raftstore status` says what to change.
+    NOT_GATED = "NOT_GATED"
+
 
 class Binding(NamedTuple):
     """The connection over which a client can currently be reached. Each field is 1 to 128 bytes of printable ASCII."""

@@ -332,6 +332,11 @@ def create() -> None:
     _ttl,
     _policy,
     _value_option(),
+    click.option(
+        "--login",
+        envvar="RAFTSTORE_LOGIN",
+        help="For a hook's connect script: the places and credentials of this login. [default: RAFTSTORE_LOGIN]",
+    ),
 )
 def attach() -> None:
     """Bring the session to the node that its client has connected to.

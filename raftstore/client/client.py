@@ -37,6 +37,7 @@ from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet
 from raftstore.protocol.ending import FORCE, REASON, life_of
+from raftstore.protocol.gateway_names import LOGIN_HEADER
 from raftstore.protocol.ops import (
     SESSION_ID,
     Operation,
@@ -131,11 +132,13 @@ class Client(SessionOps):
         name = "create" if op.creates or op.revives else op.name
         return (await self.op(name, **arguments, timeout_ms=timeout_ms)).session
 
-    async def op(self, name: str, session_id: str | None, **arguments: object) -> Placed:
+    async def op(self, name: str, session_id: str | None, *, login: str | None = None, **arguments: object) -> Placed:
         """Perform the `SessionOps` operation with this name.
 
-        Returns the session and its preferred node.
+        Returns the session and its preferred node. `login` describes the login of an `attach` to a gateway's hook.
         """
+        if login and not login.replace("\t", " ").isprintable():
+            raise InvalidArgument("login", "must be printable text, with tabs between its parts")
         given = {key: value for key, value in arguments.items() if value is not None}
         body = {key: value._asdict() if isinstance(value, Binding) else value for key, value in given.items()}
         for field in _FIELDS.get(name, ()):
@@ -147,7 +150,8 @@ class Client(SessionOps):
         elif name == "set_value" and "value" in arguments:
             body["value"] = None  # A removal must be explicit.
         path = "/v1/sessions" if session_id is None and name == "create" else _of(session_id, f"/{name}")
-        return self._placed(await self._transport.json("POST", path, body))
+        headers = {LOGIN_HEADER: login} if login else None
+        return self._placed(await self._transport.json("POST", path, body, headers=headers))
 
     async def end(
         self, session_id: str | Session, *, reason: str = "POLICY", force: bool = False, timeout_ms: int | None = None

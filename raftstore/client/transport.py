@@ -95,10 +95,16 @@ class HttpTransport:
             raise self._problem(problem) from None
 
     async def json(
-        self, method: str, path: str, body: dict[str, object] | None = None, query: Query | None = None
+        self,
+        method: str,
+        path: str,
+        body: dict[str, object] | None = None,
+        query: Query | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> CheckedAnswer:
         """Send a request, and return the body of its response. Raises the node's error unless it succeeded."""
-        return self.successful(*await self.call(method, path, body, query))
+        status, raw = await self._exchange(method, path, body, query, headers)
+        return self.successful(status, self._checked(status, raw))
 
     async def page(self, path: str, query: Query) -> CheckedAnswer:
         """Like `json` for a long list, whose items the caller validates. They are plain dicts, which is faster."""
@@ -119,7 +125,12 @@ class HttpTransport:
         return body
 
     async def _exchange(
-        self, method: str, path: str, body: dict[str, object] | None = None, query: Query | None = None
+        self,
+        method: str,
+        path: str,
+        body: dict[str, object] | None = None,
+        query: Query | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> tuple[int, bytes]:
         total_s = self._timeout_s
         timeout_ms = (body or query or {}).get("timeout_ms")
@@ -133,7 +144,7 @@ class HttpTransport:
             timeout = aiohttp.ClientTimeout(total=left_s, sock_connect=min(CONNECT_TIMEOUT_S, left_s))
             try:
                 async with self._session_for_http().request(
-                    method, url, data=payload, timeout=timeout, allow_redirects=False
+                    method, url, data=payload, headers=headers, timeout=timeout, allow_redirects=False
                 ) as response:
                     raw = await response.content.read(ANSWER_BYTES_MAX)
                     while not response.content.at_eof() and len(raw) < ANSWER_BYTES_MAX:

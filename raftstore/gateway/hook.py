@@ -11,6 +11,7 @@ arguments, and with the session as JSON on standard input:
 - `check`, `list` and `routes`, only if the program declares them (`hook_watch.py`, `hook_forwarding.py`).
   `hook_health.py` says what follows from a fault.
 - `refuse`, likewise (`hook_refusals.py`): an `attach` has failed. Send that login to its next gateway.
+- `instances`, likewise (`hook_admission.py`): print where the VPN listens, and whom its files deny.
 
 **Why no other gateway carries a client while this one does.** Another gateway may start in four cases:
 
@@ -44,15 +45,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
-from raftstore.errors import RaftstoreError
+from raftstore.errors import RaftstoreError, Rejected
 from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateDeadline, Observation
 from raftstore.gateway.hook_absent import AbsentClients
+from raftstore.gateway.hook_admission import Admission
 from raftstore.gateway.hook_clients import VpnClients
 from raftstore.gateway.hook_forwarding import ForwardingWatch
 from raftstore.gateway.hook_health import DEVICES, HookHealth
+from raftstore.gateway.hook_places import GatedPlace, GatedPlaces
 from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
 from raftstore.gateway.hook_refusals import Refusals
 from raftstore.gateway.hook_watch import VPN_ADVICE, VpnWatch
@@ -61,7 +64,7 @@ from raftstore.gateway.loops import COMPARE_S, GATE, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import LEASE_LAPSED, GatewayApi, Node, take_up
-from raftstore.types import Session, SessionState
+from raftstore.types import Binding, Reason, Session, SessionState
 
 PROGRAMS_AT_ONCE = (
     32  # concurrent `acquire` calls, and as many repeated releases of lost sessions. Further calls queue.
@@ -76,14 +79,6 @@ PAGE = 1_000  # how many sessions are renewed or rebound concurrently
 IKE_PORTS = (500, 4500)
 
 log = logging.getLogger("raftstore.hook")
-
-
-class GatedPlace(NamedTuple):
-    """A client-facing network device with a port, or the VPN's tunnel device without one."""
-
-    device: str
-    port: int | None = None
-    protocol: str = "udp"
 
 
 class Hook:
@@ -107,8 +102,11 @@ class Hook:
         )
         self._forwarding = ForwardingWatch(self._program, self._loops)
         self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle, self._watch, self._forwarding)
+        self._places = GatedPlaces(node.node_id, places)
         self._refusals = Refusals(self._program)
-        self._places = places
+        self._admission = Admission(
+            store, self._sessions, self._loops, self._program, self._places, self._deadline, self._lifecycle
+        )
         self._is_reset = asyncio.Event()  # clear until the first `reset` finishes, and during one for lost sessions
         self._resetting = asyncio.Lock()
         self._resets_begun = self._resets_done = 0  # by `_reset_for_stop`
@@ -122,6 +120,7 @@ class Hook:
         self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
         store.attach(status=self._status, why_not_serving=self.why_not_serving)
         store.send_logins_on(self._health.why_sending_on)
+        store.check_logins(self._check_login)
         store.limit_releases(MOVES_AT_ONCE)  # Otherwise a release would use up its timeout in the queue.
         node.on_release(self._release_session)
         node.on_assigned(lambda session: self._spawn(session.session_id, self._acquire(session)))
@@ -157,7 +156,12 @@ class Hook:
     def _status(self) -> GatewayStatus:
         refused = self._refused.copy()
         status = GatewayStatus(clients={session_id: {"problem": why} for session_id, why in refused.items()})
-        if warnings := self._deadline.warnings() + self._health.own_warnings() + self._watch.warnings():
+        if (
+            warnings := self._deadline.warnings()
+            + self._health.own_warnings()
+            + self._watch.warnings()
+            + self._admission.warnings()
+        ):
             status["warnings"] = warnings
         return status | self._deadline.status() | self._health.status() | self._watch.status()
 
@@ -173,7 +177,7 @@ class Hook:
         await self._deadline.take_gate()
         if self.gate is not None:
             self.gate.shut()
-            await asyncio.to_thread(self._attach_gate, self.gate)
+            await self._places.attach(self.gate)
         try:
             await self._reset_and_serve()
         except HookError as problem:
@@ -183,8 +187,8 @@ class Hook:
             self._loops.retry_until_success("its startup", self._reset_and_serve)
 
     def _warn_of_plain_esp(self) -> None:
-        has_device = any(place.port is None for place in self._places)
-        if not has_device and any(place.port in IKE_PORTS and place.protocol == "udp" for place in self._places):
+        has_device = any(place.port is None for place in self._places.named)
+        if not has_device and any(place.port in IKE_PORTS and place.protocol == "udp" for place in self._places.named):
             log.warning(
                 "%s gates the ports of IPsec, but no device. Plain ESP has no port and passes that gate, so two "
                 "gateways can serve one client. Add --gate for an XFRM or VTI device, or force UDP encapsulation",
@@ -193,6 +197,7 @@ class Hook:
 
     async def _reset_and_serve(self) -> None:
         await self._reset()
+        await self._admission.start()
         self._is_reset.set()
         loops = self._loops
         loops.repeat(GATE, self._guard, GUARD_S)
@@ -239,6 +244,14 @@ class Hook:
         return {*given_up, *self._clients.kept, *self._clients.lost, *self._tasks.values()}
 
     # --- arriving and departing sessions ------------------------------------------------------------------------------
+    async def _check_login(self, session_id: str, binding: Binding, description: str) -> None:
+        try:
+            await self._admission.check(session_id, binding, description)
+        except Rejected as refusal:
+            if refusal.reason is Reason.NOT_GATED and self._program.declares("refuse"):
+                self._refusals.note(session_id, binding)  # A denied client has no next gateway.
+            raise
+
     def _note_bound(self, session: Session) -> None:
         self._clients.note_bound(session)
 
@@ -373,7 +386,7 @@ class Hook:
         for session_id in self._clients.begin_attempts():
             self._spawn(session_id, self._release_lost(session_id))
         cleared = self._deadline.cleared(Observation(until_ns, logged=logged), self._clients.lost)
-        if not self._clients.lost and self._health.may_resume():
+        if not self._clients.lost and self._health.may_resume() and not self._admission.why_unsafe():
             self._lifecycle.resume()
         if cleared is not None and not self._lifecycle.is_stopping and self._lifecycle.resignation is None:
             self._deadline.advance(cleared)
@@ -438,13 +451,6 @@ class Hook:
             return False
         return True
 
-    def _attach_gate(self, gate: Gate) -> None:
-        for place in self._places:
-            if place.port is None:
-                gate.attach_tunnel(place.device)
-            else:
-                gate.attach_port(place.device, place.port, place.protocol)
-
     # --- other periodic tasks -----------------------------------------------------------------------------------------
     async def _maintain(self) -> None:
         """Forget refusals that no longer apply, and reattach the gate to devices that were recreated."""
@@ -454,7 +460,7 @@ class Hook:
                 del self._refused[session_id]  # Its client has connected, or it has ended.
         self._clients.unacquired = {s for s in self._clients.unacquired if await self._attached_here(s)}
         if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
-            await asyncio.to_thread(self._attach_gate, self.gate)
+            await self._places.attach(self.gate)
 
     async def _follow_health(self) -> None:
         self._health.check()

@@ -17,6 +17,8 @@ UNANSWERED = "udp-unanswered"  # replaces "udp" after silence has moved the sess
 ROTATED_KEY = "wireguard-key"
 # Replaces the probe notice in the report of a gateway whose conntrack table is full.
 CONNTRACK_FULL = "conntrack-full"
+# The HTTP header in which a connect script describes the login of an `attach`. Earlier releases ignore it.
+LOGIN_HEADER = "Raftstore-Login"
 
 
 def has_no_answer(binding: Binding | None) -> bool:

@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel.waiting import until
@@ -24,6 +26,7 @@ from raftstore.testing.files import CONFIG_NAME, default_ids
 from raftstore.testing.network import PEER_PORT, SIDES, GatewayNetwork, Namespace
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import wait_until
+from tests.examples.openvpn_pki import VALID, day
 from tests.support.ordinary_user import with_open_code
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
@@ -87,6 +90,8 @@ class OpenVpnGateways(LocalProcesses):
         if why := why_no_namespaces():
             pytest.skip(why)
         self.instances = instances
+        self.gated: Sequence[Instance] | None = None  # those that the node's options name, by default all
+        self._servers: dict[tuple[str, str], ChildProcess] = {}
         self.more = more
         self.scripts = SCRIPTS
         self.server = printed("dev tun0").replace("10.8.1.0", "10.8.0.0")  # One address reaches any gateway.
@@ -118,6 +123,18 @@ class OpenVpnGateways(LocalProcesses):
             self._sign(stem, name)
         return self._keys / stem
 
+    def certificate(self, name: str) -> x509.Certificate:
+        return x509.load_pem_x509_certificate(self.certify(name).with_suffix(".crt").read_bytes())
+
+    def revocation_list(self, *names: str) -> str:
+        """Return a list that revokes these clients."""
+        certificates = map(self.certificate, names)
+        revoked = [x509.RevokedCertificateBuilder(each.serial_number, day(-1)).build() for each in certificates]
+        authority = x509.load_pem_x509_certificate((self._keys / "ca.crt").read_bytes())
+        key: Any = load_pem_private_key((self._keys / "ca.key").read_bytes(), None)
+        builder = x509.CertificateRevocationListBuilder(authority.subject, day(-1), day(VALID), [], revoked)
+        return builder.sign(key, None).public_bytes(Encoding.PEM).decode()
+
     def start(self, *node_ids: str) -> None:  # type: ignore[override]
         for node_id in node_ids:
             for instance in self.instances:
@@ -128,8 +145,10 @@ class OpenVpnGateways(LocalProcesses):
     def start_node(self, node_id: str) -> None:
         command = [*self.hosts[node_id].enter, *self.program(), "run", "--node", node_id, *self.options(node_id)]
         command += ["--config", str(self.directory / CONFIG_NAME), "--hook", str(self.scripts / "hook")]
-        for instance in self.instances:
+        gated = self.instances if self.gated is None else self.gated
+        for instance in gated:
             command += ["--gate", instance.device, "--gate", f"outer:{instance.port}"]
+        command += [] if gated else ["--no-gate"]
         self.start_process(node_id, command, {"OPENVPN_SOCKET": f"{self.directory}/{node_id}.openvpn"})
 
     def start_server(self, node_id: str, instance: Instance) -> None:
@@ -144,7 +163,12 @@ class OpenVpnGateways(LocalProcesses):
         more = f"{ON_THIS_MACHINE}{self.more}".format(node_id=node_id, directory=self.directory)
         settings = replaced(f"{self.server}{instance.settings}\n", places) + more
         log = self._start_openvpn(self.hosts[node_id], settings, *with_open_code())
+        self._servers[node_id, instance.device] = self.hosts[node_id].processes[-1]
         wait_until(lambda: "Initialization Sequence Completed" in log.read_text())
+
+    def restart_server(self, node_id: str, instance: Instance) -> None:
+        self._servers[node_id, instance.device].kill()
+        self.start_server(node_id, instance)
 
     def start_client(
         self, device: Namespace, name: str = "alice", at: Sequence[int] = (), instance: Instance = UDP, more: str = ""

@@ -23,8 +23,11 @@ def write_script(path, text):
 
 async def test_clients_of_a_foreign_connect_script_are_released_and_reported():
     """It has replaced ours at the UDP instances. Alice has also logged in properly, over TCP."""
-    foreign = UDP._replace(settings=f"{UDP.settings}\nclient-connect /bin/true")
-    async with OpenVpnGateways(foreign, TCP) as site:
+    ours = "client-connect /etc/raftstore/client-connect\n"
+    tcp = TCP._replace(settings=ours + TCP.settings)
+    site = OpenVpnGateways(UDP._replace(settings="client-connect /bin/true"), tcp)
+    site.server = site.server.replace(ours, "")
+    async with site:
         proper = await site.log_in("alice", 1, TCP)
         strays = [await site.log_in("alice", 2)]
         strays += [await site.log_in(name, 1) for name in ("alice smith", "alice:", '[b]"Zoë\\')]
@@ -41,7 +44,8 @@ async def test_clients_of_a_foreign_connect_script_are_released_and_reported():
 
 async def test_the_recipe_chains_a_script_of_ones_own():
     [recipe] = re.findall(r"```sh\n(#!.*?)```", GUIDE.read_text(), re.DOTALL)
-    site = OpenVpnGateways(UDP, size=1, more="client-connect {directory}/both")
+    site = OpenVpnGateways(UDP, size=1)
+    site.server = site.server.replace("/etc/raftstore/client-connect", "/etc/raftstore/both")
     own = site.directory / "own"
     write_script(own, '#!/bin/sh\necho "$common_name" >>"$0.calls"\n[ "$common_name" = alice ]')
     recipe = recipe.replace("/etc/openvpn/my-connect", str(own)).replace("/etc/raftstore", str(SCRIPTS))

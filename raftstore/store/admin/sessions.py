@@ -10,7 +10,7 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable, Mapping
 from inspect import Parameter, getdoc, signature
-from typing import TYPE_CHECKING, TypedDict, Unpack
+from typing import TYPE_CHECKING, TypedDict, Unpack, cast
 
 import orjson
 from aiohttp import web
@@ -18,6 +18,7 @@ from aiohttp import web
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.protocol import ops
 from raftstore.protocol.ending import CREATED_AT_MS, FORCE, REASON
+from raftstore.protocol.gateway_names import LOGIN_HEADER
 from raftstore.session_ops import PROMISE_MAX_MS, PROMISE_MS, SESSION_OPS, SessionOps
 from raftstore.status import Explanation, Outcome, Ownership, SessionJson
 from raftstore.store.admin import bodies, values
@@ -336,8 +337,17 @@ class SessionHandlers(Handlers):
         """Call the method of `SessionOps` that has this name."""
         if arguments.get("operator"):  # This flag allows ending sessions of other nodes too.
             check_role(request, self._node.node_id, OPERATOR)
-        work = getattr(asked(self._node, request), name)
-        return await self._answer_with(request, session_id, work(session_id, **arguments))
+        node = asked(self._node, request)
+
+        async def work() -> Session:
+            if name == "attach":
+                assert session_id is not None
+                login = request.headers.get(LOGIN_HEADER, "")
+                await node._runtime.gateway.check_login(session_id, cast(Binding, arguments["binding"]), login)
+            session: Session = await getattr(node, name)(session_id, **arguments)
+            return session
+
+        return await self._answer_with(request, session_id, work())
 
     async def _answer_with(
         self, request: web.Request, session_id: str | None, work: Awaitable[Session]

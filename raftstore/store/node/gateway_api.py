@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, KeysView
+from collections.abc import Awaitable, Callable, Collection, KeysView
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import NamedTuple
@@ -154,6 +154,13 @@ class GatewayApi:
     def send_logins_on(self, why: Callable[[], str | None]) -> None:
         """Make `Node.attach` refuse while `why` returns a reason. Otherwise a low disk no longer refuses it."""
         self._runtime.gateway.why_sending_on = why
+
+    def check_logins(self, check: Callable[[str, Binding, str], Awaitable[None]]) -> None:
+        """Let `check` reject each `attach` of the HTTP API, which must run on the gateway's loop.
+
+        It gets the session id, the binding, and the connect script's description of the login.
+        """
+        self._runtime.gateway.check_login = check
 
     def limit_releases(self, at_once: int) -> None:
         """Limit how many sessions the node releases concurrently. Call this before the node starts."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -26,6 +26,10 @@ class Steering(NamedTuple):
     fetch_timeout_s: float = 0.0  # how long a drain waits for that
 
 
+async def _admit_all(session_id: str, binding: Binding, login: str) -> None:
+    """Only a hook checks logins."""
+
+
 @dataclass(slots=True)
 class AttachedGateway:
     """The gateway that serves a node's sessions. The defaults apply to a node without one."""
@@ -37,5 +41,6 @@ class AttachedGateway:
     on_refused: Callable[[str, Binding], object] = lambda session_id, binding: None  # a failed `attach`; thread-safe
     # Why an `attach` belongs at a healthier gateway. Only a gateway whose clients log in has it; thread-safe
     why_sending_on: Callable[[], str | None] | None = None
+    check_login: Callable[[str, Binding, str], Awaitable[None]] = _admit_all  # before an `attach` of the HTTP API
     client_prefix: Callable[[], str] | None = None  # It starts a session for each table entry that has this prefix.
     steering: Steering = field(default_factory=Steering)
