@@ -40,7 +40,6 @@ CLEAN_UP = "kubectl delete --ignore-not-found pod/vpn-operator secret/vpn-operat
 WG0 = "etc/wireguard/wg0.conf"
 [CONNTRACKD] = blocks("networks.md", "NAT with conntrackd")
 [ANNOUNCE] = blocks("clouds.md", "Install the program")
-[METADATA] = blocks("clouds.md", "Keep clients away from the metadata service")
 # Each block that replaces a file, with that file and the commands that must succeed first.
 REPLACING = {
     "fallback": (blocks("recovery.md", "Fall back to a plain server")[0], WG0, ("export",)),
@@ -48,10 +47,9 @@ REPLACING = {
     "move out": (blocks("move-in.md", "4. Move out again")[0], WG0, ("export",)),
     "conntrackd": (CONNTRACKD, "etc/conntrackd/conntrackd.conf", ("example conntrackd.conf",)),
     "announce": (ANNOUNCE, "etc/raftstore/announce", ("example",)),
-    "metadata": (METADATA, "etc/raftstore/metadata.nft", ("example",)),
 }
 # These replace a file that the reader may have written.
-KEEPING = ("fallback", "docker fallback", "move out", "conntrackd", "announce", "metadata")
+KEEPING = ("fallback", "docker fallback", "move out", "conntrackd", "announce")
 # Each block that makes a backup, with the files that it writes on a given day.
 BACKING_UP = {
     "kubernetes backup": (page.BACK_UP, ("vpn-{}.snap",)),

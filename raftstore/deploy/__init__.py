@@ -32,7 +32,6 @@ FILES = {
     "announce-route": "A program for --announce, which moves the virtual IP on a Linux router.",
     "announce-aws": "The same for AWS, with its check: a secondary address or an Elastic IP, and routes.",
     "announce-hetzner": "The same for a Floating IP in Hetzner Cloud, with its check.",
-    "metadata.nft": "Keeps clients away from a cloud's metadata service, for gateways without NAT.",
     "conntrackd.conf": "Lets connections through NAT survive a failover.",
     "conntrackd-override.conf": "The settings that conntrackd.service needs for that.",
     "kubernetes/embedded.yaml": "Runs three servers that embed their nodes on Kubernetes.",

@@ -56,7 +56,7 @@ def wireguard_jobs(
     def inspect(name: str, find: Callable[[WireguardTable], list[Finding]], ok_detail: str, shown_by: str = "") -> Job:
         return Job(name, lambda: _checks(name, find(settings), ok_detail), shown_by, notified=True)
 
-    programs = ["ip", "wg", *(["tc"] if has_gate else []), *(["ping"] if settings.health_address else [])]
+    programs = ["ip", "wg", "tc", *(["ping"] if settings.health_address else [])]
     programs += ["nft"] if settings.masquerade else []
     yield Job("programs", partial(kernel.check_programs, programs))
     yield Job("rights", partial(rights.check_capabilities, rights.of_wireguard(settings, has_gate=has_gate)))

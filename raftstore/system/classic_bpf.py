@@ -20,6 +20,7 @@ _COPY_TO_X = 0x07
 _FIND_ATTRIBUTE = 0xFFFF_F00C  # SKF_AD_NLATTR. Loading from it yields the offset of a netlink attribute, or 0.
 _ATTRIBUTE_HEADER_BYTES = 4
 _AND = 0x54
+_JUMP = 0x05
 _IF_EQUAL = 0x15
 _IF_AT_LEAST = 0x35
 _RETURN = 0x06
@@ -61,6 +62,12 @@ class Instruction(NamedTuple):
 def compile_rules(rules: Iterable[Rule], otherwise: int) -> list[Instruction]:
     """Return a program whose result is the verdict of the first matching rule."""
     return [*(instruction for rule in rules for instruction in _compile(rule)), _return(otherwise)]
+
+
+def only_if(tests: Sequence[Bytes], program: Sequence[Instruction], otherwise: int) -> list[Instruction]:
+    """Return a program that runs `program` for the packets that pass all these tests."""
+    *comparisons, verdict = _compile(Rule(tests, otherwise))
+    return [*comparisons, Instruction(_JUMP, 0, 0, 1), verdict, *program]
 
 
 def _compile(rule: Rule) -> list[Instruction]:

@@ -37,7 +37,7 @@ from raftstore.wireguard.shared_settings import (
 
 ENDPOINT_SETTINGS = ("address", "port")  # Clients cannot reach a gateway that has these wrong.
 LANS = "lans"  # Not a setting: in a report, it lists the digests of the extra LANs that the gateway forwards for.
-REPORTED_LANS_MAX = 6  # LANs beyond this many are not compared.
+REPORTED_LANS_MAX = 5  # LANs beyond this many are not compared.
 
 Digests = Mapping[str, Mapping[str, str]]  # by node id, then by setting name
 

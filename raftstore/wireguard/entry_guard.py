@@ -4,7 +4,8 @@ The guard rejects a client that covers a node or a router, and removes it from t
 appears later. This needs no quorum, because such a client may be the reason that there is none. The reconciler then
 tries to serve the client again, which gets the rejection into the status.
 
-The guard also keeps the kernel in sync with the clients that are not served here (`kernel/absent_clients.py`).
+The guard also keeps the kernel in sync with the clients that are not served here (`kernel/absent_clients.py`), and
+with what clients may reach (`kernel/destinations.py`).
 
 If a check cannot run, no client is stopped. The guard uses its last known state, and warns.
 """
@@ -29,17 +30,19 @@ from raftstore.members import ClusterMap
 from raftstore.store.node.gateway_api import Node
 from raftstore.system.programs import CommandError, NotReadyYet
 from raftstore.wireguard.clients.entry import printable
+from raftstore.wireguard.clients.file_settings import FILE_SETTINGS
 from raftstore.wireguard.clients.hosts import NamedHosts
 from raftstore.wireguard.kernel.absent_clients import AbsencePlan, plan_absences
 from raftstore.wireguard.kernel.changes import ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.client_setup import Prefixes, prefixes_of
 from raftstore.wireguard.kernel.data_path import KernelPath
+from raftstore.wireguard.kernel.destinations import allowed_destinations
 from raftstore.wireguard.kernel.device import Batches, Device, Peer
 from raftstore.wireguard.kernel.fallback_routes import remove_fallback_routes
 from raftstore.wireguard.kernel.notifications import Subject
 from raftstore.wireguard.kernel.probe_peer import candidates, one_of_each
 from raftstore.wireguard.kernel.silent_neighbours import SilentNeighbours
-from raftstore.wireguard.kernel.state import Address
+from raftstore.wireguard.kernel.state import Address, Network
 from raftstore.wireguard.kernel.surroundings import Surroundings, Topology
 
 FOLLOW_EVERY_S = 0.25  # A new client is served one lease after its entry appears. All gateways must know it by then.
@@ -83,10 +86,11 @@ class EntryGuard:
         self._refusals: dict[Peer, str] = {}  # from a batch of checks, until `check` takes them
         self._lock = asyncio.Lock()
         self._machine: Topology | None = None
-        self._judged: tuple[object, ...] = ()  # the inputs that the next three were computed from
+        self._judged: tuple[object, ...] = ()  # the inputs that the next four were computed from
         self._clients: dict[str, Prefixes] = {}
         self._surroundings = Surroundings(settings, Topology(), {}, {})
         self._plan: AbsencePlan | None = None
+        self._destinations: frozenset[Network] | None = None
         self._restored: tuple[AbsencePlan | None, Device | None] = (None, None)  # which plan was tried on which device
         self._cleared: tuple[Mapping[Address, str], Device] | None = None  # No peer of this device covers these hosts.
         self._checked_s = -math.inf  # when the last clients were checked
@@ -122,15 +126,24 @@ class EntryGuard:
         async with self._lock:
             machine = self._machine
             table = self._table()
-            if self._judged != (machine, named, table):
+            file_settings = self._file_settings()
+            if self._judged != (machine, named, table, file_settings):
                 hosts = self._surroundings.hosts
-                await asyncio.to_thread(self._judge, machine, named, table)
-                self._judged = (machine, named, table)
+                await asyncio.to_thread(self._judge, machine, named, table, file_settings)
+                self._judged = (machine, named, table, file_settings)
                 if self._surroundings.hosts != hosts:
                     self._stragglers_until_s = self._checked_s + CARRY_MAX_S
                     self._reviews.repeat()
+            await self._limit_destinations()
             if self._plan is not None and self._restored != (self._plan, self._open_device()):
                 await self._restore()
+
+    async def _limit_destinations(self) -> None:
+        """The restorer retries after a failure, and reports it."""
+        limiter = self._path.destinations
+        if self._destinations is not limiter.allowed and self._open_device() is not None:
+            with contextlib.suppress(CommandError):
+                await self._do(limiter.allow, self._destinations)
 
     async def watch(self) -> None:
         """Run the checks that are due. This is nearly free while nothing changes."""
@@ -187,13 +200,20 @@ class EntryGuard:
             return self._node.cluster_map()
         return None
 
+    def _file_settings(self) -> bytes | None:
+        with contextlib.suppress(Unavailable):
+            return self._node.table().entries.get(FILE_SETTINGS)
+        return None
+
     async def _read_machine(self) -> None:
         with self._trying("read its routes"):
             machine = await asyncio.to_thread(Topology.read, self._settings.device)
             if machine != self._machine:  # Keeping the same object makes the comparison in `follow` cheap.
                 self._machine = machine
 
-    def _judge(self, read: Topology | None, named: Mapping[Address, str], table: Table | None) -> None:
+    def _judge(
+        self, read: Topology | None, named: Mapping[Address, str], table: Table | None, file_settings: bytes | None
+    ) -> None:
         """Decide which clients' addresses and networks are safe to route.
 
         If the machine's state has never been read, only the nodes are known, and no route is safe to add.
@@ -205,6 +225,10 @@ class EntryGuard:
         sites = {a.network_address: c.networks for c in self._clients.values() if c.networks for a in c.addresses}
         # Without the table, any next hop may be a site, unless it leads to a node or to the Internet.
         self._surroundings = Surroundings(self._settings, machine, named, machine.routers if table is None else sites)
+        if table is not None:
+            allowed = allowed_destinations(self._settings, file_settings, self._clients.values(), self._surroundings)
+            if allowed != self._destinations:  # Keeping the same object makes the comparison in `follow` cheap.
+                self._destinations = allowed
         if read is not None and table is not None:
             self._plan = plan_absences(self._settings, self._clients, self._surroundings)
             self.probe_addresses = one_of_each(self._free_for_probes(read, table))

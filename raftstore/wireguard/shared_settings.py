@@ -18,6 +18,7 @@ import orjson
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
+from raftstore.wireguard.kernel.destinations import dns_beyond_networks
 
 PUBLIC_KEY = "public_key"
 ANNOUNCE = "--announce"  # whether the gateway has a program. Its path is local to the machine.
@@ -27,7 +28,7 @@ LOCAL_KEYS = frozenset(
         *("key", "device", "outer", "inner"),  # names that are local to one machine
         *("health_address", "probe"),  # how one gateway is checked
         *("announce_timeout_ms", "announce_every_ms"),  # for one gateway's announce program
-        *("endpoint", "dns"),  # for client files
+        *("endpoint", "dns"),  # for client files. Of `dns`, only what it adds to `networks` is shared.
     }
 )
 DIGEST_BYTES = 4
@@ -38,6 +39,7 @@ def shared_settings_of(
 ) -> dict[str, str]:
     """Return each shared setting as a string, in cluster.conf syntax. The order within a list is ignored."""
     values = {field.name: getattr(settings, field.name) for field in fields(settings) if field.name not in LOCAL_KEYS}
+    values["dns"] = tuple(map(str, dns_beyond_networks(settings)))
     texts = {name: orjson.dumps(sorted(set(v)) if isinstance(v, tuple) else v).decode() for name, v in values.items()}
     if settings.mode == FLOATING:
         texts[ANNOUNCE] = "a program" if has_announce_program else "none"

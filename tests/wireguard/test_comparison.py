@@ -53,6 +53,14 @@ def test_each_key_of_the_table_is_shared_or_local():
     assert {field.name for field in fields(WireguardTable)} - LOCAL_KEYS == TERMS.keys()
 
 
+@pytest.mark.parametrize(
+    ("networks", "differs_in"), [(("10.0.0.0/24",), ["dns"]), (("10.0.0.0/8",), []), ((), [])], ids=range(3)
+)
+def test_dns_servers_must_agree_only_outside_the_networks(networks, differs_in):
+    comparison, _ = compared(report(networks=networks), networks=networks, dns=("10.1.0.53", "example.org"))
+    assert comparison.status["differs_in"] == differs_in
+
+
 @pytest.mark.parametrize("name", TERMS)
 def test_both_gateways_name_a_difference_and_stay_fit(name):
     changed = {name: TERMS[name]}

@@ -94,7 +94,7 @@ def export(target: Target, local: bool) -> None:
 
     It contains the gateways' private key and all preshared keys, so keep it secret. Disabled clients are commented out,
     and `raftstore wireguard import` reads them back. A stored value that wg-quick would reject, such as an invalid
-    endpoint, is reported and left out.
+    endpoint, is reported and left out. A plain server does not limit its clients to wireguard.networks.
 
     Without a majority, run it on a gateway with --local. That reads the node's disk, so the node need not be running.
 

@@ -50,6 +50,9 @@ def client_settings(
     first change the cluster stores all four values, and those in cluster.conf no longer apply to clients' files. No
     tunnel is interrupted. A change takes effect for a client when you update its file.
 
+    Clients can reach these networks and DNS servers, besides those in the gateways' cluster.conf. One that you remove
+    from both is blocked at once.
+
     \b
       raftstore wireguard client-settings
       raftstore wireguard client-settings --dns 10.0.0.53 --dns example.org

@@ -1,6 +1,7 @@
 """Settings for client files, kept in the shared table so that every machine writes the same files.
 
-They override the keys of the same name in [wireguard], but only in client files. No gateway reads them.
+They override the keys of the same name in [wireguard], but only in client files. Gateways only add their networks and
+DNS servers to what clients may reach.
 """
 
 from __future__ import annotations

@@ -28,6 +28,7 @@ from raftstore.wireguard.kernel.absent_clients import AbsentClients
 from raftstore.wireguard.kernel.client_addresses import ClientAddresses
 from raftstore.wireguard.kernel.client_networks import ClientNetworks
 from raftstore.wireguard.kernel.client_setup import EntryReader
+from raftstore.wireguard.kernel.destination_filter import DestinationFilter
 from raftstore.wireguard.kernel.device import Device, Peer, host_network, tunnel_mtu
 from raftstore.wireguard.kernel.findings import Finding
 from raftstore.wireguard.kernel.forwarding import ExtraLan, extra_lans, remove_old_forwarding, restore_forwarding
@@ -80,6 +81,7 @@ class KernelPath:
         self._networks = ClientNetworks(settings.device)
         self.absent = AbsentClients(settings, self._restore_masquerade)
         self.restrictions = Restrictions(settings, self.remove_peers)
+        self.destinations = DestinationFilter(settings)
         self.virtual_ip: OuterAddress
         self.sockets: list[socket.socket] = []
         self._source_routes = source_routes_of(settings)
@@ -240,6 +242,7 @@ class KernelPath:
 
     def _make_room(self, peers: list[Peer]) -> None:
         """Adjust the access lists, the probe peer, the gate and forwarding to the addresses of these peers."""
+        self.destinations.ensure()
         self.restrictions.admit(peers)
         of_probes = self.probe_peer.addresses
         self.probe_peer.yield_to(peers)
@@ -367,6 +370,7 @@ class KernelPath:
         return (
             self._restore_masquerade,
             self._restore_device,
+            self.destinations.restore,
             self._remove_leftovers,
             self._gating.restore_proxy_interfaces,
             partial(restore_tunnel_addresses, self._settings),

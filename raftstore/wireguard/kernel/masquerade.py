@@ -15,9 +15,6 @@ packets unless `nf_conntrack_tcp_be_liberal` is set.
 Packets to another gateway are the exception. It has the virtual IP too, so it would drop them, or send the reply to
 itself. That does not matter for a probe, which is translated to the virtual IP like a client's packet, to test whether
 the network accepts it.
-
-With NAT, a cloud's metadata service would take a client for the machine, and give it the machine's credentials. So the
-table drops clients' TCP to such services, whose ports vary. It spares DNS, which providers serve at the same addresses.
 """
 
 from __future__ import annotations
@@ -36,8 +33,6 @@ from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.state import MARK, Address, Link, Network
 from raftstore.wireguard.kernel.stranded_flows import forget_stranded_flows
 
-# The usual address, then Azure's second one, and those of AWS and Google for IPv6. `deploy/metadata.nft` has them too.
-METADATA_SERVICES = ("169.254.169.254", "168.63.129.16", "fd00:ec2::254", "fd20:ce::254")
 _FAMILIES = {4: "ip", 6: "ip6"}
 _UNPRIVILEGED_PORTS = range(1024, 65_536)
 
@@ -143,12 +138,10 @@ def _definition(
     """Return the table definition in the same form that `nft` lists it."""
     translations = _translations(settings, gateways, probes)
     chains = [_chain("postrouting", "type nat hook postrouting priority srcnat", translations)]
-    arriving = list(_no_metadata(settings))
-    if settings.mode == FLOATING:
-        arriving.append(_between_clients(settings))
     if settings.mode == FLOATING and settings.address:
         chains.append(_chain("input", "type filter hook input priority filter", [_no_resets(settings)]))
-    chains.append(_chain("prerouting", "type filter hook prerouting priority raw", arriving))
+    if settings.mode == FLOATING:
+        chains.append(_chain("prerouting", "type filter hook prerouting priority raw", [_between_clients(settings)]))
     return "\n".join([f"table {table} {{", *chains, "}\n"])
 
 
@@ -194,11 +187,6 @@ def _to_sites(settings: WireguardTable) -> Iterator[str]:
         if hops := [str(address) for address in sorted((a for a in sites if a.version == version), key=int)]:
             listed = hops[0] if len(hops) == 1 else f"{{ {', '.join(hops)} }}"
             yield f'oifname "{settings.inner}" rt {family} nexthop {listed} return'
-
-
-def _no_metadata(settings: WireguardTable) -> Iterator[str]:
-    for address in map(ip_address, METADATA_SERVICES):
-        yield f'iifname "{settings.device}" {_FAMILIES[address.version]} daddr {address} tcp dport != 53 drop'
 
 
 def _no_resets(settings: WireguardTable) -> str:

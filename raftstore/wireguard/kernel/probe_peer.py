@@ -33,8 +33,10 @@ RETRY_FILTER_S = 30.0  # between attempts to install a filter that the kernel re
 MAGIC = b"raftstore probe "  # starts the datagram that a prober sends to itself. WireGuard ignores it.
 TOKEN_BYTES = 8  # the length of the token after `MAGIC`
 
-_GO_ON = -1  # continue with the device's next filter
-_DROP = 2
+GO_ON = -1  # continue with the device's next filter
+DROP = 2
+
+_ACCEPT = 0  # without the later filters, because a probe goes to hosts that clients may not be allowed to reach
 _FILTER = ("ingress", "prio", "2", "handle", str(MARK), "protocol", "all", "bpf")
 _UDP_HEADER_BYTES = 8
 
@@ -250,7 +252,7 @@ class ProbePeer:
 
     def _bytecode(self, admission: ProbeAdmission) -> str:
         rules = (rule for address in admission.addresses for rule in self._rules(address, admission))
-        return as_bytecode(compile_rules(rules, otherwise=_GO_ON))
+        return as_bytecode(compile_rules(rules, otherwise=GO_ON))
 
     def _rules(self, own: Address, admission: ProbeAdmission) -> Iterator[Rule]:
         layout = LAYOUTS[own.version]
@@ -258,5 +260,5 @@ class ProbePeer:
         is_ping = [*layout.carries(layout.icmp), Bytes(layout.body, bytes([layout.echo_request]))]
         for tests, hosts in ((is_ping, admission.pinged), (layout.is_probe_datagram(self._port), admission.probers)):
             for host in sorted(host.packed for host in hosts if host.version == own.version):
-                yield Rule([*is_ours, Bytes(layout.destination, host), *tests], _GO_ON)
-        yield Rule(is_ours, _DROP)
+                yield Rule([*is_ours, Bytes(layout.destination, host), *tests], _ACCEPT)
+        yield Rule(is_ours, DROP)

@@ -1,10 +1,6 @@
 """`masquerade = true` rewrites the source of clients' packets, in a dedicated table."""
 
-import re
-import socket
-import sys
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
@@ -17,7 +13,6 @@ from raftstore.wireguard.clients.client_file import configuration
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import masquerade
 from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
-from tests.wireguard.documented import ROOT, blocks
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.real_clock
@@ -25,9 +20,6 @@ pytestmark = pytest.mark.real_clock
 CHANGED = ["the nftables table inet raftstore-wg0"]
 OWN = {"inner": ("10.20.0.1", "fd02::1"), "outer": ("203.0.113.1", "fd01::1")}
 FAR = ("203.0.113.50", "fd01::50")
-ALL_BUT_DNS = [
-    f"{address} tcp dport != 53" for address in ("169.254.169.254", "168.63.129.16", "fd00:ec2::254", "fd20:ce::254")
-]
 
 
 def restore(gateway, **keys):
@@ -90,67 +82,6 @@ def test_the_floating_table_is_not_rewritten_repeatedly(lone, address):
     with_handles = lone.first.sh("nft --handle list ruleset")
     restore(lone.first, mode="floating", address=address)
     assert lone.first.sh("nft --handle list ruleset") == with_handles
-
-
-def metadata_rules(gateway):
-    """The tests only read these rules, because none may send anything to those addresses."""
-    return re.findall(r'iifname "wg0" ip6? daddr (.*) drop', gateway.sh("nft list ruleset"))
-
-
-@pytest.mark.parametrize("mode", ["shared", "floating", "balanced"])
-def test_the_table_drops_all_tcp_but_dns_to_the_metadata_services(lone, mode):
-    restore(lone.first, mode=mode)
-    assert metadata_rules(lone.first) == ALL_BUT_DNS
-
-
-def test_an_upgraded_gateway_replaces_the_narrower_rules_that_it_finds(lone):
-    gateway = lone.first
-    restore(gateway)
-    former = re.sub(r".*168\.63\.129\.16.*\n", "", gateway.sh("nft list ruleset")).replace("!= 53", "80")
-    gateway.host.run("nft", "-f", "-", text=f"flush ruleset\n{former}")
-    assert len(metadata_rules(gateway)) == 3
-    gateway.start(masquerade=True)
-    assert metadata_rules(gateway) == ALL_BUT_DNS
-
-
-def test_the_recipe_without_nat_loads_the_same_rules_now_and_at_each_start(lone, tmp_path):
-    gateway = lone.first
-    [recipe] = blocks("Keep clients away from the metadata service", "sh", ROOT / "docs/run/clouds.md")
-    recipe = re.sub(r"/etc/(raftstore|systemd\S+)", str(tmp_path), recipe)
-    recipe = re.sub(r"^(apt|systemctl) .*", "true", recipe, flags=re.MULTILINE)
-    gateway.sh(recipe.replace("raftstore example", f"{sys.executable} -m raftstore example"))
-    assert metadata_rules(gateway) == ALL_BUT_DNS
-    [at_start] = re.findall(r"^ExecStartPre=\+(.*)", (tmp_path / "metadata.conf").read_text(), re.MULTILINE)
-    for before in ("true", "nft flush ruleset"):  # a restart, and a reboot
-        gateway.sh(f"{before}; {at_start}")
-        assert metadata_rules(gateway) == ALL_BUT_DNS
-
-
-def test_dns_and_udp_pass_where_http_is_dropped(lone, monkeypatch):
-    """An ordinary server stands in for a metadata service."""
-    gateway, client = lone.first, lone.net.near
-    gateway.start()
-    gateway.run(gateway.add_ipv6())
-    user = lone.user(client)
-
-    def connects(source, address, port):
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        with lone.net.inside.inside(lambda: socket.create_server((address, port), family=family)):
-            try:
-                client.inside(lambda: socket.create_connection((address, port), 2, (source, 0))).close()
-            except TimeoutError:
-                return False
-        return True
-
-    restore(gateway)
-    ways = list(zip(user.entry.addresses, INSIDE, strict=True))
-    wait_until(lambda: all(connects(source, address, 80) for source, address in ways))
-    monkeypatch.setattr(masquerade, "METADATA_SERVICES", INSIDE)
-    restore(gateway)
-    for source, address in ways:
-        assert not connects(source, address, 80)
-        wait_until(partial(connects, source, address, 53))
-        assert source_seen(client, source, lone.net.inside, address, far_port=80)
 
 
 def test_nft_is_needed_only_for_masquerade(lone, monkeypatch):

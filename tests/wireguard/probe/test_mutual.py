@@ -223,7 +223,7 @@ def test_a_gateway_without_probes_is_unknown_and_has_no_peer_for_them(net):
     assert "probed" not in net.status_of(standby)
     machine = net.machines[standby]
     assert machine.sh("wg show wg0 peers; ip route show dev wg0") == ""
-    assert "bytecode" not in machine.sh("tc filter show dev wg0 ingress")
+    assert "bytecode" not in machine.sh("tc filter show dev wg0 ingress prio 2")
     assert net.alarms() == []
 
 
@@ -239,7 +239,7 @@ def test_a_probe_is_not_a_client_and_makes_way_for_one(net):
     added = net.command("wireguard", "add", "alice", "--public-key", net.key, "--address", PROBE_ADDRESS)
     assert added.exit_code == 0, added.output
     net.wait(lambda: f"{net.key}\t{PROBE_ADDRESS}/32" in machine.sh("wg show wg0 allowed-ips"))
-    assert str(int(ip_address(PROBE_ADDRESS))) not in machine.sh("tc filter show dev wg0 ingress")
+    assert str(int(ip_address(PROBE_ADDRESS))) not in machine.sh("tc filter show dev wg0 ingress prio 2")
     warm = net.machines[standby]
     net.wait(lambda: f"{net.key}\t{PROBE_ADDRESS}/32" in warm.sh("wg show wg0 allowed-ips"))
     assert PROBE_ADDRESS not in warm.sh("ip route show dev wg0")  # The route of a warm client carries nothing.

@@ -1,0 +1,167 @@
+"""Drops packets from the tunnel unless their destination is allowed, with classic BPF filters of `tc`.
+
+These filters need no nftables, survive a firewall reload and this process, and disappear with the device. Routing rules
+would see the destination only after DNAT, as for a DNS server in a container. With `rp_filter`, they would also keep
+the gateway from answering ARP for its clients.
+
+A filter either drops a packet or leaves it to the next one, so their order does not matter. New filters are added
+before the old ones are removed. In between, a packet passes exactly if both sets allow it.
+
+A cloud's metadata service would take a client for the machine, and give it the machine's credentials. Its ports vary,
+so all are dropped except DNS, which providers serve at the same addresses.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Collection, Iterator, Sequence
+from ipaddress import collapse_addresses, ip_network
+from typing import Any
+
+from raftstore.config import WireguardTable
+from raftstore.gate.order import show_filters
+from raftstore.system import error_texts
+from raftstore.system.classic_bpf import Bytes, Instruction, Rule, as_bytecode, compile_rules, only_if
+from raftstore.system.programs import CommandError, run
+from raftstore.wireguard.kernel.destinations import configured_destinations
+from raftstore.wireguard.kernel.probe_peer import DROP, GO_ON, LAYOUTS
+from raftstore.wireguard.kernel.state import EVERYWHERE, MARK, Network, number_of
+
+METADATA_SERVICES = (
+    "169.254.169.254",  # most providers
+    "fd00:ec2::254",  # AWS
+    "168.63.129.16",  # Azure
+    "fd20:ce::254",  # Google
+    "fd00:c1::a9fe:a9fe",  # Oracle
+    "fd00:a9fe:a9fe::1",  # Linode
+    "169.254.42.42",  # Scaleway
+    "fd00:42::42",  # Scaleway
+    "100.100.100.200",  # Alibaba
+)
+# More networks get more filters, because the kernel may refuse to delete a filter that is larger than one page.
+NETWORKS_PER_FILTER = 24
+
+_PRIORITY = 3  # after the gate and the filter for probes
+_HANDLES = range(MARK << 24, (MARK + 1) << 24)
+_LISTED = re.compile(rf" pref {_PRIORITY} bpf .*?handle (0x\w+) .*bytecode '([^']*)'")
+_DNS_PORT = 53
+
+Program = list[Instruction]
+
+
+class DestinationFilter:
+    """The filters on one gateway's tunnel. All methods block, and must run in the data path thread."""
+
+    def __init__(self, settings: WireguardTable) -> None:
+        self._tunnel = settings.device
+        self.allowed: frozenset[Network] | None = None  # None until the node has caught up. Any thread may read this.
+        self._wanted = _bytecodes(configured_destinations(settings))
+        self._filtered: int | None = None  # the interface index of the tunnel, if it has a complete set of filters
+
+    def allow(self, networks: frozenset[Network]) -> None:
+        """Allow only these destinations from now on. If this fails, `restore` retries."""
+        self.allowed = networks
+        self._wanted = _bytecodes(networks)
+        self.restore()
+
+    def ensure(self) -> None:
+        """Raise CommandError unless the tunnel has filters. Those from before a failed update are enough."""
+        if self._filtered != number_of(self._tunnel):
+            self.restore()
+
+    def restore(self) -> list[str]:
+        """Reconcile the filters, and return what was changed.
+
+        Until `allow` is called, those of a previous process stay, because they also cover the shared table.
+        """
+        current = self._current()
+        number = number_of(self._tunnel)
+        is_complete = _metadata_filter() in current.values()  # That one is added last.
+        self._filtered = number if is_complete else None
+        if is_complete and self.allowed is None:
+            return []
+        place = f"dev {self._tunnel} ingress prio {_PRIORITY} protocol all"
+        unused = (handle for handle in _HANDLES if handle not in current)
+        missing = [code for code in self._wanted if code not in current.values()]
+        lines = [f"filter add {place} handle {next(unused):#x} bpf direct-action bytecode '{code}'" for code in missing]
+        lines += [f"filter del {place} handle {each:#x} bpf" for each in current if current[each] not in self._wanted]
+        if not lines:
+            return []
+        try:
+            if not current:  # Without a gate, nothing else adds the qdisc.
+                run("tc", "qdisc", "add", "dev", self._tunnel, "clsact", ignore=error_texts.ANY_ERROR)
+            run("tc", "-batch", "-", text="\n".join(lines))
+        except CommandError as problem:
+            needs = f"the kernel modules sch_ingress and cls_bpf, and the priority {_PRIORITY} on {self._tunnel}"
+            raise CommandError(f"{problem}; to limit what clients reach, the gateway needs {needs}") from None
+        self._filtered = number
+        return ["the filters that limit what clients reach"]
+
+    def _current(self) -> dict[int, str]:
+        listed = _LISTED.findall(show_filters(self._tunnel, "ingress"))
+        return {int(handle, 16): code for handle, code in listed if int(handle, 16) in _HANDLES}
+
+
+def _bytecodes(allowed: Collection[Network]) -> dict[str, None]:
+    programs: list[Program] = []
+    for version, everywhere in EVERYWHERE.items():
+        of_version: list[Any] = [network for network in allowed if network.version == version]
+        networks = list(collapse_addresses(of_version))
+        if networks != [everywhere]:
+            outermost = _folded(networks, programs)
+            programs.append(_program(everywhere, outermost))
+    return dict.fromkeys([*map(as_bytecode, programs), _metadata_filter()])
+
+
+def _metadata_filter() -> str:
+    return as_bytecode(compile_rules(_metadata_rules(), otherwise=GO_ON))
+
+
+def _metadata_rules() -> Iterator[Rule]:
+    for layout in LAYOUTS.values():
+        to_dns = Bytes(layout.body + 2, _DNS_PORT.to_bytes(2))
+        for protocol in (socket.IPPROTO_UDP, socket.IPPROTO_TCP):
+            yield Rule([*layout.carries(protocol), to_dns], GO_ON)
+    for service in map(ip_network, METADATA_SERVICES):
+        yield Rule([LAYOUTS[service.version].is_version, *_is_for(service)], DROP)
+
+
+def _folded(networks: Sequence[Network], programs: list[Program]) -> list[Network]:
+    """Return few enough networks for one filter, which cover these sorted and disjoint ones.
+
+    Where a supernet stands for several of them, its own filter is added to `programs`, and drops the rest of it.
+    """
+    if len(networks) <= NETWORKS_PER_FILTER:
+        return list(networks)
+    halves = [
+        _folded([network for network in networks if network.network_address in half], programs)
+        for half in _supernet(networks).subnets()
+    ]
+    if sum(map(len, halves)) <= NETWORKS_PER_FILTER:
+        return [network for half in halves for network in half]
+    programs += [_program(_supernet(half), half) for half in halves if len(half) > 1]
+    return [_supernet(half) for half in halves]
+
+
+def _supernet(networks: Sequence[Network]) -> Network:
+    first = networks[0]
+    host_bits = (int(first.network_address) ^ int(networks[-1].broadcast_address)).bit_length()
+    return first.supernet(new_prefix=first.max_prefixlen - host_bits)
+
+
+def _program(region: Network, allowed: Sequence[Network]) -> Program:
+    """Return the filter that drops the packets for this region, except those for the networks in it."""
+    inside = compile_rules((Rule(_is_for(network), GO_ON) for network in allowed), otherwise=DROP)
+    return only_if([LAYOUTS[region.version].is_version, *_is_for(region)], inside, otherwise=GO_ON)
+
+
+def _is_for(network: Network) -> list[Bytes]:
+    """Return the tests for the destination of a packet that has this network's IP version."""
+    offset = LAYOUTS[network.version].destination
+    address = network.network_address.packed
+    whole, bits = divmod(network.prefixlen, 8)
+    tests = [Bytes(offset, address[:whole])] if whole else []
+    if bits:
+        tests.append(Bytes(offset + whole, address[whole : whole + 1], network.netmask.packed[whole]))
+    return tests

@@ -1,0 +1,129 @@
+"""The filters that limit what clients reach, as the kernel holds and runs them.
+
+No test may send anything to a metadata service. So these read the programs back from the tunnel, and let the kernel run
+them as the filter of a Unix socket, where a packet is only bytes.
+"""
+
+import random
+import re
+import socket
+from ipaddress import ip_address, ip_network
+
+import pytest
+
+from raftstore.system.classic_bpf import Instruction, filter_socket
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.clients.keys import new_key, public_key
+from raftstore.wireguard.probe.packets import datagram
+
+pytestmark = pytest.mark.real_clock
+
+SOURCES = {4: ip_address("10.20.128.1"), 6: ip_address("fd02::8:1")}
+METADATA = ("169.254.169.254", "168.63.129.16", "fd00:ec2::254", "fd20:ce::254")
+LAN = ("10.20.0.0/16",)
+SHOW = "tc filter show dev wg0 ingress"
+
+
+def packet(destination, port=80, protocol=socket.IPPROTO_TCP):
+    target = ip_address(destination)
+    made = bytearray(datagram(SOURCES[target.version], target, 40_000, port, bytes(12)))
+    made[9 if target.version == 4 else 6] = protocol
+    return bytes(made)
+
+
+def passing(gateway, packets):
+    """Return the packets that pass all filters. A socket takes the verdict "drop" for a length, and truncates."""
+    sender, receiver = socket.socketpair(type=socket.SOCK_DGRAM)
+    with sender, receiver:
+        for code in re.findall(r"bytecode '\d+,([^']*)'", gateway.sh(SHOW)):
+            filter_socket(receiver, [Instruction(*map(int, words.split())) for words in code.split(",")])
+            packets = [each for each in packets if sender.send(each) and receiver.recv(100) == each]
+    return packets
+
+
+def reachable(gateway, *destinations):
+    passed = set(passing(gateway, list(map(packet, destinations))))
+    return [destination for destination in destinations if packet(destination) in passed]
+
+
+def allow(gateway, networks):
+    gateway.host.inside(lambda: gateway.path._path.destinations.allow(frozenset(map(ip_network, networks))))
+
+
+@pytest.mark.parametrize("networks", [(), ("0.0.0.0/0",), METADATA], ids=["none", "all", "listed"])
+def test_only_dns_reaches_a_metadata_service(lone, networks):
+    lone.first.start(networks=networks)
+    protocols = (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
+    dns = [packet(service, 53, protocol) for service in METADATA for protocol in protocols]
+    others = [
+        packet(service, port, protocol) for service in METADATA for port in (80, 32_526) for protocol in protocols
+    ]
+    to_dns = packet(METADATA[0], 53)
+    with_options = b"\x46" + to_dns[1:]
+    fragment = to_dns[:6] + b"\x00\x01" + to_dns[8:]
+    with_extension_header = packet(METADATA[2], 53, socket.IPPROTO_DSTOPTS)
+    assert passing(lone.first, [*dns, *others, with_options, fragment, with_extension_header]) == dns
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({}, ["10.20.0.9", "10.9.0.1", "192.0.2.53", "192.0.2.54", "2001:db8::1"]),
+        ({"networks": ("0.0.0.0/0",)}, ["10.20.0.9", "10.9.0.1", "192.0.2.53", "192.0.2.54", "2001:db8::1"]),
+        ({"networks": LAN}, ["10.20.0.9"]),
+        ({"networks": LAN, "dns": ("192.0.2.53", "example.org")}, ["10.20.0.9", "192.0.2.53"]),
+        ({"networks": ("2001:db8::/32",), "tunnel_addresses": ("10.9.0.1",)}, ["10.9.0.1", "2001:db8::1"]),
+    ],
+)
+def test_cluster_conf_decides_until_the_table_is_known(lone, keys, expected):
+    lone.first.start(**keys)
+    assert reachable(lone.first, "10.20.0.9", "10.9.0.1", "192.0.2.53", "192.0.2.54", "2001:db8::1") == expected
+    assert reachable(lone.first, "10.20.128.2", "fd02::8:2") == ["10.20.128.2", "fd02::8:2"]
+
+
+def test_many_networks_pass_exactly(lone):
+    lone.first.start(networks=LAN)
+    chance = random.Random(1)
+    for count in (400, 30, 1):
+        networks = [
+            ip_network((base[chance.getrandbits(20)], base.max_prefixlen - chance.randrange(9)), strict=False)
+            for base in (ip_network("172.16.0.0/12"), ip_network("fd00:7::/64"))
+            for _ in range(count)
+        ]
+        allow(lone.first, networks)
+        edges = [host for each in networks for host in (each[0] - 1, each[0], each[-1], each[-1] + 1)]
+        hosts = [*edges, ip_address("10.20.0.9"), ip_address("2001:db8::1")]
+        assert reachable(lone.first, *hosts) == [host for host in hosts if any(host in each for each in networks)]
+
+
+def test_a_restart_keeps_the_filters_until_the_table_is_known(lone):
+    gateway = lone.first
+    gateway.start(networks=LAN)
+    allow(gateway, ["192.0.2.0/24"])
+    gateway.start()
+    assert reachable(gateway, "10.20.0.9", "192.0.2.1") == ["192.0.2.1"]
+    allow(gateway, LAN)
+    assert reachable(gateway, "10.20.0.9", "192.0.2.1") == ["10.20.0.9"]
+
+
+def test_removed_filters_are_restored_beside_a_foreign_one(lone):
+    gateway = lone.first
+    gateway.start(networks=LAN)
+    gateway.sh("tc filter del dev wg0 ingress prio 3")
+    gateway.sh("tc filter add dev wg0 ingress prio 3 protocol all handle 7 bpf da bytecode '1,6 0 0 4294967295'")
+    gateway.restore()
+    assert reachable(gateway, "10.20.0.9", "192.0.2.1") == ["10.20.0.9"]
+    allow(gateway, ["192.0.2.0/24"])
+    assert "handle 0x7 " in gateway.sh(SHOW)
+    assert gateway.host.inside(gateway.path._path.destinations.restore) == []
+
+
+def test_no_client_is_served_without_the_filters(lone):
+    gateway = lone.first
+    gateway.start(networks=LAN)
+    gateway.sh("tc filter del dev wg0 ingress prio 3")
+    gateway.sh("tc filter add dev wg0 ingress prio 3 protocol ip bpf da bytecode '1,6 0 0 4294967295'")
+    gateway.restore()
+    with pytest.raises(CommandError, match=r"to limit what clients reach, the gateway needs .* the priority 3 on wg0"):
+        gateway.run(gateway.carry(public_key(new_key()), ("10.20.128.1",)))
+    assert gateway.peers() == {}
