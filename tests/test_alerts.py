@@ -137,7 +137,8 @@ def test_prometheus_accepts_the_rules():
 
 
 def test_the_alerts_name_exactly_the_causes_of_the_verdict():
-    assert set(re.findall(r"labels: .*cause: (\w+)", RULES.read_text())) == set(Cause)
+    """The exception is in a file on the operator's machine, which no node exports."""
+    assert set(re.findall(r"labels: .*cause: (\w+)", RULES.read_text())) == set(Cause) - {Cause.REVOCATION_UNENFORCED}
 
 
 def test_every_metric_in_the_rules_exists():

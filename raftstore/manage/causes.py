@@ -1,6 +1,6 @@
 """Names each reason why `raftstore status` exits with a nonzero status.
 
-Each cause has an alert in `deploy/alerts.yml` with a matching `cause` label.
+Each cause that the nodes can see has an alert in `deploy/alerts.yml` with a matching `cause` label.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Condition(IntEnum):
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
     """There is a majority, but a node, gateway or link has a problem, clients get no answers, sessions wait, a drain
-    leaves no standby, an audit trail loses events, or a certificate is due."""
+    leaves no standby, an audit trail loses events, a revoked key still works, or a certificate is due."""
 
 
 class Cause(StrEnum):
@@ -78,6 +78,8 @@ class Cause(StrEnum):
     """An audit file of a node was truncated, renamed or deleted, or the node cannot write its audit files."""
     CERTIFICATE_DUE = auto()
     """The certificate of a node, or its CA, is due for renewal."""
+    REVOCATION_UNENFORCED = auto()
+    """This machine's file `revoked` has a line that a node does not enforce. No node knows that, so it has no alert."""
     NO_STANDBY = auto()
     """A node is drained, and no other one is left that could take over."""
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.links import ask_until_settled
 from raftstore.manage.missing_addresses import about_missing_addresses
 from raftstore.manage.remarks import remarks
 from raftstore.manage.verdict import Verdict, problems, verdict
-from raftstore.manage.views import Row, Unanswered, rows
+from raftstore.manage.views import Row, Unanswered, Views, rows
 from raftstore.status import Status
 
 
@@ -29,7 +30,21 @@ class Health(NamedTuple):
     @property
     def causes(self) -> list[Cause]:
         """The causes of all problems, starting with the verdict's. It is empty if the cluster is healthy."""
-        return list(dict.fromkeys(problem.cause for problem in problems(self.views)))
+        return _causes(self.views)
+
+
+class _CheckedHealth(Health):
+    """A `Health` that also knows the causes in this machine's files. Programs unpack the tuple, so it cannot grow."""
+
+    found: list[Cause] | None = None  # A copy from `_replace` lacks it.
+
+    @property
+    def causes(self) -> list[Cause]:
+        return super().causes if self.found is None else self.found
+
+
+def _causes(views: Views, config: ClusterConfig | None = None) -> list[Cause]:
+    return list(dict.fromkeys(problem.cause for problem in problems(views, config)))
 
 
 async def check_health(cluster: Cluster) -> Health:
@@ -41,4 +56,6 @@ async def check_health(cluster: Cluster) -> Health:
     """
     views = await ask_until_settled(cluster)
     notes = remarks(views) + await about_missing_addresses(views, cluster.config)
-    return Health(verdict(views, cluster.config), notes, rows(views), views)
+    health = _CheckedHealth(verdict(views, cluster.config), notes, rows(views), views)
+    health.found = _causes(views, cluster.config)
+    return health

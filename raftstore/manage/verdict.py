@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
+from raftstore.manage.certificates.unenforced import about_unenforced
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.drained_nodes import drained_standbys, drained_survivors
 from raftstore.manage.errors import CHECK_DNS, USE_OWN_RELEASE
@@ -93,7 +94,8 @@ def _line(sentence: str, command: str) -> str:
 def verdict(views: Views, config: ClusterConfig | None = None) -> Verdict:
     """Return the worst problem, and what to run.
 
-    `views` come from `ask_until_settled`. `config` shows that there are gateways even if none of them answers.
+    `views` come from `ask_until_settled`. `config` shows that there are gateways even if none of them answers, and
+    leads to this machine's file `revoked`.
     """
     found = list(problems(views, config))
     if not found:
@@ -137,6 +139,8 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
         has_gateway = "clients" in status  # It rebinds its clients automatically, or has disconnected them on purpose.
         if not has_gateway and (unserved := about_unserved(name, status)):
             yield Problem(Cause.SESSIONS_UNSERVED, unserved)
+    if config is not None and (unenforced := about_unenforced(views, config)):
+        yield Problem(Cause.REVOCATION_UNENFORCED, *unenforced)
     yield from missing_standby(views)
     yield from due_certificates(views)
     yield from _incomplete_trails(views)

@@ -67,6 +67,7 @@ def node_status(node: str = "vpn-1", **keys: Any) -> dict[str, Any]:
         "authorities": None,
         "revoked": [],
         "revoked_by_file": [],
+        "revoked_before": {},
         "revoked_by_cluster": [],
         "revoked_problems": [],
         "security_events": [],

@@ -138,6 +138,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None, group_problem: st
         "revoked": in_file.shown_names(also=in_cluster),
         "revoked_by_file": in_file.shown_names(),
         "revoked_by_cluster": shown_names(in_cluster),
+        "revoked_before": in_file.shown_times(in_cluster),
         "revoked_problems": in_file.shown_problems(),
         "security_events": runtime.event_log.newest(),
         "last_event_ms": runtime.event_log.last_by_kind_ms(),

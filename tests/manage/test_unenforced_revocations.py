@@ -1,0 +1,59 @@
+"""`status` compares this machine's file `revoked` with what the nodes refuse."""
+
+import pytest
+
+from raftstore import ClusterConfig, manage
+from raftstore.manage.certificates.unenforced import about_unenforced
+from raftstore.members.revoked_names import REVOKED_NAMES_MAX
+from raftstore.store.transport.revocations import read_revocations, shown_names
+from raftstore.testing.waiting import until
+from tests.support.statuses import node_status
+
+
+@pytest.mark.slow
+async def test_status_fails_until_the_nodes_enforce_the_local_file(running):
+    async with running() as site:
+        file = site.here / "revoked"
+        file.write_text("alice 2020-01-01\n")
+        await manage.share_revocations(site.cluster)
+        assert (await site.type("status")).exit_code == 0
+        assert (await site.type("cert", "revoke", "alice", "--file-only")).exit_code == 0
+        status = await site.type("status")
+        assert status.exit_code == 6 and status.stdout.endswith(": raftstore cert revoke --from-file\n")
+        assert (await site.type("cert", "revoke", "--from-file")).exit_code == 0
+        assert (await site.type("status")).exit_code == 0
+
+        async def causes():
+            return (await manage.check_health(site.cluster)).causes
+
+        async def names_only_the_others():
+            return "radius, but those keys still work at vpn-2, vpn-3." in (await site.type("status")).stdout
+
+        file.write_text("radius\n")
+        site.copy("vpn-1", "revoked")
+        await until(names_only_the_others)
+        assert await causes() == [manage.Cause.REVOCATION_UNENFORCED]
+        site.copy("vpn-2", "revoked")
+        site.copy("vpn-3", "revoked")
+        assert await site.refusing("radius") == ["vpn-1", "vpn-2", "vpn-3"]
+        assert await causes() == []
+
+
+@pytest.fixture
+def config(tmp_path):
+    return ClusterConfig.from_dict(
+        {"cluster": "c", "node": [{"id": "vpn-1", "peer": "127.0.0.1:1"}]}, base_dir=tmp_path
+    )
+
+
+@pytest.mark.parametrize("is_older_release", [False, True])
+@pytest.mark.parametrize("count", [1, 2 * REVOKED_NAMES_MAX])
+def test_a_copied_file_counts_as_enforced_whatever_its_length(config, count, is_older_release):
+    config.ca_path.with_name("revoked").write_text("".join(f"user-{n} {2000 - n % 20}-01-01\n" for n in range(count)))
+    listed = read_revocations(config.ca_path)
+    having = node_status(authority="ca", revoked=shown_names(listed.before), revoked_before=listed.shown_times({}))
+    lacking = node_status(authority="ca", revoked=[], revoked_before={})
+    if is_older_release:
+        del having["revoked_before"], lacking["revoked_before"]
+    assert about_unenforced({"vpn-1": having}, config) is None
+    assert "user-0" in about_unenforced({"vpn-1": lacking}, config).sentence
