@@ -43,15 +43,16 @@ def warn_of_gone_owners(owners: Iterable[str]) -> None:
         )
 
 
-def explain_placeholders(sessions: Iterable[Session]) -> None:
-    """Explain each id and binding among these sessions that has a special meaning to gateways, once.
+def placeholders_in(sessions: Iterable[Session]) -> list[str]:
+    """Return a note on each id and binding among these sessions that has a special meaning to gateways, once."""
+    return list(dict.fromkeys(note for session in sessions for note in _notes_on(session)))
 
-    Only a terminal gets this. Nothing is wrong, and cron would mail it after each run.
-    """
-    if not sys.stdout.isatty():
-        return
-    for note in dict.fromkeys(note for session in sessions for note in _notes_on(session)):
-        print_progress(note)
+
+def explain_placeholders(notes: Iterable[str]) -> None:
+    """Print the notes of `placeholders_in`, but only for a terminal. Nothing is wrong, and cron would mail them."""
+    if sys.stdout.isatty():
+        for note in notes:
+            print_progress(note)
 
 
 def _notes_on(session: Session) -> Iterator[str]:

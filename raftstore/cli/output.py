@@ -53,13 +53,6 @@ def show(output: str, data: object, *parts: str | Table | Group) -> None:
             console().print(part)
 
 
-def show_long_json(data: object) -> None:
-    """Print what `show` would for data with only ASCII and integers. With indentation, `json` is much slower."""
-    import orjson  # Most commands do not need it.
-
-    click.echo(orjson.dumps(data, option=orjson.OPT_INDENT_2).decode())
-
-
 def print_progress(message: str) -> None:
     """Print a progress message. It goes to stderr, because programs read stdout. Failing to print it stops nothing."""
     with suppress(OSError):

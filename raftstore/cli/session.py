@@ -9,26 +9,28 @@ from contextlib import suppress
 from typing import Any
 
 import click
-from click.core import ParameterSource
 from rich.table import Table
 
 from raftstore.cli.exits import USAGE, Failure
-from raftstore.cli.notes import explain_placeholders, gone_owners, warn_if_stale, warn_of_gone_owners, warn_of_stale
+from raftstore.cli.notes import (
+    explain_placeholders,
+    gone_owners,
+    placeholders_in,
+    warn_if_stale,
+    warn_of_gone_owners,
+)
 from raftstore.cli.output import (
-    SESSION_HEADINGS,
-    fitted_table,
     print_progress,
     session_pairs,
-    session_row,
     show,
-    show_long_json,
     table_of_one,
 )
 from raftstore.cli.session_end import run_end
+from raftstore.cli.session_list import list_
 from raftstore.cli.target import STDIN, Option, Target, api_command, slow_command
 from raftstore.client import Client, Forbidden, Placed
 from raftstore.config import NodeConfig
-from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
+from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
 from raftstore.manage.explaining import Service, service_of
 from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
 from raftstore.protocol.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
@@ -37,13 +39,12 @@ from raftstore.system.durations import format_exact_duration
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 from raftstore.system.time_options import Duration
-from raftstore.types import POLICIES, Binding, Reason, SessionState
+from raftstore.types import POLICIES, Binding, Reason
 
 TTL_MAX = "sessions.ttl_max_ms"
-PAGE_MAX = 1_000  # the most sessions that a node lists in one response
 
 
-@click.group()
+@click.group(commands=[list_])
 def session() -> None:
     """Inspect, create, move and terminate sessions.
 
@@ -209,74 +210,7 @@ def _show(target: Target, found: Placed, now_ms: int, **more: object) -> None:
     pairs = [*session_pairs(found.session, now_ms), ("preferred owner", found.preferred_owner)]
     show(target.output, {"session": found.as_dict(), **more}, table_of_one(pairs))
     if target.output != "json":
-        explain_placeholders([found.session])
-
-
-@session.command("list")
-@click.option("--owner", metavar="NODE", help="List only this node's sessions.")
-@click.option(
-    "--state", type=click.Choice(SessionState, case_sensitive=False), help="List only the sessions in this state."
-)
-@click.option("--prefix", metavar="TEXT", help="List only the ids that begin with this, such as bob/.")
-@click.option("--limit", type=click.IntRange(1, PAGE_MAX), default=100, help="List at most this many.")
-@click.option("--after", metavar="ID", help="Start after this id, to get the next page.")
-@click.option("--all", "wants_all", is_flag=True, help="List every page, instead of stopping at --limit.")
-@api_command
-def list_(target: Target, limit: int, after: str | None, wants_all: bool, **filters: Any) -> None:
-    """List sessions, sorted by id.
-
-    The list is up to date, and includes terminated sessions. If the node has no majority, it comes from that node's
-    replica instead. The command then says on stderr that it may be stale, and JSON has "may_be_stale": true. It also
-    says on stderr if an owner is gone.
-
-    With WireGuard gateways, each enabled client has a session, connected or not. @address is the virtual IP.
-    """
-    if wants_all and click.get_current_context().get_parameter_source("limit") is ParameterSource.COMMANDLINE:
-        raise click.UsageError("--all lists every session, so leave out either --all or --limit.")
-
-    async def read(client: Client, consistency: str) -> list[Placed]:
-        options = {"consistency": consistency, "timeout_ms": target.timeout_ms, **filters}
-        if wants_all:
-            return await _all_pages(client, after, options)
-        return await client.list_placed(limit=limit, after=after, **options)
-
-    async def look(client: Client) -> tuple[Status, list[Placed], bool]:
-        status = await client.status()
-        try:
-            if status["quorum"]:
-                return status, await read(client, "linearizable"), False
-        except Unavailable as refusal:
-            if refusal.reason is Reason.OVERLOADED:
-                raise
-        return status, await read(client, "local"), True
-
-    status, found, may_be_stale = target.ask(look)
-    sessions = [placed.session for placed in found]
-    more = sessions[-1].session_id if len(found) == limit and not wants_all else None
-    gone = gone_owners(status, sessions)
-    if target.output == "json":
-        shown = [placed.as_dict() for placed in found]
-        show_long_json({"sessions": shown, "next": more, "gone_owners": gone, "may_be_stale": may_be_stale})
-    else:
-        show(target.output, None, *fitted_table(SESSION_HEADINGS, [session_row(one) for one in sessions]))
-        explain_placeholders(sessions)
-    if may_be_stale:
-        warn_of_stale(status["node"], "these rows")
-    warn_of_gone_owners(gone)
-    if not found and (filters["prefix"] or "").endswith("*"):
-        print_progress("--prefix takes no wildcards. Leave out the *.")
-    if more is not None and target.output != "json":
-        click.echo(f"There may be more sessions. To see them, use --all, or add --after {quoted(more)}", err=True)
-
-
-async def _all_pages(client: Client, after: str | None, filters: dict[str, Any]) -> list[Placed]:
-    found: list[Placed] = []
-    while True:
-        page = await client.list_placed(limit=PAGE_MAX, after=after, **filters)
-        found += page
-        if len(page) < PAGE_MAX:
-            return found
-        after = page[-1].session.session_id
+        explain_placeholders(placeholders_in([found.session]))
 
 
 @session.command()

@@ -178,7 +178,7 @@ def test_a_list_has_the_layout_of_other_json(cluster: FakeCluster) -> None:
 
 @pytest.mark.parametrize("count", [0, 4, 5])
 def test_all_lists_every_page_of_a_prefix(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    monkeypatch.setattr("raftstore.cli.session.PAGE_MAX", 2)
+    monkeypatch.setattr("raftstore.cli.session_list.PAGE_MAX", 2)
     ids = [f"bob/{number}" for number in range(count)]
     for session_id in ("alice/0", *ids, "bobby/0"):
         cluster.run("session", "create", session_id)
