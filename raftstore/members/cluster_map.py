@@ -162,7 +162,10 @@ class ClusterMap(NamedTuple):
         return self._replace(version=self.version + 1, members=tuple(sorted([*others, member])))
 
     def without_member(self, node_id: str) -> ClusterMap:
-        """Return the next map, without this member and its public address."""
+        """Return the next map, without this member and its public address.
+
+        Unlike `raftstore.manage.remove_member`, this does not revoke its certificate.
+        """
         others = tuple(other for other in self.members if other.node_id != node_id)
         addresses = {other: address for other, address in self.public_addresses.items() if other != node_id}
         return self._replace(members=others).with_public_addresses(addresses)
