@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from raftstore.errors import RaftstoreError
-from raftstore.gate import DeviceMissingError, Gate
+from raftstore.gate import Gate
 from raftstore.gateway.hook_instances import Place, Port
 
 log = logging.getLogger("raftstore.hook")
@@ -69,8 +69,8 @@ class GatedPlaces:
         except RaftstoreError as problem:
             self._attached.pop(place, None)
             self._problems[place] = str(problem)
-            if isinstance(problem, DeviceMissingError) and all(place.device != one.device for one in self.named):
-                await asyncio.to_thread(gate.forget, place.device)  # Its instance has stopped.
+            if all(place.device != one.device for one in self.named):
+                await asyncio.to_thread(gate.forget, place.device)  # Its instance may have stopped.
             return False
         self._problems.pop(place, None)
         return True

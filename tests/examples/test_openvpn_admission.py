@@ -1,6 +1,7 @@
 """A real OpenVPN admits a client only behind the gate, and only if no gateway denies it."""
 
 import asyncio
+import math
 import re
 
 import pytest
@@ -8,36 +9,17 @@ import pytest
 from jepsen_like.tunnel.waiting import until
 from raftstore.gateway.hook_denials import SharedDenials
 from raftstore.system.programs import run
-from tests.examples.openvpn_rig import ONCE, TCP, UDP, OpenVpnGateways, either_user, is_served
+from tests.examples.openvpn_denials import (
+    DENYING,
+    assert_refused,
+    wait_for_warning,
+    wait_without_warnings,
+    with_denials,
+)
+from tests.examples.openvpn_rig import TCP, UDP, OpenVpnGateways, either_user, is_served
+from tests.examples.openvpn_traffic import Traffic, logins
 
 pytestmark = pytest.mark.real_clock
-
-DENYING = "crl-verify {directory}/{node_id}.crl\nclient-config-dir {directory}/{node_id}.clients\n"
-
-
-async def warnings_of(site, node_id):
-    return " ".join((await site.status(node_id)).get("warnings", []))
-
-
-async def wait_for_warning(site, node_id, text):
-    async def is_shown():
-        return text in await warnings_of(site, node_id)
-
-    await until(is_shown, f"{node_id} warns that {text}")
-
-
-async def wait_without_warnings(site):
-    async def are_gone():
-        return not any([await warnings_of(site, node_id) for node_id in site.hosts])
-
-    await until(are_gone, "no gateway warns")
-
-
-async def assert_refused(site, name, at, instance=UDP):
-    device = site.new_device()
-    log = site.start_client(device, name, [at], instance, ONCE)
-    await until(lambda: not device.processes[-1].is_running, f"{name} is refused")
-    assert "Initialization Sequence Completed" not in log.read_text()
 
 
 def filters_of(site, device):
@@ -47,13 +29,6 @@ def filters_of(site, device):
 async def has_no_denials(site):
     entries = (await site.clients["vpn-3"].read_table()).entries
     return not any(map(SharedDenials(entries).has_any, site.hosts))
-
-
-def with_denials(site):
-    for node_id in site.hosts:
-        (site.directory / f"{node_id}.clients").mkdir()
-        (site.directory / f"{node_id}.crl").write_text(site.revocation_list())
-    return site
 
 
 @pytest.mark.parametrize("device", ["tun1", "tun"])
@@ -175,3 +150,25 @@ async def test_a_disabled_client_stays_out_after_the_denying_gateway_is_lost():
         await until(lambda: site.clients["vpn-2"].failover_all("vpn-1"), "the lease of vpn-1 has expired")
         await asyncio.gather(assert_refused(site, "a/b", 2), site.log_in("bob", 3))
         assert "vpn-1 denies it" in site.server_log("vpn-2")
+
+
+async def test_a_crowd_is_not_disturbed_by_a_list_that_is_copied_slowly():
+    """One copy is cut off and one is empty, until their gateways warn. One OpenVPN restarts meanwhile."""
+    async with with_denials(OpenVpnGateways(UDP, more=DENYING)) as site:
+        crowd = {f"user-{number}": await site.log_in(f"user-{number}", 2 + number % 2) for number in range(8)}
+        (site.directory / "vpn-2.clients/DEFAULT").write_text("disable\n")
+        (site.directory / "vpn-1.crl").write_text(site.revocation_list("alice"))
+        await wait_for_warning(site, "vpn-3", "lack 1 denial")
+        newer = site.revocation_list("alice", "bob")
+        async with Traffic(site, crowd) as traffic:
+            (site.directory / "vpn-1.crl").write_text(newer[:100])
+            (site.directory / "vpn-2.crl").write_text("")
+            site.restart_server("vpn-1", UDP)
+            for node_id in ("vpn-1", "vpn-2"):
+                await wait_for_warning(site, node_id, f"cannot read {site.directory}/{node_id}.crl")
+            await asyncio.gather(assert_refused(site, "alice", 3), site.log_in("carol", 3))
+            for node_id in site.hosts:
+                (site.directory / f"{node_id}.crl").write_text(newer)
+            await wait_without_warnings(site)
+            await traffic.wait_served("vpn-2", "vpn-3")
+        assert [login.ended_s for login in logins(site) if login.name in crowd] == [math.inf] * len(crowd)

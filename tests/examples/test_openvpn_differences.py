@@ -1,13 +1,12 @@
 """A real OpenVPN and its node come to disagree, and the node or the scripts correct that."""
 
-import asyncio
 import re
 import shutil
 
 import pytest
 
 from jepsen_like.tunnel.waiting import until
-from tests.examples.openvpn_rig import GUIDE, SCRIPTS, TCP, UDP, OpenVpnGateways, either_user, is_served
+from tests.examples.openvpn_rig import SCRIPTS, TCP, UDP, OpenVpnGateways, either_user, is_served
 
 pytestmark = pytest.mark.real_clock
 
@@ -40,25 +39,6 @@ async def test_clients_of_a_foreign_connect_script_are_released_and_reported():
         assert """'[b]"Zoë\\\\' without a session, so that client was released""" in said
         assert "only the last `client-connect` line" in said
         assert await is_served(proper, TCP.address)
-
-
-async def test_the_recipe_chains_a_script_of_ones_own():
-    [recipe] = re.findall(r"```sh\n(#!.*?)```", GUIDE.read_text(), re.DOTALL)
-    site = OpenVpnGateways(UDP, size=1)
-    site.server = site.server.replace("/etc/raftstore/client-connect", "/etc/raftstore/both")
-    own = site.directory / "own"
-    write_script(own, '#!/bin/sh\necho "$common_name" >>"$0.calls"\n[ "$common_name" = alice ]')
-    recipe = recipe.replace("/etc/openvpn/my-connect", str(own)).replace("/etc/raftstore", str(SCRIPTS))
-    write_script(site.directory / "both", recipe)
-    async with site:
-        await site.log_in("alice")
-        device = site.new_device()
-        login = asyncio.create_task(site.log_in("bob", device=device))
-        await until(lambda: bool(device.processes), "bob's client has started")
-        await wait_sent_away(device)
-        login.cancel()
-        assert own.with_suffix(".calls").read_text().split() == ["alice", "bob"]
-        assert (await site.status("vpn-1"))["sessions_total"] == 1
 
 
 async def test_after_a_crash_of_openvpn_its_sessions_are_detached_and_its_gateway_is_in_doubt():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import socket
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -71,6 +72,20 @@ def test_the_binding_names_the_connection(tmp_path: Path, variables: dict[str, s
     gateway.run("client-connect", **variables)
     assert f"--binding 1700000000 {binding} " in gateway.calls()
     assert gateway.verdict.read_text() == "1\n"
+
+
+@pytest.mark.parametrize("protocol", ["udp", "tcp"])
+def test_with_several_sockets_the_binding_has_the_protocol_of_the_client(tmp_path: Path, protocol: str) -> None:
+    """OpenVPN 2.7 sets these variables."""
+    gateway = Gateway(tmp_path, "curl")
+    sockets = {"proto_1": "udp", "local_port_1": "1194", "proto_2": "tcp-server", "local_port_2": "443"}
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        port = client.getsockname()[1] if protocol == "tcp" else 9
+        gateway.run("client-connect", trusted_ip="127.0.0.1", trusted_port=str(port), **sockets)
+    assert f'"proto":"{protocol}"' in gateway.calls()
+    assert "port 1194/udp\tport 443/tcp" in gateway.calls()
+    gateway.run("client-disconnect", **sockets | {"proto_1": "tcp-server", "proto_2": "udp"})
+    assert "detach" in gateway.calls()
 
 
 @pytest.mark.parametrize("script", ["client-connect", "client-disconnect"])

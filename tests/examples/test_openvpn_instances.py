@@ -1,0 +1,118 @@
+"""The hook's `instances` finds the places and the denials of a real OpenVPN."""
+
+import os
+import signal
+
+import pytest
+
+from raftstore.testing.waiting import wait_until
+from tests.examples.openvpn_lone import AS_IN_THE_UNIT, FILES, FRESH, LISTED, ROOT, inline, lone_gateway
+from tests.examples.openvpn_pki import EXPIRED, issue
+
+pytestmark = pytest.mark.real_clock
+
+ONE, TWO = ROOT.revocation_list(entries=1), issue("Zoë CA").revocation_list(entries=2)
+OF_ONE = ["certificate 01 of CN=root CA"]
+OF_TWO = ["certificate 01 of CN=Zoë CA", "certificate 02 of CN=Zoë CA"]
+CLIENTS = f"{FILES}client-config-dir clients\n"
+
+
+@pytest.fixture
+def gateway():
+    with lone_gateway() as gateway:
+        yield gateway
+
+
+def said(gateway, word, *prefix):
+    return sorted(line.partition(" ")[2] for line in gateway.instances(*prefix) if line.split()[0] == word)
+
+
+@pytest.mark.parametrize(
+    ("lines", "arguments", "places"),
+    [
+        ("", "", ["device tun0", "port 1194/udp"]),
+        ("dev-type tun\ndev office\nproto tcp4-server\nport 80\nlport 443", "", ["device office", "port 443/tcp"]),
+        ("port 1", "--local 127.0.0.1 --port 2 --proto udp6 --proto udp", ["device tun0", "port 2/udp"]),
+    ],
+)
+def test_the_places_are_those_of_the_server(gateway, lines, arguments, places):
+    gateway.start(FILES + lines, f"--config server.conf {arguments}")
+    assert gateway.instances() == ["instance openvpn", *places, "file ca.crt", "end"]
+
+
+def test_each_local_line_is_a_port(gateway):
+    """Only OpenVPN 2.7 would start with these lines, so they are added later."""
+    gateway.start(FILES)
+    with (gateway.directory / "server.conf").open("a") as file:
+        file.write("local * # all\nlocal ::1 443 tcp\nlocal 192.0.2.1 53\nport 1195\n")
+    assert said(gateway, "port") == ["1195/udp", "443/tcp", "53/udp"]
+
+
+def test_an_edit_of_the_configuration_counts_once_openvpn_has_loaded_it(gateway):
+    gateway.start(f"{FILES}script-security 2\nclient-connect /bin/true\nclient-connect /bin/true\n")
+    assert gateway.check() == ""
+    with (gateway.directory / "server.conf").open("a") as file:
+        file.write('port 1195\nclient-connect "/bin/false now"\n')
+    assert (gateway.check(), said(gateway, "port")) == ("", ["1194/udp"])
+    os.kill(gateway.host.processes[-1].pid, signal.SIGHUP)
+    wait_until(lambda: (gateway.directory / "server.log").read_text().count("Sequence Completed") == 2)
+    assert "has both `client-connect /bin/true` and `client-connect /bin/false now`" in gateway.check()
+    assert said(gateway, "port") == ["1195/udp"]
+
+
+DENIALS = {
+    "no list": (FILES, {}, []),
+    "empty list": (LISTED, {}, []),
+    "two lists": (LISTED, {"crl.pem": ONE + TWO}, OF_ONE + OF_TWO),
+    "Windows": (LISTED, {"crl.pem": ONE.replace("\n", "\r\n")}, OF_ONE),
+    "expired list": (LISTED, {"crl.pem": ROOT.revocation_list(EXPIRED, 1)}, OF_ONE),
+    "inline list": (FILES + inline(crl_verify=ONE), {}, OF_ONE),
+    "list in ca": (LISTED, {"ca.crt": ROOT.pem + ONE}, OF_ONE),
+    "unused list in ca": (FILES, {"ca.crt": ROOT.pem + ONE}, []),
+    "capath": (f"{FILES}capath more", {"more/0a.r0": ONE, "more/unused.pem": TWO}, OF_ONE),
+    "directory": (f"{FILES}crl-verify lists dir", {"lists/17": "", "lists/17~": ""}, ["serial 17"]),
+    "disabled": (
+        CLIENTS,
+        {"clients/a": "\ufeffdisable\r\n", "clients/b": "push ping\n\t--disable # stolen", "clients/.c": "disable"},
+        ["name .c", "name a", "name b"],
+    ),
+    "included": (CLIENTS, {"clients/a": "config off", "off": "config off\ndisable"}, ["name a"]),
+    "not disabled": (CLIENTS, {"clients/a": "#disable\n; disable\ndisable-dco", "clients/DEFAULT": "disable"}, []),
+    "chroot": (f"{CLIENTS}chroot jail\ntmp-dir /", {"jail/x": "", "jail/clients/a": "disable"}, ["name a"]),
+}
+
+
+@pytest.mark.parametrize(("lines", "files", "denials"), DENIALS.values(), ids=DENIALS)
+def test_every_explicit_denial_is_reported(gateway, lines, files, denials):
+    gateway.write(files)
+    gateway.start(lines)
+    assert said(gateway, "deny") == sorted(denials)
+    assert not said(gateway, "unreadable")
+
+
+@pytest.mark.parametrize(
+    ("fault", "name"),
+    [
+        ("rm crl.pem", "crl.pem"),
+        (": >crl.pem", "crl.pem"),
+        ("sed -i '$d' crl.pem", "crl.pem"),
+        ("sed -i 3d crl.pem", "crl.pem"),
+        ("chmod 0 crl.pem", "crl.pem"),
+        ("rm -r clients", "clients"),
+        ("chmod 0 clients/a", "clients"),
+        ("chmod 0 server.conf", ""),
+    ],
+)
+def test_a_file_that_cannot_be_read_is_named(gateway, fault, name):
+    gateway.write({"clients/a": "disable", "crl.pem": FRESH + ONE})
+    gateway.start(f"cd HERE\n{LISTED}client-config-dir clients")
+    assert not said(gateway, "unreadable", *AS_IN_THE_UNIT)
+    gateway.host.run("env", "-C", str(gateway.directory), "sh", "-c", fault)
+    assert said(gateway, "unreadable", *AS_IN_THE_UNIT) == [name]
+
+
+def test_an_instance_that_has_crashed_is_left_out(gateway):
+    gateway.start()
+    assert said(gateway, "instance")
+    gateway.host.processes[-1].kill()
+    assert gateway.instances() == ["end"]

@@ -1,0 +1,152 @@
+"""What the gateways of a hook publish about their denials, and what then holds."""
+
+import pytest
+
+from raftstore.gateway import hook_instances
+from raftstore.gateway.hook_denials import Origin, SharedDenials
+from raftstore.gateway.hook_instances import Port, parse_instances, parse_login
+from raftstore.protocol.ops import FEW_CHANGES
+
+GATEWAYS = ("vpn-1", "vpn-2", "x" * 32)
+
+
+def denying(*names, instance="main", file="list"):
+    return f"instance {instance}\nfile {file}\n" + "".join(f"deny name {name}\n" for name in names)
+
+
+class Cluster:
+    def __init__(self):
+        self.entries = {}
+        self.runs = dict.fromkeys(GATEWAYS, "first")
+        self.members = set(GATEWAYS)
+
+    @property
+    def shared(self):
+        return SharedDenials(dict(self.entries))
+
+    def publish(self, gateway, output, after_each=lambda: None):
+        """Write what the hook's output calls for, one entry at a time, and return how many that were."""
+        instances = parse_instances(f"{output}end\n".encode())
+        lifted = self.shared.withdrawn(gateway, instances)
+        changes = self.shared.changes(gateway, instances, lifted=lifted, runs=self.runs, members=self.members)
+        for name, value in changes.items():
+            assert FEW_CHANGES.allows([(name, value)])
+            self.entries = {key: kept for key, kept in (self.entries | {name: value}).items() if kept is not None}
+            after_each()
+        return len(changes)
+
+    def denies(self, name, instance="main"):
+        return self.shared.origin_of(parse_login(name, f"instance {instance}")) is not None
+
+
+@pytest.fixture
+def cluster():
+    return Cluster()
+
+
+def test_a_denial_holds_until_every_gateway_has_lifted_it(cluster):
+    cluster.publish("vpn-1", denying("alice"))
+    cluster.publish("vpn-2", denying("alice"))
+    cluster.publish("vpn-1", denying())
+    assert cluster.denies("alice") and not cluster.denies("bob")
+    cluster.publish("vpn-2", denying())
+    assert not cluster.denies("alice")
+
+
+def test_a_gateway_lacks_a_denial_until_it_has_it_in_any_file(cluster):
+    cluster.publish("vpn-1", denying("alice", "bob"))
+    cluster.publish("vpn-2", denying("bob", file="other"))
+    assert cluster.shared.lacking("vpn-2") == {Origin("vpn-1", "main", "list"): 1}
+    assert not cluster.shared.lacking("vpn-1")
+    cluster.publish("vpn-2", denying("alice", "bob", file="other"))
+    assert not cluster.shared.lacking("vpn-2")
+
+
+@pytest.mark.parametrize("output", ["", "instance main\nunreadable\n", "instance main\nunreadable list\n"])
+def test_a_denial_that_the_hook_cannot_see_is_not_lifted(cluster, output):
+    cluster.publish("vpn-1", denying("alice"))
+    cluster.publish("vpn-1", output)
+    assert cluster.denies("alice") and not cluster.denies("bob")
+
+
+def test_an_unreadable_file_does_not_keep_the_denials_of_another(cluster):
+    cluster.publish("vpn-1", denying("alice"))
+    cluster.publish("vpn-1", denying() + "unreadable other\n")
+    assert not cluster.denies("alice")
+
+
+def test_a_denial_spares_the_other_instances_of_its_gateway(cluster):
+    cluster.publish("vpn-1", denying("alice", "bob", instance="admins") + denying("bob"))
+    cluster.publish("vpn-2", denying("bob"))
+    assert cluster.denies("alice", "admins") and not cluster.denies("alice", "main")
+    assert cluster.denies("bob", "unknown") and not cluster.denies("alice", "unknown")
+    assert not cluster.shared.lacking("vpn-2")
+
+
+@pytest.mark.parametrize("fate", ["is down", "was downgraded", "has stopped its VPN"])
+def test_a_gateway_lifts_a_denial_for_one_that_cannot(cluster, fate):
+    cluster.publish("vpn-1", denying("alice", "bob"))
+    cluster.publish("vpn-2", denying("alice"))
+    if fate == "is down":
+        del cluster.runs["vpn-1"]
+    elif fate == "was downgraded":
+        cluster.runs["vpn-1"] = "second"
+    else:
+        cluster.publish("vpn-1", "")
+    cluster.publish("vpn-2", denying())
+    assert not cluster.denies("alice") and cluster.denies("bob")
+
+
+def test_a_denial_that_moves_to_another_file_is_not_lifted_for_a_lost_gateway(cluster):
+    cluster.publish("vpn-1", denying("alice"))
+    cluster.publish("vpn-2", denying("alice"))
+    del cluster.runs["vpn-1"]
+    cluster.publish("vpn-2", denying("alice", file="other"))
+    assert cluster.shared.has_any("vpn-1")
+
+
+def test_the_denials_of_a_removed_node_are_deleted(cluster):
+    cluster.publish("vpn-1", denying("alice"))
+    cluster.members.remove("vpn-1")
+    cluster.publish("vpn-2", denying())
+    assert list(cluster.entries) == ["denials/vpn-2"]
+
+
+def test_no_denial_of_a_long_list_lapses_while_it_changes(cluster):
+    names, gateway, file = [f"user-{number}" for number in range(300)], GATEWAYS[2], "𝄞" * 500
+    cluster.publish(gateway, denying(*names, file=file))
+    assert cluster.publish(gateway, denying(*names, file=file)) == 0
+    assert cluster.publish(gateway, denying(*names, "one-more", file=file)) <= 3
+
+    def check():
+        shared = cluster.shared
+        assert all(shared.origin_of(parse_login(name, "")) for name in names[1:])
+
+    assert cluster.publish(gateway, denying(*names[1:], file=file), check)
+    assert not cluster.denies(names[0])
+
+
+@pytest.mark.parametrize("value", [b"", b"\xff", b"[]", b'{"run":1}', b'{"instance":[],"file":""}\nabc'])
+def test_a_foreign_entry_denies_nobody(cluster, value):
+    cluster.entries["denials/vpn-2/mine"] = value
+    cluster.publish("vpn-1", denying("alice"))
+    assert cluster.denies("alice") and not cluster.denies("bob")
+
+
+def test_denials_beyond_the_limit_are_left_out(monkeypatch):
+    monkeypatch.setattr(hook_instances, "DENIALS_MAX", 2)
+    [instance] = parse_instances(f"{denying('a', 'b', 'c')}end".encode()).values()
+    assert instance.is_cut_off and len(instance.denials["list"]) == 2
+
+
+@pytest.mark.parametrize(
+    "output", ["", "instance a\ndeny name al", "device tun0\nend", "instance a\nport 0/udp\nend", "instance a\nx\nend"]
+)
+def test_a_malformed_answer_is_refused_as_a_whole(output):
+    with pytest.raises(ValueError, match=r"line|not a port"):
+        parse_instances(output.encode())
+
+
+def test_a_login_may_have_words_of_a_later_release():
+    login = parse_login("alice", "device tun0\tport 1194/udp\tcolor blue\t\tdevice ")
+    assert login.places == {"tun0", Port(1194, "udp")}
