@@ -17,7 +17,8 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.tables import SHARED
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
-from raftstore.gateway.hook import GatedPlace, Hook
+from raftstore.gateway.hook import Hook
+from raftstore.gateway.hook_places import GatedPlace
 from raftstore.members import WITNESS
 from raftstore.service import GaveUpError, configure_logging, serve
 from raftstore.service.logs import LOG_FORMATS, LOG_LEVELS

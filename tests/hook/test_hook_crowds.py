@@ -13,7 +13,8 @@ import pytest
 
 from raftstore import Node, SessionState, local_cluster
 from raftstore.gateway import hook, hook_program
-from raftstore.gateway.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
+from raftstore.gateway.hook import PROGRAMS_AT_ONCE, Hook
+from raftstore.gateway.hook_places import GatedPlace
 from raftstore.store.node import gateway_api
 from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until

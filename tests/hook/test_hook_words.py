@@ -6,7 +6,8 @@ import pytest
 
 from raftstore import Rejected, local_cluster
 from raftstore.gateway import hook_watch
-from raftstore.gateway.hook import GatedPlace, Hook
+from raftstore.gateway.hook import Hook
+from raftstore.gateway.hook_places import GatedPlace
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, PHONE, SCRIPT, TestGate, gateways
 from tests.support.data_path import end, now

@@ -19,7 +19,7 @@ from raftstore import deploy
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError, TransportError
-from raftstore.gateway.hook import GatedPlace
+from raftstore.gateway.hook_places import GatedPlace
 from raftstore.install import BundleError, InstallError, RunOptions, installing, read_bundle, uninstalling
 from raftstore.manage.bundles.file_format import pack
 from raftstore.manage.certificates import rotation

@@ -22,7 +22,8 @@ from jepsen_like.sim.machine.kernel import Kernel, SimGate
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.patching import patched
 from raftstore.gateway import hook_program
-from raftstore.gateway.hook import GatedPlace, Hook
+from raftstore.gateway.hook import Hook
+from raftstore.gateway.hook_places import GatedPlace
 from raftstore.store.node.node import Node
 
 QUICK_S = 0.005
