@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 DENIALS_MAX = 50_000  # Of one instance of a hook's VPN. Further ones hold only at their own gateway, which warns.
 DIGEST_BYTES = 8
-LABEL_CHARS_MAX = 96  # The name of an instance or of a file is cut to its last characters, to fit a table entry.
+SHOWN_CHARS_MAX = 96  # The name of an instance or of a file is cut to its last characters, to fit a table entry.
 CONFIGURATION = ""  # stands for all files of an instance, if the hook cannot even tell which they are
 
 
@@ -80,7 +80,7 @@ def parse_instances(output: bytes) -> dict[str, Instance]:
         elif word in ("device", "port") and text:
             instance.places.add(_place(word, text))
         else:
-            raise ValueError(f"line {number} is not understood: {line[:LABEL_CHARS_MAX]!r}")
+            raise ValueError(f"line {number} is not understood: {line[:SHOWN_CHARS_MAX]!r}")
     return instances
 
 
@@ -109,7 +109,7 @@ def digest(credential: str) -> bytes:
 
 
 def _label(text: str) -> str:
-    return "".join(filter(str.isprintable, text))[-LABEL_CHARS_MAX:]
+    return "".join(filter(str.isprintable, text))[-SHOWN_CHARS_MAX:]
 
 
 def _place(word: str, text: str) -> Place:

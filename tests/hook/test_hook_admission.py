@@ -24,7 +24,7 @@ def describe(vpn, *lines):
 
 async def refusal_of(vpn, description):
     try:
-        await vpn.node._runtime.gateway.check_login("alice", PHONE, description)
+        await vpn.node._check_login("alice", PHONE, description)
     except Rejected as refusal:
         return refusal.reason
     return None

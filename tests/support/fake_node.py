@@ -168,6 +168,9 @@ class FakeNode(SessionOps):
         await self._op("end", session_id, {"reason": reason, "force": force, "timeout_ms": timeout_ms})
         return session_id in self.sessions
 
+    async def _check_login(self, session_id: str, binding: object, description: str) -> None:
+        """It has no gateway."""
+
     async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> dict[str, Any]:
         await self._op("drain", "", {"end_in_ms": end_in_ms, "force": force})
         self.drained = True

@@ -343,7 +343,7 @@ class SessionHandlers(Handlers):
             if name == "attach":
                 assert session_id is not None
                 login = request.headers.get(LOGIN_HEADER, "")
-                await node._runtime.gateway.check_login(session_id, cast(Binding, arguments["binding"]), login)
+                await node._check_login(session_id, cast(Binding, arguments["binding"]), login)
             session: Session = await getattr(node, name)(session_id, **arguments)
             return session
 

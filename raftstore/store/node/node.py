@@ -361,6 +361,10 @@ class Node(Caller):
         bindings = self._runtime.bindings
         return await end_session(self, bindings, session_id, created_at_ms, reason, timeout_ms, force=force)
 
+    async def _check_login(self, session_id: str, binding: Binding, description: str) -> None:
+        """Raise Rejected if this node's gateway refuses the login that a connect script wants to attach."""
+        await self._runtime.gateway.check_login(session_id, binding, description)
+
     async def _renew_without_shortening(self, runtime: Runtime, request: Request) -> Session:
         """Propose a renewal by the default TTL, or by the time that the session has left if that is longer.
 
