@@ -104,7 +104,8 @@ class OpenVpnGateways(LocalProcesses):
         self._keys.mkdir()
         self._issue("ca", "ca")
         self._sign("server", "server", "-addext", "keyUsage=digitalSignature", "-addext", "extendedKeyUsage=serverAuth")
-        for node_id in self.hosts:
+        for node_id, host in self.hosts.items():
+            host.set_sysctls({"ipv4/ip_forward": 1})
             (self.directory / f"{node_id}.tmp").mkdir()
             (self.directory / f"{node_id}.tmp").chmod(0o1777)
 
@@ -165,6 +166,9 @@ class OpenVpnGateways(LocalProcesses):
         log = self._start_openvpn(self.hosts[node_id], settings, *with_open_code())
         self._servers[node_id, instance.device] = self.hosts[node_id].processes[-1]
         wait_until(lambda: "Initialization Sequence Completed" in log.read_text())
+
+    def openvpn(self, node_id: str, instance: Instance = UDP) -> ChildProcess:
+        return self._servers[node_id, instance.device]
 
     def restart_server(self, node_id: str, instance: Instance) -> None:
         self._servers[node_id, instance.device].kill()

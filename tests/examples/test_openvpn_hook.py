@@ -134,7 +134,7 @@ class Machine:
     def failure(self, action: str, session: str = ALICE) -> str | None:
         """Run the hook, and return its message if it fails."""
         hook = self.start_hook(action, session)
-        _, message = hook.communicate(timeout=PATIENCE_S)
+        message = "".join(hook.communicate(timeout=PATIENCE_S))
         return message if hook.returncode else None
 
     def listed(self) -> Connections:
