@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gzip
 import json
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -279,9 +280,15 @@ def _last_id(sessions: Sequence[SessionJson]) -> str | None:
 def audit_lines(directory: Path) -> list[dict[str, Any]]:
     """Return all complete lines of a node's audit files, the oldest first."""
     lines: list[dict[str, Any]] = []
-    for path in sorted(directory.glob("audit-*.jsonl")):
+    for name in sorted({path.name.removesuffix(".gz") for path in directory.glob("audit-*.jsonl*")}):
+        if not name.endswith(".jsonl"):
+            continue
+        try:
+            content = (directory / name).read_bytes()
+        except FileNotFoundError:
+            content = gzip.decompress((directory / f"{name}.gz").read_bytes())
         columns: list[str] = []
-        for line in path.read_bytes().splitlines(keepends=True):
+        for line in content.splitlines(keepends=True):
             if line.endswith(b"\n"):
                 found = json.loads(line)
                 if isinstance(found, list):  # an event; the header defines its columns

@@ -21,7 +21,7 @@ from raftstore.cli.target import Target, api_command, common_options
 from raftstore.client import NoAnswer
 from raftstore.manage.audit.trails import files_of
 from raftstore.store.audit.addresses import quoted
-from raftstore.store.audit.files import archive_files
+from raftstore.store.audit.archive import archive_files
 from raftstore.store.audit.lines import GAP_EVENT
 from raftstore.store.audit.search import concerns, events_since
 from raftstore.system.time_options import PastTime
@@ -146,19 +146,18 @@ def line_of(event: dict[str, Any]) -> str:
 @click.argument("directory", required=False, type=TypedPath(path_type=Path, file_okay=False))
 @common_options()
 def archive(target: Target, directory: Path | None) -> None:
-    """Compress the old audit files of this machine's nodes, and move them into DIRECTORY.
+    """Move the old audit files of this machine's nodes into DIRECTORY, compressed.
 
-    A node deletes its oldest files once it has more than `audit.files_max`, so run this regularly to keep them all. If
-    the command is interrupted, run it again. The default directory is `audit.archive` in cluster.conf, which is also
-    where `audit owner` and `audit verify` search.
+    Use this to keep the trail on another disk. No node deletes archived files. The two newest files stay. If the
+    command is interrupted, run it again. It refuses a directory in memory, such as a tmpfs.
 
-    The two newest files stay, so `audit.files_max` must be greater than 2. To plan disk space, run `wc -lc` on an audit
-    file for the size of an event, and watch the metric raftstore_audit_events for the rate.
+    The default directory is `audit.archive` in cluster.conf, which is also where `audit owner` and `audit verify`
+    search. In a container, that is on the data volume.
     """
-    place = directory.absolute() if directory else target.config.base_dir / target.config.audit.archive
     for node in target.nodes:
         if node.audit_dir.is_dir():
-            moved = archive_files(node.audit_dir, place / node.id)
-            print_step(f"{counted(moved, 'file')} moved to {place / node.id}")
+            place = directory.absolute() / node.id if directory else target.config.archive_of(node.id)
+            print_step(f"{counted(archive_files(node.audit_dir, place), 'file')} moved to {place}")
     if directory:
-        click.echo(f'To let other commands find them, set archive = "{place}" under [audit] in cluster.conf.')
+        setting = f'archive = "{directory.absolute()}"'
+        click.echo(f"To let other commands find them, set {setting} under [audit] in cluster.conf.")

@@ -42,7 +42,7 @@ def verify(
     The exit status is 1 if anything is damaged, missing or different. It is 6 if no fault was found, but a node could
     not be reached or compared. Sticky nodes are not compared, because each has its own trail.
 
-    A trail may start late, because nodes delete old files. FIRST shows where. NOT VERIFIED means that a copy was
+    A trail starts late if its node joined late, or if old files were deleted. NOT VERIFIED means that a copy was
     converted or renamed, or is not an audit file. The message names the fix.
 
     \b
@@ -58,6 +58,7 @@ def verify(
         for report in check.trails
         if report.unfinished
     ]
+    lines += [f"{r.node}: these files have no events before {r.first}." for r in check.trails if r.first > 1]
     lines += _findings(check)
     if check.are_separate:
         lines.append('With strategy "sticky" each node has its own trail, so they are not compared.')

@@ -11,6 +11,7 @@ from typing import Any, Self
 from raftstore.config.file import ConfigFile
 from raftstore.config.reading import ConfigReader, NodeConfig
 from raftstore.config.tables import (
+    DEFAULT_ARCHIVE,
     SHARED_CHOICES,
     SHARED_KEYS,
     TABLES,
@@ -29,6 +30,7 @@ from raftstore.members import (
     later_defaults,
     settings_in_force,
 )
+from raftstore.system.mounts import is_in_memory
 from raftstore.system.text_files import expanded
 
 
@@ -92,8 +94,16 @@ class ClusterConfig(Tables):
         return self.base_dir / self.tls.ca
 
     def archive_of(self, node_id: str) -> Path:
-        """The directory with the archived audit files of a node."""
-        return self.base_dir / self.audit.archive / node_id
+        """The directory with the archived audit files of a node.
+
+        A container keeps cluster.conf in memory. The default archive is then in the node's audit directory instead.
+        """
+        archive = self.base_dir / self.audit.archive / node_id
+        if self.audit.archive == DEFAULT_ARCHIVE and is_in_memory(archive):
+            audit_dir = self.node(node_id).audit_dir
+            if not is_in_memory(audit_dir):
+                return audit_dir / DEFAULT_ARCHIVE
+        return archive
 
     @property
     def tls_dir(self) -> Path:

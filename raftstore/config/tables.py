@@ -17,6 +17,7 @@ from raftstore.types import POLICIES
 STRATEGIES = ("shared", "sticky")
 # Shared keys at the top of the file, each with the words that it allows. The first word is the default.
 SHARED_CHOICES = {"partition_policy": POLICIES, "takeover": ("manual", "auto")}
+DEFAULT_ARCHIVE = "archive"
 WEIGHT_MAX = 1_000  # the greatest weight of a node
 # Keys that stored files may still have, as (table, key). They are ignored, and `config check` names them. List a key
 # only if a node is as safe without it, and finds the same data. Otherwise refuse it, with the upgrade step.
@@ -114,9 +115,9 @@ class AuditTable:
     """[audit]: where a node writes its audit files, how many it keeps, and whether they name addresses."""
 
     dir: str = ""
-    archive: str = "archive"
+    archive: str = DEFAULT_ARCHIVE
     file_bytes_max: int = _num(67_108_864, 65_536, 1_099_511_627_776)
-    files_max: int = _num(16, 2, 100_000)
+    files_max: int = _num(0, 0, 100_000)
     backlog_events_max: int = _num(1_000_000, 1_000, 100_000_000)
     client_addresses: str = field(default=ADDRESS_CHOICES[0], metadata={"choices": ADDRESS_CHOICES, "shared": True})
 

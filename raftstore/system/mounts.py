@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 MOUNTS = Path("/proc/self/mounts")
+VOLATILE = ("tmpfs", "ramfs")
 
 
 class Mount(NamedTuple):
@@ -36,6 +37,11 @@ def mount_of(path: Path) -> Mount:
             found = Mount(device, kind, tuple(options.split(",")))
             depth = len(Path(point).parts)
     return found
+
+
+def is_in_memory(path: Path) -> bool:
+    """Return whether a restart would lose a file at this path, which need not exist."""
+    return mount_of(path).kind in VOLATILE
 
 
 def _unescaped(field: str) -> str:

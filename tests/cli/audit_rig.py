@@ -6,7 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from raftstore.config.tables import AuditTable
+from raftstore.store.audit.compression import Compression
+from raftstore.store.audit.read import OS_DISK
 from raftstore.store.audit.trail import AuditTrail, Pace
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
 from raftstore.store.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED
@@ -63,6 +67,13 @@ HISTORY: Sequence[Batch] = (
 )
 
 FORGED = ([HISTORY[0][0] | {"owner": "vpn-2"}], *HISTORY[1:])
+
+
+def compress(directory: Path) -> None:
+    """Compress the closed files as their node would."""
+    compression = Compression(directory, OS_DISK, lambda kind, detail: pytest.fail(detail), lambda: 0.0)
+    while compression.step():
+        pass
 
 
 def write(

@@ -215,7 +215,7 @@ def test_archived_files_still_answer(config: Path) -> None:
     damaged.write_bytes(damaged.read_bytes()[:-9])
     for command in ("verify", "archive"):
         result = cli("audit", command, "-c", str(config))
-        assert (result.exit_code, f"{damaged}: this archived file is damaged" in result.stderr) == (1, True)
+        assert (result.exit_code, f"{damaged}: this compressed file is damaged" in result.stderr) == (1, True)
         (directory / damaged.stem).write_bytes(before[damaged.stem])  # as left by an interrupted archive run
 
 

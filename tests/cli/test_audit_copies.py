@@ -17,7 +17,7 @@ import pytest
 from raftstore.cli import audit
 from raftstore.config.tables import AuditTable
 from raftstore.store.audit import search
-from raftstore.store.audit.files import archive_files
+from raftstore.store.audit.archive import archive_files
 from raftstore.store.audit.read import list_files
 from raftstore.store.audit.trail import AuditTrail, Pace
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events

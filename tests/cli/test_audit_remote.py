@@ -13,10 +13,11 @@ from raftstore.client import RequestFailed
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.manage.audit import trails as audit_trails
 from raftstore.store.admin import audit_files
-from raftstore.store.audit.files import archive_files
+from raftstore.store.audit.archive import archive_files
+from raftstore.store.audit.lines import is_compressed
 from raftstore.store.audit.read import list_files
 from raftstore.store.ownership.records import ATTACHED
-from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, event, write
+from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, compress, event, write
 from tests.support.fake_cluster import CONFIG, WAIT_S, cli
 
 pytestmark = pytest.mark.real_clock
@@ -211,8 +212,26 @@ def test_a_truncated_archive_is_damage_and_affects_no_other_node(desk):
     cut = min((desk.home / "archive/vpn-2").iterdir())
     cut.write_bytes(cut.read_bytes()[:-9])
     result = desk.audit("verify")
-    assert (result.exit_code, f"vpn-2/{cut.name}: this archived file is damaged" in result.stdout) == (1, True)
+    assert (result.exit_code, f"vpn-2/{cut.name}: this compressed file is damaged" in result.stdout) == (1, True)
     assert f"vpn-1, vpn-3 {AGREE}" in result.stdout
+
+
+def test_a_trail_verifies_while_its_node_compresses_it(desk, monkeypatch):
+    """The files of vpn-1 are compressed from the start, and those of the others after they were listed."""
+    directories = [desk.files(name)[0].parent for name in NODES]
+    compress(directories[0])
+    each = audit_trails.Trails.each
+
+    def compress_first(trails, work):
+        for directory in directories:
+            compress(directory)
+        return each(trails, work)
+
+    monkeypatch.setattr(audit_trails.Trails, "each", compress_first)
+    result = desk.audit("verify", "-o", "json")
+    assert result.exit_code == 0, result.output
+    assert [(trail["first"], trail["last"]) for trail in json.loads(result.stdout)["trails"]] == [(1, 9)] * 3
+    assert all(is_compressed(desk.files(name)[0]) for name in NODES)
 
 
 def test_the_copies_do_not_fill_the_disk(desk, monkeypatch):

@@ -21,8 +21,10 @@ from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import NoNodeAnswersError, ProcedureError
 from raftstore.manage.views import Unanswered
-from raftstore.store.audit.lines import first_of
-from raftstore.store.audit.read import PIECE_BYTES, DamagedFileError, Trail, list_files, with_archived
+from raftstore.store.audit.compression import COMPRESSION_LEVEL
+from raftstore.store.audit.gzip_blocks import DamagedFileError
+from raftstore.store.audit.lines import first_of, is_compressed
+from raftstore.store.audit.read import PIECE_BYTES, Trail, by_first_event, list_files, with_archived
 
 if TYPE_CHECKING:
     from raftstore.client import Client
@@ -98,7 +100,8 @@ def files_of(config: ClusterConfig, node_id: str) -> list[Path]:
     directory = config.node(node_id).audit_dir
     archive = config.archive_of(node_id)
     files = list_files(directory) if directory.is_dir() else []
-    return with_archived(files, list_files(archive, ending=".gz") if archive.is_dir() else [])
+    archived = list_files(archive) if archive.is_dir() else []
+    return with_archived(files, archived)
 
 
 def _given(files: Sequence[Path]) -> list[Trail]:
@@ -109,7 +112,7 @@ def _given(files: Sequence[Path]) -> list[Trail]:
             raise ProcedureError(
                 f"{path} is a pipe or a device. Audit files are read several times, so save them first."
             )
-        found = list_files(path, ending=(".jsonl", ".gz")) if path.is_dir() else [path]
+        found = list_files(path) if path.is_dir() else [path]
         if not found:
             raise ProcedureError(f"{path}: no audit files here. Their names have the form audit-NUMBER.jsonl.")
         for one in found:
@@ -138,9 +141,9 @@ def _at_the_nodes(cluster: Cluster, stack: ExitStack, store: IO[bytes], *, with_
             advice = "With --local the command reads the files on this machine"
         raise NoNodeAnswersError([f"{name} ({reason})" for name, reason in silent.items()], advice)
     trails = Trails(through_api=True)
-    for name in views:
-        if name in silent:
-            trails.leave_out(name, silent[name])
+    for name, view in views.items():
+        if isinstance(view, Unanswered):
+            trails.leave_out(name, view.reason)
             continue
         client = cluster.client(cluster.config.node(name))
         stack.callback(_close, runner, client)
@@ -151,10 +154,11 @@ def _at_the_nodes(cluster: Cluster, stack: ExitStack, store: IO[bytes], *, with_
         except RaftstoreError as problem:
             trails.leave_out(name, _in_words(problem))
             continue
-        listed = sorted((Path(name, file) for file in sizes if "/" not in file), key=first_of)
-        listed = [path for path in listed if first_of(path) >= 0]
-        archived = [path for path in listed if path.suffix == ".gz"]
-        if paths := with_archived([path for path in listed if path.suffix != ".gz"], archived):
+        paths = [Path(name, file) for _, file in by_first_event(sizes)]
+        if view["level"] < COMPRESSION_LEVEL:  # A node of 0.10.0 also lists archived files that are not in its trail.
+            archived = list(filter(is_compressed, paths))
+            paths = with_archived([path for path in paths if not is_compressed(path)], archived)
+        if paths:
             trails.found.append(Trail(paths, _Copies(runner, client, sizes, store), name))
         else:
             trails.leave_out(name, "it has no audit files")

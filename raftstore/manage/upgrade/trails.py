@@ -7,11 +7,9 @@ further. If the founder's files are on the same machine, the missing events are 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.store.audit.files import AuditFileWriter
 from raftstore.store.audit.layouts import DATA_FORMAT_1
 from raftstore.store.audit.lines import GAP_EVENT, Stretch, event_line, gap_line
@@ -26,9 +24,8 @@ def complete_audit(
     disk: Disk, config: ClusterConfig, node: NodeConfig, unaudited: list[Stretch], founder_files: Path | None = None
 ) -> None:
     """Append the events that a crash kept out of the audit files, and then those that only the founder has."""
-    bounds = replace(config.audit, files_max=NUMBER_MAX)  # The conversion deletes no file.
     names = {"cluster": config.cluster, "node_id": node.id}
-    files = AuditFileWriter(node.audit_dir, bounds=bounds, disk=disk, layout=DATA_FORMAT_1, **names)
+    files = AuditFileWriter(node.audit_dir, bounds=config.audit, disk=disk, layout=DATA_FORMAT_1, **names)
     try:
         (number, _, head), _ = files.open(may_follow_format_1=True)
         stretches = _own_stretches(unaudited, number)

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import heapq
 import os
 import stat
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -34,17 +34,18 @@ from raftstore.store.admin.roles import caller_of
 from raftstore.store.admin.routes import BYTES, ApiAnswer, Handlers, route
 from raftstore.store.admin.values import Argument, number_text
 from raftstore.store.audit.heads import NO_HEAD, sign_head
-from raftstore.store.audit.lines import FILE_NAME, TIME_ENDS, layout_of, parse_line, position_of
-from raftstore.store.audit.read import PIECE_BYTES
+from raftstore.store.audit.lines import TIME_ENDS, compressed, is_compressed, layout_of, parse_line, position_of
+from raftstore.store.audit.read import PIECE_BYTES, list_files, open_lines, with_archived
 from raftstore.store.audit.verify import VerifyReport
 from raftstore.store.transport.certs import READ
+from raftstore.system.disk import OsFile
 from raftstore.system.threads import DaemonExecutor
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
-FILES_LISTED_MAX = 20_000  # per directory; older files are omitted
+FILES_LISTED_MAX = 40_000  # The API omits a node's older audit files from its list.
 FILE_JOBS_MAX = 16  # requests waiting for the disk; further ones are refused with OVERLOADED
 FILE_JOBS_OF_ONE_MAX = 4  # the same limit per certificate or local user
 FILE_JOB_TIMEOUT_S = 10.0  # A request that waits longer for the disk is refused with OVERLOADED.
@@ -59,9 +60,12 @@ class AuditFileHandlers(Handlers):
     def __init__(self, node: Node) -> None:
         self._config = node.config
         self._own = node.config.node(node.node_id)
-        self._archive = node.config.archive_of(node.node_id)
         self._worker = DaemonExecutor("raftstore-audit-files")  # If the disk hangs, only these requests wait.
         self._jobs: Counter[str] = Counter()  # by caller name
+
+    @cached_property  # because only the worker thread may wait for a disk
+    def _archive(self) -> Path:
+        return self._config.archive_of(self._own.id)
 
     def close(self) -> None:
         """Shut down the worker thread."""
@@ -75,7 +79,8 @@ class AuditFileHandlers(Handlers):
         """
 
         def job() -> web.Response:
-            files = _sizes(self._archive, ".gz") | _sizes(self._own.audit_dir, ".jsonl")
+            own = _listed(self._own.audit_dir)  # first, because files move from there to the archive
+            files = _sizes(with_archived(own, list(filter(is_compressed, _listed(self._archive))))[-FILES_LISTED_MAX:])
             return web.Response(body=orjson.dumps(AuditFilesJson(files=files)) + b"\n", content_type="application/json")
 
         return await self._do(request, job)
@@ -95,12 +100,14 @@ class AuditFileHandlers(Handlers):
         errors=(ApiAnswer(404, "No such file. It may have just been archived or deleted.", InvalidAnswer),),
     )
     async def piece(self, request: web.Request, name: str, offset: int) -> web.Response:
-        """Read part of an audit file."""
-        path = (self._archive if name.endswith(".gz") else self._own.audit_dir) / name
+        """Read part of an audit file.
+
+        A name from the list stays valid if the node compresses that file.
+        """
 
         def job() -> web.Response:
             try:
-                return web.Response(body=_read(path, offset), content_type=BYTES)
+                return web.Response(body=self._piece(name, offset), content_type=BYTES)
             except FileNotFoundError:
                 return invalid("name", f"{name} was not found; it may have just been archived or deleted", 404)
 
@@ -130,14 +137,25 @@ class AuditFileHandlers(Handlers):
     def _forget(self, user: str) -> None:
         self._jobs -= Counter([user])
 
+    def _piece(self, name: str, offset: int) -> bytes:
+        path = self._own.audit_dir / name
+        if not is_compressed(path):
+            with open_lines(path, _RegularFiles()) as file:
+                file.seek(offset)
+                return file.read(PIECE_BYTES)
+        with suppress(FileNotFoundError):
+            return _read(path, offset)
+        return _read(self._archive / name, offset)
+
     def _end(self) -> VerifyReport:
         """Find the end of the trail. If the newest file has no complete batch yet, use the previous one."""
-        for name, size in islice(_sizes(self._own.audit_dir, ".jsonl").items(), 2):
-            path = self._own.audit_dir / name
-            layout = layout_of(path, _read(path, 0).partition(b"\n")[0] + b"\n")
+        for path in islice(filter(_may_be_written, reversed(_listed(self._own.audit_dir))), 2):
+            with open_lines(path, _RegularFiles()) as file:
+                layout = layout_of(path, file.readline(PIECE_BYTES))
+                file.seek(max(0, file.seek(0, os.SEEK_END) - PIECE_BYTES))
+                lines = file.read(PIECE_BYTES).splitlines(keepends=True)
             if layout is None:
                 continue
-            lines = _read(path, max(0, size - PIECE_BYTES)).splitlines(keepends=True)
             for line in islice((line for line in reversed(lines) if not line.endswith(TIME_ENDS)), ENDS_TRIED_MAX):
                 if end := position_of(parse_line(line, layout) or {}):
                     return VerifyReport([path], self._own.id, self._config.cluster, last=end.number, head=end.head)
@@ -154,26 +172,41 @@ def _paced(job: Callable[[], web.Response]) -> web.Response:
         time.sleep(JOB_PAUSE_S)
 
 
-def _sizes(directory: Path, ending: str) -> dict[str, int]:
-    """Return the audit files in a directory with their sizes, newest first."""
+def _listed(directory: Path) -> list[Path]:
+    try:
+        return list_files(directory)
+    except FileNotFoundError:
+        return []
 
-    def found() -> Iterator[tuple[str, int]]:
-        with suppress(FileNotFoundError), os.scandir(directory) as entries:
-            for entry in entries:
-                if entry.name.endswith(ending) and FILE_NAME.fullmatch(entry.name):
-                    with suppress(FileNotFoundError):  # It has just been archived or deleted.
-                        status = entry.stat(follow_symlinks=False)
-                        if stat.S_ISREG(status.st_mode):
-                            yield entry.name, status.st_size
 
-    return dict(heapq.nlargest(FILES_LISTED_MAX, found()))
+def _may_be_written(path: Path) -> bool:
+    return not is_compressed(path) and path.is_file(follow_symlinks=False)
+
+
+def _sizes(paths: list[Path]) -> dict[str, int]:
+    """Return the sizes of the regular files by name, newest first."""
+    sizes = {}
+    for path in reversed(paths):
+        for name in (path, compressed(path)):
+            with suppress(FileNotFoundError):  # It has just been compressed, archived or deleted.
+                status = name.lstat()
+                if stat.S_ISREG(status.st_mode):
+                    sizes[name.name] = status.st_size
+                break
+    return sizes
+
+
+class _RegularFiles:
+    """A `Source` that opens only regular files."""
+
+    def open(self, path: str, *, read_only: bool) -> OsFile:
+        file = OsFile(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))  # A pipe would block otherwise.
+        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            file.close()
+            raise OSError(errno.EINVAL, "not a regular file", path)
+        return file
 
 
 def _read(path: Path, offset: int) -> bytes:
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)  # Opening a pipe would block otherwise.
-    try:
-        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            raise OSError(errno.EINVAL, "not a regular file", str(path))
-        return os.pread(descriptor, PIECE_BYTES, offset)
-    finally:
-        os.close(descriptor)
+    with closing(_RegularFiles().open(str(path), read_only=True)) as file:
+        return file.pread(PIECE_BYTES, offset)

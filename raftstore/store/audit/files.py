@@ -23,15 +23,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import itertools
-import zlib
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
 
 from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError, StorageError
 from raftstore.store.audit.ending import Ending, Rest, read_ending
+from raftstore.store.audit.gzip_blocks import DamagedFileError
 from raftstore.store.audit.layouts import DATA_FORMAT_1, LEVEL_1, Layout, layout_of_batch
 from raftstore.store.audit.lines import (
     LINE_BYTES_MAX,
@@ -41,19 +41,16 @@ from raftstore.store.audit.lines import (
     first_of,
     head_of,
     header_line,
+    is_compressed,
     layout_of,
     parse_line,
 )
 from raftstore.store.audit.losses import EMPTY_BYTES_MAX, Losses, size_of
-from raftstore.store.audit.read import list_files, open_lines
+from raftstore.store.audit.read import BLOCK_BYTES, list_files, open_lines
 from raftstore.store.ownership.events import GENESIS_HEAD
 from raftstore.store.storage.failures import with_remedy
-from raftstore.store.storage.owned_disk import OwnedDisk, owner_of_data
 from raftstore.store.storage.pinned_disk import NameLostError
-from raftstore.system.disk import Disk, File, replace_file
-from raftstore.system.file_owners import make_owned_directory
-
-BLOCK_BYTES = 1 << 20  # Files are rewritten and archived in blocks of this size.
+from raftstore.system.disk import Disk, File
 
 NOT_CONVERTED = (
     "this audit file has data format 1, but the node's data directory was not converted from that format; put "
@@ -92,6 +89,7 @@ class AuditFileWriter:
         self._header_only: Path | None = None  # the file that `watch` has started, until a batch takes its place
         self._abandoned: Path | None = None  # the damaged file before it
         self.losses = Losses(disk)
+        self.files_begun = 0
 
     def open(self, *, may_follow_format_1: bool = False) -> tuple[Position, list[Trouble]]:
         """Find where the trail continues, and truncate whatever a crash left unfinished.
@@ -133,7 +131,6 @@ class AuditFileWriter:
             self._open_file(stretches[0].first)
             self._header_only = None
             self._append(header + b"".join(stretch.data for stretch in stretches[:count]), is_new=True)
-            self._remove_oldest()
         else:
             count = self._fitting(stretches, self._durable_bytes)
             self._append(b"".join(stretch.data for stretch in stretches[:count]), is_new=False)
@@ -192,6 +189,7 @@ class AuditFileWriter:
         self._file = self._disk.open(str(path), create=True)
         self._path = path
         self._durable_bytes = 0
+        self.files_begun += 1
 
     def _append(self, data: bytes, *, is_new: bool) -> None:
         assert self._file is not None
@@ -236,11 +234,6 @@ class AuditFileWriter:
         self._file.datasync()  # otherwise a crash could bring back the lines that are about to be rewritten
         if self._repair is _Repair.CUT_AND_LEAVE:
             self.close()
-
-    def _remove_oldest(self) -> None:
-        with contextlib.suppress(OSError):  # retried when the next file is created
-            for path in self._paths()[: -self._bounds.files_max]:
-                self._disk.unlink(str(path))
 
     # -- damage by other programs
 
@@ -291,7 +284,8 @@ class AuditFileWriter:
     # -- opening
 
     def _paths(self) -> list[Path]:
-        return list_files(self.directory, self._disk)
+        """Return the files that are not compressed. The others are too many to watch, and are left to the verifier."""
+        return [path for path in list_files(self.directory, self._disk) if not is_compressed(path)]
 
     def _check_header(self, path: Path) -> None:
         """Raise StorageError if a file belongs to another node, or has a format that this release does not support."""
@@ -308,10 +302,18 @@ class AuditFileWriter:
 
     def _find_end(self, may_follow_format_1: bool) -> tuple[Position, list[Trouble]]:
         troubles: list[Trouble] = []
-        for path in reversed(self._paths()):
-            ending = read_ending(path, self._disk)
+        for path in reversed(list_files(self.directory, self._disk)):
+            try:
+                ending = read_ending(path, self._disk)
+            except DamagedFileError:
+                continue
             if ending.layout is DATA_FORMAT_1 and not may_follow_format_1:
                 raise FormatError(str(path), 1, NOT_CONVERTED)
+            if is_compressed(path):  # The newer files were removed. This one never changes, so a new one follows it.
+                if ending.position is None:
+                    continue
+                self._check_header(path)
+                return ending.position, troubles
             if position := self._resume_after_loss(path, ending):
                 return position, troubles
             if ending.position is None:
@@ -390,44 +392,3 @@ class AuditFileWriter:
             self._file.pwrite(self._file.pread(min(BLOCK_BYTES, size - offset), offset), offset)
         self._file.datasync()
         self._disk.sync_dir(str(self.directory))
-
-
-def archive_files(source: Path, archive: Path) -> int:
-    """Compress a node's files into the directory `archive` and remove the originals. Returns their number.
-
-    The two newest stay, because a node may resume in either after a crash. So does an empty file, which marks a loss.
-    After an interruption, call this again.
-
-    Raises OSError if the archive cannot be used, or holds different content under the same name.
-    """
-    disk = OwnedDisk()
-    paths = [path for path in list_files(source, disk)[:-2] if any(_blocks(path, disk))]
-    for directory in reversed((archive, *archive.parents)):
-        if not disk.exists(str(directory)):
-            with contextlib.suppress(FileExistsError):  # `makedirs` explains a link to nowhere.
-                make_owned_directory(directory, owner_of_data(source))  # The node serves archived files too.
-            disk.makedirs(str(directory))
-    disk.makedirs(str(archive))
-    for path in paths:
-        target = archive / f"{path.name}.gz"
-        # An interrupted call may have left it.
-        if disk.exists(str(target)) and any(
-            a != b for a, b in itertools.zip_longest(_blocks(path, disk), _blocks(target, disk))
-        ):
-            problem = "this archive belongs to an earlier data directory of the node; rename its directory"
-            raise FileExistsError(errno.EEXIST, problem, str(target))
-        replace_file(disk, str(target), _compressed(path, disk))
-        disk.unlink(str(path))
-    return len(paths)
-
-
-def _blocks(path: Path, disk: Disk) -> Iterator[bytes]:
-    with open_lines(path, disk) as file:
-        while block := file.read(BLOCK_BYTES):
-            yield block
-
-
-def _compressed(path: Path, disk: Disk) -> Iterator[bytes]:
-    compressor = zlib.compressobj(6, wbits=16 + zlib.MAX_WBITS)  # selects the gzip format
-    yield from map(compressor.compress, _blocks(path, disk))
-    yield compressor.flush()

@@ -62,6 +62,15 @@ def file_name(first: int) -> str:
     return f"audit-{first:016d}.jsonl"
 
 
+def is_compressed(path: Path) -> bool:
+    return path.suffix == ".gz"
+
+
+def compressed(path: Path) -> Path:
+    """Return the path that a file has once it is compressed."""
+    return path if is_compressed(path) else path.with_name(f"{path.name}.gz")
+
+
 def first_of(path: Path) -> int:
     """Return the number of a file's first event, taken from its name, or -1 if that is not an audit file name."""
     match = FILE_NAME.fullmatch(path.name)

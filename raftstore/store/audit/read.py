@@ -7,23 +7,32 @@ verifier's job.
 
 from __future__ import annotations
 
-import errno
-import gzip
 import io
 import os
-import zlib
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, Protocol
+from typing import BinaryIO, NamedTuple, Protocol
 
+from raftstore.store.audit.gzip_blocks import DamagedFileError, Decompressed
 from raftstore.store.audit.layouts import Layout
-from raftstore.store.audit.lines import GAP_EVENT, LINE_BYTES_MAX, Line, first_of, layout_of, parse_line
+from raftstore.store.audit.lines import (
+    FILE_NAME,
+    GAP_EVENT,
+    LINE_BYTES_MAX,
+    Line,
+    compressed,
+    first_of,
+    is_compressed,
+    layout_of,
+    parse_line,
+)
 from raftstore.system.disk import Disk, OsDisk, ReadOnlyFile, SequentialReader
 from raftstore.system.file_kinds import GZIP, HEAD_BYTES, TAR, TEXT, kind_of
 
 BISECT_BYTES_MIN = 1 << 14  # a range this short is read line by line
+BLOCK_BYTES = 1 << 20  # Files are rewritten, compressed and archived in blocks of this size.
 PIECE_BYTES = 256 << 10  # The API serves a file in pieces of this size. Callers rely on it.
 OS_DISK = OsDisk()
 _PACKED_OR_DAMAGED = (GZIP, TAR, TEXT, None)  # the kinds that are read as gzip if the name ends in .gz
@@ -50,10 +59,26 @@ class Trail(NamedTuple):
         return self._replace(paths=self.paths[begin : bisect_right(self.paths, last, key=first_of)])
 
 
-def list_files(directory: Path, disk: Disk = OS_DISK, *, ending: str | tuple[str, ...] = ".jsonl") -> list[Path]:
-    """Return the audit files in a directory, oldest first. Archived ones end in ".gz". Raises OSError."""
-    paths = (directory / name for name in disk.listdir(str(directory)) if name.endswith(ending))
-    return sorted((path for path in paths if first_of(path) >= 0), key=first_of)
+def list_files(directory: Path, disk: Disk = OS_DISK) -> list[Path]:
+    """Return the audit files in a directory, oldest first, whether compressed or not. Raises OSError."""
+    return [directory / name for _, name in _listing(directory, disk)]
+
+
+def by_first_event(names: Iterable[str]) -> list[tuple[int, str]]:
+    """Return the names of audit files, oldest first, with their first events. An original hides its compressed copy."""
+    matches = filter(None, map(FILE_NAME.fullmatch, sorted(names, reverse=True)))
+    return sorted({int(match[1]): match[0] for match in matches}.items())
+
+
+def _listing(directory: Path, disk: Disk) -> list[tuple[int, str]]:
+    # One pass over a large directory may miss both names of a file that is being compressed.
+    return by_first_event({*disk.listdir(str(directory)), *disk.listdir(str(directory))})
+
+
+def closed_files(files: Sequence[Path]) -> Sequence[Path]:
+    """Return the files that a node will never write again. After a crash it may resume in either of its two newest."""
+    written = [path for path in files if not is_compressed(path)][-2:]
+    return files[: bisect_left(files, first_of(written[0]), key=first_of)] if written else files[:-1]
 
 
 def with_archived(files: Sequence[Path], archived: Sequence[Path]) -> list[Path]:
@@ -62,43 +87,27 @@ def with_archived(files: Sequence[Path], archived: Sequence[Path]) -> list[Path]
 
 
 def open_lines(path: Path, disk: Source = OS_DISK) -> io.BufferedReader:
-    """Open a file for reading line by line. An archived file is decompressed, unless a download already did that."""
-    with ExitStack() as undo:
+    """Open a file's content. A compressed file is decompressed, unless a download already did that."""
+    try:
         file = disk.open(str(path), read_only=True)
-        raw = undo.enter_context(SequentialReader(file))
-        is_packed = path.suffix == ".gz" and kind_of(file.pread(HEAD_BYTES, 0)) in _PACKED_OR_DAMAGED
-        undo.pop_all()
-    return io.BufferedReader(_Archived(path, raw) if is_packed else raw, BISECT_BYTES_MIN)
-
-
-class DamagedFileError(OSError):
-    """An audit file is too damaged to be read to the end."""
-
-
-class _Archived(io.RawIOBase):
-    """The content of an archived file. If that is damaged, reading raises DamagedFileError.
-
-    This does not subclass `GzipFile`, because which of its methods a reader calls depends on the Python version.
-    """
-
-    def __init__(self, path: Path, packed: SequentialReader) -> None:
-        self._path = path
-        self._packed = packed
-        self._content = gzip.GzipFile(fileobj=packed, mode="rb")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
+    except FileNotFoundError as missing:  # The node may have compressed it since it was listed.
+        path = compressed(path)
         try:
-            return self._content.readinto(buffer)
-        except (EOFError, zlib.error, gzip.BadGzipFile) as problem:
-            raise DamagedFileError(errno.EIO, f"this archived file is damaged ({problem})", str(self._path)) from None
+            file = disk.open(str(path), read_only=True)
+        except FileNotFoundError:
+            raise missing from None
+    with ExitStack() as undo:
+        undo.callback(file.close)
+        is_packed = is_compressed(path) and kind_of(file.pread(HEAD_BYTES, 0)) in _PACKED_OR_DAMAGED
+        undo.pop_all()
+    return io.BufferedReader(Decompressed(path, file) if is_packed else SequentialReader(file), BISECT_BYTES_MIN)
 
-    def close(self) -> None:
-        self._content.close()
-        self._packed.close()
-        super().close()
+
+def blocks_of(path: Path, disk: Source) -> Iterator[bytes]:
+    """Yield a file's content in blocks."""
+    with open_lines(path, disk) as file:
+        while block := file.read(BLOCK_BYTES):
+            yield block
 
 
 def lines_of(file: BinaryIO) -> Iterator[bytes]:
@@ -119,26 +128,26 @@ def read_layout(path: Path, file: BinaryIO) -> Layout | None:
 def read_events(directory: Path, after: int, up_to: int, disk: Disk = OS_DISK) -> Iterator[Line]:
     """Yield the events and gaps with numbers above `after` and up to `up_to`, in order.
 
-    Events whose files were rotated out appear as one gap. Raises OSError if the disk fails, or FormatError.
+    Events whose files were deleted or archived appear as a gap. Raises OSError if the disk fails, or FormatError.
     """
-    files = list_files(directory, disk) if after < up_to else []
-    starts = [at for at, path in enumerate(files) if first_of(path) <= after + 1]
-    for path in files[starts[-1] if starts else 0 :]:
-        if first_of(path) > after + 1:
-            yield _removed(after + 1, first_of(path) - 1)
-            after = first_of(path) - 1
+    files = _listing(directory, disk) if after < up_to else []
+    begin = bisect_right(files, after + 1, key=lambda file: file[0]) - 1
+    for first, name in files[max(0, begin) :]:
+        if first > after + 1:
+            yield _removed(after + 1, first - 1)
+            after = first - 1
+        path = directory / name
         try:
-            file = open_lines(path, disk)
-        except FileNotFoundError:  # rotated out since the listing; the next file reveals what is missing
+            with open_lines(path, disk) as file:
+                for fields in _events_after(file, after, read_layout(path, file)):
+                    number = fields["number"]
+                    if number > up_to:
+                        return
+                    if number > after:
+                        yield fields
+                        after = number
+        except FileNotFoundError, DamagedFileError:  # The next file reveals what is missing.
             continue
-        with file:
-            for fields in _events_after(file, after, read_layout(path, file)):
-                number = fields["number"]
-                if number > up_to:
-                    return
-                if number > after:
-                    yield fields
-                    after = number
 
 
 def _removed(first: int, last: int) -> Line:

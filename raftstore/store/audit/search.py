@@ -34,7 +34,8 @@ def search(paths: Sequence[Path], session_id: str, disk: Source = OS_DISK) -> It
     """Yield the events of a session and the gaps in one node's files, newest first.
 
     The `head` of each event is the chain head after its batch. The `wall_ms` of a gap is the time of the last event
-    before it. The first gap starts where the files end, and has no `to`.
+    before it. The first gap starts where the files end, and has no `to`. If the oldest files are gone, the last gap
+    starts at event 1.
     """
     following = None  # the number of the first event in the next file
     for path in reversed(paths):
@@ -59,6 +60,7 @@ def search(paths: Sequence[Path], session_id: str, disk: Source = OS_DISK) -> It
                     head = fields.setdefault("head", head)
                 if _is_wanted(fields, session_id):
                     yield fields
+    yield from _before(paths)
 
 
 def events_since(
@@ -69,6 +71,8 @@ def events_since(
     They look like those of `search`, and the last is the gap that starts where the files end. `concerns` says which
     events belong to a session. At most one batch is in memory, however many events there are.
     """
+    if since_ms is None or not (paths and 0 < _begins_ms(paths[0], disk) < since_ms):
+        yield from _before(paths)
     if since_ms is None:
         yield from _forward(paths, session_id, disk)
         return
@@ -99,12 +103,17 @@ def entries_changed_by(event: Mapping[str, Any]) -> dict[str, bool]:
     return {word[1:]: word[0] == "+" for word in words if word[0] in "+-"}
 
 
+def _before(paths: Sequence[Path]) -> list[Line]:
+    """Return the gap before the oldest file, if older ones were deleted or moved away."""
+    return [_gap(1, first_of(paths[0]) - 1, {})] if paths and first_of(paths[0]) > 1 else []
+
+
 def _forward(paths: Sequence[Path], session_id: str | None, disk: Source) -> Iterator[Line]:
     last: Line = {"number": first_of(paths[0]) - 1 if paths else 0}
     for path in paths:
         try:
             file = open_lines(path, disk)
-        except FileNotFoundError:  # It was removed or archived while a slow reader was busy. A gap reports that.
+        except FileNotFoundError:  # It was deleted or archived while a slow reader was busy. A gap reports that.
             continue
         with file:
             if last["number"] + 1 < first_of(path):

@@ -13,6 +13,8 @@ after it, so that even a hole is accounted for.
 Before compacting the log, the caller must wait until its events are durable here (`wait_durable`). Otherwise a crash
 leaves a gap. `event_kinds.py` explains the problems that the trail reports. Their names start with AUDIT_.
 
+Between two groups of events, the writer also compresses and deletes closed files, in small steps (`tidy`).
+
 Recent events stay packed until the writer renders them. It starts early once GROUP_EVENTS are queued.
 """
 
@@ -28,9 +30,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstore.config.tables import AuditTable
+from raftstore.store.audit.compression import Compression
 from raftstore.store.audit.files import AuditFileWriter, Trouble
 from raftstore.store.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batch_lines, gap_line, is_skip
 from raftstore.store.audit.read import OS_DISK, read_events
+from raftstore.store.audit.retention import Retention
 from raftstore.store.ownership.events import GENESIS_HEAD, Event
 from raftstore.system.disk import Disk
 from raftstore.system.threads import NodeThread
@@ -47,6 +51,7 @@ class Pace(NamedTuple):
     slice_s: float = 0.0001  # after every RENDER_SLICE_EVENTS events, so that the event loop gets the GIL
     retry_first_s: float = 0.2  # after the first disk failure. The pause doubles with each further failure.
     retry_last_s: float = 5.0  # the longest pause after a failure
+    tidy_s: float = 0.02  # after each step of compression, which leaves most of a CPU to the node
 
 
 class AuditTrail:
@@ -56,7 +61,10 @@ class AuditTrail:
     call it, possibly concurrently. It must be quick and must not raise.
 
     These attributes are public. `last_number` is the newest event that was queued, and `durable_number` the newest one
-    on disk. Everything up to the log index `durable_index` is on disk. `backlog` counts the queued events.
+    on disk. Everything up to the log index `durable_index` is on disk. `backlog` counts the queued events. The node
+    sets `may_compress` once every member can read compressed files.
+
+    Old files are deleted if the disk has less than `free_bytes` left (retention.py).
     """
 
     def __init__(
@@ -67,6 +75,7 @@ class AuditTrail:
         node_id: str,
         bounds: AuditTable,
         on_problem: Callable[[str, str], None],
+        free_bytes: int = 0,
         disk: Disk = OS_DISK,
         pace: Pace | None = None,
         monotonic: Callable[[], float] = time.monotonic,
@@ -74,6 +83,11 @@ class AuditTrail:
         self._directory = directory
         self._disk = disk
         self._files = AuditFileWriter(directory, cluster=cluster, node_id=node_id, bounds=bounds, disk=disk)
+        self._compression = Compression(directory, disk, on_problem, monotonic)
+        self._retention = Retention(
+            directory, disk, on_problem, monotonic, files_max=bounds.files_max, free_bytes=free_bytes
+        )
+        self.may_compress = False
         self._backlog_events_max = bounds.backlog_events_max
         self._group_events = min(GROUP_EVENTS, bounds.backlog_events_max // 2)
         self._on_problem = on_problem
@@ -95,6 +109,7 @@ class AuditTrail:
         self._durable_head = GENESIS_HEAD
         self._failures = 0
         self._was_slow = False
+        self._files_seen = 0
         self._rendered_since_pause = 0
         self._reported_loss: str | None = None
         self._why_unwritten: str | None = None  # `problem` reads this too.
@@ -102,7 +117,7 @@ class AuditTrail:
     @property
     def problem(self) -> str | None:
         """Why the files are not being written or have lost events, and what to do, or None. Any thread may read it."""
-        return self._why_unwritten or self._files.losses.problem
+        return self._why_unwritten or self._files.losses.problem or self._retention.problem
 
     # -- what the node calls
 
@@ -120,6 +135,8 @@ class AuditTrail:
         self._closing = False
         self._report(troubles)
         self._report_losses()
+        with suppress(OSError):
+            self._retention.review()
         if start_writer:
             self._thread = NodeThread("raftstore-audit", self._run)
             self._thread.start()
@@ -179,7 +196,7 @@ class AuditTrail:
         """Iterate over the events on disk with numbers above `after`. Blocks on disk I/O. Any thread may call this.
 
         Missing events appear as one `{"event": "AuditGap", "from", "to", "number"}`, including events whose file was
-        rotated out. `number` is that of the last missing event, so that a reader can continue from it.
+        deleted or archived. `number` is that of the last missing event, so a reader can continue from it.
         """
         return filterfalse(is_skip, read_events(self._directory, after, self.durable_number, self._disk))
 
@@ -259,6 +276,20 @@ class AuditTrail:
         self._report_losses()
         return wait_s
 
+    def tidy(self) -> bool:
+        """Take one small step in compressing and deleting closed files. Returns whether there may be more to do.
+
+        The same thread calls this as `turn`.
+        """
+        if self._files_seen != self._files.files_begun:
+            self._files_seen = self._files.files_begun
+            self._compression.look_soon()
+            self._retention.look_soon()
+        is_compressing = self.may_compress and self._compression.step()
+        with suppress(OSError):  # A write reports a disk that keeps failing.
+            return self._retention.step(is_compressing=is_compressing) or is_compressing
+        return is_compressing
+
     def _store(self) -> float | None:
         began = self._monotonic()
         try:
@@ -275,6 +306,8 @@ class AuditTrail:
             while not self._closing:
                 self._sleep(wait_s)
                 wait_s = self.turn()
+                while self.tidy() and wait_s is None and not self._is_called(self._pace.tidy_s):
+                    pass
             self._finish()
         except Exception as error:  # A bug, or out of memory. The node must be notified, and keeps running.
             self._why_unwritten = f"no events are written, because the writer failed with {error!r}. Restart the node"
@@ -282,6 +315,7 @@ class AuditTrail:
 
     def _finish(self) -> None:
         self._write_all()
+        self._compression.close()
         self._files.close()
 
     def _write_all(self) -> None:
@@ -291,11 +325,16 @@ class AuditTrail:
             self.turn()
 
     def _sleep(self, wait_s: float | None) -> None:
-        with self._changed:
-            if wait_s is None:
-                self._changed.wait_for(lambda: self._is_woken or self._is_watch_due or self._closing)
-            elif wait_s > 0:
+        if wait_s is None:
+            self._is_called(None)
+        elif wait_s > 0:
+            with self._changed:
                 self._changed.wait_for(lambda: self._closing, wait_s)
+
+    def _is_called(self, timeout_s: float | None) -> bool:
+        """Wait until the writer has a turn to take. Returns False on timeout."""
+        with self._changed:
+            return self._changed.wait_for(lambda: self._is_woken or self._is_watch_due or self._closing, timeout_s)
 
     def _take(self) -> list[Stretch]:
         taken: list[Stretch] = []

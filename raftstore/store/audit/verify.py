@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftstore.store.audit.copies import why_no_audit_file
+from raftstore.store.audit.gzip_blocks import DamagedFileError
 from raftstore.store.audit.layouts import Layout, layout_of_shown
 from raftstore.store.audit.lines import (
     GAP_EVENT,
@@ -37,7 +38,7 @@ from raftstore.store.audit.lines import (
     position_of,
 )
 from raftstore.store.audit.losses import EMPTY_BYTES_MAX
-from raftstore.store.audit.read import OS_DISK, DamagedFileError, Source, Trail, lines_of, open_lines, read_layout
+from raftstore.store.audit.read import OS_DISK, Source, Trail, lines_of, open_lines, read_layout
 from raftstore.store.ownership.events import Event, chain_next, pack_events
 from raftstore.system.file_kinds import HEAD_BYTES
 from raftstore.system.wording import counted

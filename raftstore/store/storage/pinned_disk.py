@@ -110,7 +110,7 @@ class PinnedDisk:
         self._segment: _Pin | None = None  # the log segment that is being written
         self._audit_file: _Pin | None = None  # the audit file that is being written
         self._store_id: int | None = None  # None while the store is being opened
-        self._free_bytes = 0
+        self._free_bytes: dict[str, int] = {}  # by path, because the audit files may be on another disk
         self._checking = threading.Lock()
         self.has_changed = False
 
@@ -120,7 +120,7 @@ class PinnedDisk:
         try:
             self._check()
             self._pins.append(_pin(path))
-            self._free_bytes = self._disk.free_bytes(self._directory)
+            self._free_bytes[self._directory] = self._disk.free_bytes(self._directory)
         except OSError as problem:
             raise StorageError(f"{self._directory}: opening the data directory failed: {problem}") from problem
         self._store_id = store_id
@@ -176,9 +176,12 @@ class PinnedDisk:
     def free_bytes(self, path: str) -> int:
         """Return the previous result after an error. If the disk has really failed, the next write shows it."""
         self._check()
-        with suppress(OSError):
-            self._free_bytes = self._disk.free_bytes(path)
-        return self._free_bytes
+        try:
+            self._free_bytes[path] = self._disk.free_bytes(path)
+        except OSError:
+            if path not in self._free_bytes:
+                raise
+        return self._free_bytes[path]
 
     def free_inodes(self, path: str) -> int | None:
         """Return None after an error, which `free_bytes` forgives too."""

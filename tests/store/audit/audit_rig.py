@@ -17,7 +17,7 @@ from raftstore.store.audit.verify import VerifyReport, verify_files
 from raftstore.store.ownership.events import EVENT_CODES, GENESIS_HEAD, chain_next, pack_events
 from raftstore.system.disk import Disk
 
-NO_PAUSE = Pace(slice_s=0.0, retry_first_s=0.0, retry_last_s=0.0)
+NO_PAUSE = Pace(slice_s=0.0, retry_first_s=0.0, retry_last_s=0.0, tidy_s=0.0)
 Batch = tuple[int, int, list[tuple[Any, ...]], bytes]
 
 
@@ -54,6 +54,12 @@ def history(batches: int, per_batch: int = 3) -> list[Batch]:
     return log
 
 
+def tidy(trail: AuditTrail) -> None:
+    """Let the writer finish compressing and deleting."""
+    while trail.tidy():
+        pass
+
+
 class FaultyDisk(SimDisk):
     """A simulated disk. Every call of the kind that `fault` names fails: "write", "sync" or "sync_dir"."""
 
@@ -75,7 +81,7 @@ class Rig:
     """An audit trail whose writer runs only when the test calls `turn`."""
 
     file_bytes_max: int = 1 << 20
-    files_max: int = 1000
+    files_max: int = 0
     backlog_events_max: int = 1000
     disk: Disk = field(default_factory=FaultyDisk)
     directory: Path = Path("/data/audit")
@@ -109,6 +115,7 @@ class Rig:
         for batch in log:
             trail.append(*batch)
             trail.turn()
+        tidy(trail)
         trail.close(1.0)
         return trail
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from raftstore.store.audit.files import archive_files
+from raftstore.store.audit.archive import archive_files
 from raftstore.store.storage.pinned_disk import PinnedDisk
 from raftstore.system.disk import OsDisk, OsFile
-from tests.store.audit.audit_rig import Rig, history
+from tests.store.audit.audit_rig import Rig, history, tidy
 
 LOG = history(12)
 LAST_LOST = LOG[4][1] - 1
@@ -217,10 +217,11 @@ def test_removing_old_files_is_no_loss(rig, tmp_path):
     rig.file_bytes_max, rig.files_max = 700, 5
     trail = rig.trail()
     feed(trail, LOG)
+    tidy(trail)
     assert rig.verify().first > 1
     rig.files()[0].unlink()
     assert archive_files(rig.directory, tmp_path / "archive") == 2
     trail.turn()
     trail = restarted(rig, trail)
-    assert (trail.problem, rig.troubles, rig.verify().problems) == (None, [], [])
+    assert (trail.problem, set(rig.troubles), rig.verify().problems) == (None, {"AUDIT_FILE_DELETED"}, [])
     trail.close(1.0)

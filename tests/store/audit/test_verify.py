@@ -13,6 +13,7 @@ from raftstore.store.audit.read import list_files
 from raftstore.store.audit.trail import AuditTrail, Pace
 from raftstore.store.audit.verify import compare, unfilled, verify_files
 from raftstore.store.ownership.events import EVENT_CODES, GENESIS_HEAD, chain_next, pack_events
+from tests.store.audit.audit_rig import tidy
 
 
 def write_trail(
@@ -67,6 +68,9 @@ def write_trail(
             trail.append(k, 2 * k - 1, events, head)
         elif k + 1 not in skipped:
             trail.skip_to(2 * k, k, head)
+    while trail.turn() is not None:
+        pass
+    tidy(trail)
     trail.close(1.0)
     return list_files(directory)
 
