@@ -20,6 +20,7 @@ import click
 from aiohttp import web
 
 from raftstore.cli.exits import UNKNOWN, Failure, failure_of
+from raftstore.cli.private_output import make_stdout_private
 from raftstore.cli.target import Target, api_command
 from raftstore.errors import RaftstoreError
 from raftstore.manage.wireguard.clients import gateways_of
@@ -53,6 +54,7 @@ def page(target: Target, port: int, manage: bool) -> None:
         gateways_of(target)  # This raises ConfigError if there is no VPN to manage.
     login = login_address()
     changes = Changes(target, explain) if manage else None
+    make_stdout_private()
     token = secrets.token_urlsafe(24)
     with _listen(port) as server, tempfile.NamedTemporaryFile("w", suffix=".html") as redirect:
         address = f"http://{HOSTS[0]}:{server.getsockname()[1]}/{token}/"

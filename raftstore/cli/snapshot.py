@@ -17,6 +17,7 @@ from raftstore.cli.exits import OUTPUT, USAGE, Failure
 from raftstore.cli.output import print_progress, show, table_of_one
 from raftstore.cli.own_data import service_of, with_own_data
 from raftstore.cli.paths import TypedPath, default_config
+from raftstore.cli.private_output import make_stdout_private
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
 from raftstore.errors import ConfigError, FormatError
 from raftstore.install.machine import locked
@@ -50,9 +51,9 @@ def save(target: Target, file: str, local: bool) -> None:
 
     The file gets its name once it is verified. It contains client addresses, so only you can read it.
 
-    If FILE is -, the backup goes to standard output once it is verified, and the report goes to standard error. Your
-    shell then creates the file, so set `umask 077`, and use `set -o pipefail` in a script. It empties an existing file
-    even if the backup fails, so use a new name.
+    If FILE is -, the backup goes to standard output once it is verified, and the report goes to standard error. After a
+    pipe, another program writes the file, so set `umask 077`, and use `set -o pipefail` in a script. Your shell empties
+    an existing file even if the backup fails, so use a new name.
 
     This also works if the cluster runs a later release. The command then verifies the checksums, and warns about what
     it cannot check and about unknown keys in cluster.conf. It still refuses a value that it does not accept for a known
@@ -68,6 +69,7 @@ def save(target: Target, file: str, local: bool) -> None:
         return
     click.get_current_context().meta.pop(OUTPUT, None)  # Otherwise an error would go into the pipe as JSON.
     stream = _redirected(sys.stdout, "standard output")
+    make_stdout_private()
     try:
         saved = asyncio.run(stream_backup(target, stream, "standard output", local=local, progress=print_progress))
     except BrokenPipeError:

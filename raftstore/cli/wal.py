@@ -13,6 +13,7 @@ import msgpack
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import show
 from raftstore.cli.paths import TypedPath
+from raftstore.cli.private_output import make_stdout_private
 from raftstore.cli.target import output_option
 from raftstore.members import read_map_entry
 from raftstore.protocol.ops import OP_NAMES
@@ -69,6 +70,8 @@ def dump(directory: Path, first: int, last: int | None, values: bool, output: st
     \b
       raftstore wal dump data/vpn-1 --first 100 --last 120
     """
+    if values:
+        make_stdout_private()
     for record in inspect.dump(OsDisk(), str(directory), first=first, last=last):
         click.echo(json.dumps(_as_dict(record, values)) if output == "json" else _line(record))
 

@@ -495,7 +495,7 @@ groups:
         labels: { severity: ticket, cause: audit_incomplete }
         annotations:
           summary: 'The audit trail of {{ $labels.instance }} is incomplete'
-          description: 'A file was truncated, renamed or deleted, as logrotate does, or the node cannot write. `raftstore status` names the file and says what to do.'
+          description: 'A file was truncated, renamed or deleted, as logrotate does, old files were deleted because the disk was nearly full, or the node cannot write. `raftstore status` says what to do.'
       - alert: RaftstoreAuditTooSlow
         expr: 'raftstore_audit_backlog_events > 100000'
         labels: { severity: ticket }

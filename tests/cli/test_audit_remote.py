@@ -185,8 +185,8 @@ def test_a_node_cannot_answer_with_the_files_or_the_key_of_another(desk):
 def test_a_node_is_asked_only_once_for_each_chunk(desk, monkeypatch):
     """Otherwise it could show a false event to the search, and the true one to the verifier."""
     asked = []
-    read = audit_files._read
-    monkeypatch.setattr(audit_files, "_read", lambda *piece: asked.append(piece) or read(*piece))
+    read = audit_files.AuditFileHandlers._piece
+    monkeypatch.setattr(audit_files.AuditFileHandlers, "_piece", lambda *piece: asked.append(piece) or read(*piece))
     assert desk.audit(*OWNER).exit_code == 0
     assert 0 < len(asked) == len(set(asked))
 

@@ -12,6 +12,7 @@ import click
 from raftstore.cli.empty_values import MayBeEmpty
 from raftstore.cli.help import TaskGroup
 from raftstore.cli.output import console, print_progress, show
+from raftstore.cli.private_output import make_stdout_private
 from raftstore.cli.target import Option, Target, api_command, file_or_stdin
 from raftstore.cli.wireguard.asking import ask_before_withdrawing, set_client, yes_option
 from raftstore.cli.wireguard.files import export, import_
@@ -302,6 +303,7 @@ def show_(target: Target, name: str) -> None:
 
     It reflects the current `client-settings` and sites. Printing a preshared key needs the gateways' key file.
     """
+    make_stdout_private()
     text = asyncio.run(show_wireguard_client(target, name))
     show(target.output, {"client": name, "configuration": text}, text.rstrip("\n"))
 

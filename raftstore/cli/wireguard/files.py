@@ -8,6 +8,7 @@ import click
 
 from raftstore.cli.exits import DEGRADED
 from raftstore.cli.output import fitted_table, print_progress, show
+from raftstore.cli.private_output import make_stdout_private
 from raftstore.cli.target import Target, api_command, file_or_stdin
 from raftstore.manage.wireguard.server_files import (
     WireguardImport,
@@ -99,11 +100,12 @@ def export(target: Target, local: bool) -> None:
     Without a majority, run it on a gateway with --local. That reads the node's disk, so the node need not be running.
 
     \b
-      (umask 077; raftstore wireguard export > wg0.conf)
+      raftstore wireguard export > wg0.conf
     """
     if local:
         from raftstore.cli.own_data import with_own_data  # The other commands need not wait for this import.
 
         target = with_own_data(target)
+    make_stdout_private()
     text = asyncio.run(export_wireguard_server(target, local=local, progress=print_progress))
     show(target.output, {"configuration": text}, text.rstrip("\n"))

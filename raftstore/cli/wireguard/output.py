@@ -3,7 +3,7 @@
 | where | before the commit | after it | if the outcome is unknown |
 |---|---|---|---|
 | `--file` | It is written and synced. | | The file stays. |
-| standard output | A reader or disk space must be there. | It is printed. | It is printed. |
+| standard output | A reader or disk space must be there. A file becomes private. | It is printed. | It is printed. |
 
 Standard output comes last, because nothing can be taken back from it, and a concurrent `add` may take the address.
 """
@@ -26,6 +26,7 @@ import click
 from raftstore.cli.exits import Failure, failure_of
 from raftstore.cli.output import print_progress, show
 from raftstore.cli.paths import TypedPath
+from raftstore.cli.private_output import make_stdout_private
 from raftstore.client import Forbidden, NoAnswer, Unreachable
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.manage.errors import ProcedureError
@@ -117,6 +118,7 @@ class ClientOutput:
         if self._path is not None:
             self._save(self._path, str(result.configuration).encode())
             return
+        make_stdout_private()
         try:
             check_stdout(len(json.dumps(result._asdict(), indent=2)) + len("\n"))
         except OSError as problem:

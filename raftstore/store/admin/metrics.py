@@ -122,7 +122,7 @@ def _worker_group(status: Status) -> Metric:
 
 
 def _audit(status: Status) -> Metric:
-    text = "1 if an audit file of this node was truncated or removed, or none can be written, otherwise 0"
+    text = "1 if an audit file of this node was lost or deleted for space, or none can be written, otherwise 0"
     return GaugeMetricFamily("raftstore_audit_incomplete", text, value=float(status["audit_problem"] is not None))
 
 
