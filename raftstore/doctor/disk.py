@@ -18,12 +18,11 @@ from raftstore.store.storage.inodes import FREE_INODES, INODES_MIN, about_shorta
 from raftstore.store.storage.marks import check_may_start
 from raftstore.system.disk import OsDisk, free_inodes_in
 from raftstore.system.file_owners import FileOwner
-from raftstore.system.mounts import mount_of
+from raftstore.system.mounts import VOLATILE, mount_of
 from raftstore.system.programs import CommandError
 from raftstore.system.trial_write import try_write
 from raftstore.system.users import user_name
 
-VOLATILE = ("tmpfs", "ramfs")
 LOW_SPACE_FACTOR = 2  # Free space below this multiple of `disk_free_min_bytes` causes a warning.
 _WORST_FIRST = (Verdict.PROBLEM, Verdict.WARNING, Verdict.UNCHECKED, Verdict.OK)
 

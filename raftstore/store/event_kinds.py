@@ -82,6 +82,8 @@ OTHER_KINDS: Mapping[str, Severity] = {
     "AUDIT_DISK": Severity.TICKET,
     # The audit files can be written again.
     "AUDIT_DISK_RECOVERED": Severity.INFO,
+    # The node has deleted its oldest audit file, as `audit.files_max` asks.
+    "AUDIT_FILE_DELETED": Severity.INFO,
     # Another program, such as logrotate, has truncated, renamed, deleted or changed an audit file. The node continues
     # in a new one. See "A file was truncated or removed".
     "AUDIT_FILE_LOST": Severity.TICKET,
@@ -93,6 +95,11 @@ OTHER_KINDS: Mapping[str, Severity] = {
     # The audit files contradict the log. Run `raftstore audit verify`. Move the node's audit directory aside and keep
     # it.
     "AUDIT_MISMATCH": Severity.PAGE,
+    # A closed audit file could not be compressed. No event is lost, and the node tries again each minute. The message
+    # has the cause.
+    "AUDIT_NOT_COMPRESSED": Severity.TICKET,
+    # The node has deleted its oldest audit file, because the disk was nearly full. See "Keep the trail for years".
+    "AUDIT_SHORTENED": Severity.TICKET,
     # Writing a group of events took more than a second. Watch the disk.
     "AUDIT_SLOW": Severity.TICKET,
     # A crash left a torn write at the end of an audit file. The node rewrites it from the log. Lines after a run of

@@ -94,7 +94,8 @@ class Retention:
         self._is_count_due = False  # After an error, the next closed file brings another try.
         due = list(islice(self._oldest(self._files_max), DELETIONS_AT_ONCE))
         for path, last in due:
-            self._delete(path, last, "AUDIT_FILE_DELETED", f"audit.files_max is {self._files_max}")
+            if deleted := self._delete(path, last):
+                self._report("AUDIT_FILE_DELETED", f"{deleted}, because audit.files_max is {self._files_max}")
         self._is_count_due = bool(due)
         return self._is_count_due
 
@@ -118,7 +119,8 @@ class Retention:
             size = size_of(path, self._disk) or 0
             with suppress(OSError):  # The disk may be too full even for this.
                 self._leave_mark()
-            self._delete(path, last, "AUDIT_SHORTENED", why)
+            if deleted := self._delete(path, last):
+                self._report("AUDIT_SHORTENED", f"{deleted}, because {why}")
             self._freed_bytes += size
             self._leave_mark()
         return True
@@ -141,10 +143,13 @@ class Retention:
                 return True
         return path in self._foreign
 
-    def _delete(self, path: Path, last: int, kind: str, why: str) -> None:
-        with suppress(FileNotFoundError):  # It was just archived.
+    def _delete(self, path: Path, last: int) -> str | None:
+        """Delete a file and describe that. Returns None if it was just archived."""
+        try:
             self._disk.unlink(str(path))
-            self._report(kind, f"{path} with events {first_of(path)} to {last} was deleted, because {why}")
+        except FileNotFoundError:
+            return None
+        return f"{path} with events {first_of(path)} to {last} was deleted"
 
     def _leave_mark(self) -> None:
         if not self._disk.exists(str(self._mark)):

@@ -23,6 +23,8 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.members import HOLD_VARIABLE
 from raftstore.protocol import ops
+from raftstore.store.audit.compression import COMPRESSION_LEVEL
+from raftstore.store.audit.retention import free_bytes_wanted
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import LegacyMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
@@ -114,6 +116,7 @@ class Runtime(ServingNode):
             node_id=self.node_id,
             bounds=self.config.audit,
             on_problem=lambda kind, detail: self.post(lambda: self.report(kind, detail)),
+            free_bytes=free_bytes_wanted(self.config.storage),
             disk=self.persistence.files,
         )
         conversion = self.persistence.conversion
@@ -195,6 +198,7 @@ class Runtime(ServingNode):
             await asyncio.sleep(1 / POLLS_PER_S)
             try:
                 self._watchdog.set_limit(self.core.config.timing.loop_stall_max_ms)
+                self.audit.may_compress = self.machine.level >= COMPRESSION_LEVEL
                 self.audit.write_soon()
                 self.persistence.tick()
                 self.takeovers.tick()

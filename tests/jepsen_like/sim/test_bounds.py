@@ -48,11 +48,11 @@ EXEMPT = {  # patterns for the end of a name, by reason
     ),
     "The simulator does not run this code.": (
         *("admin.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),
-        "health_port.*",
+        *("health_port.*", "audit.retention.*", "audit.gzip_blocks.*"),
     ),
     "It is the threshold of a warning, which refuses nothing.": ("inodes.*", "LOSSES_NAMED_MAX"),
     "It limits a tool that reads files, and not the node.": (
-        *("audit.verify.*", "audit.search.*", "audit.heads.*", "audit.read.*", "audit.files.BLOCK_BYTES"),
+        *("audit.verify.*", "audit.search.*", "audit.heads.*", "audit.read.*"),
         *("audit.lines.LINE_BYTES_MAX", "audit.lines.BRACKETS_MAX", "storage.inspect.*"),
     ),
     "The plan sets it, or another limit on the same queue.": (

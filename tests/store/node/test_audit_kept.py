@@ -1,0 +1,49 @@
+"""A running node compresses its audit files from protocol level 5 on, and reports those that a full disk has cost."""
+
+import asyncio
+
+from raftstore import local_cluster
+from raftstore.manage.causes import Cause
+from raftstore.manage.verdict import problems
+from raftstore.members import HOLD_VARIABLE
+from raftstore.store.audit import retention
+from raftstore.store.audit.lines import is_compressed
+from raftstore.store.audit.read import list_files
+from raftstore.store.audit.verify import verify_files
+from raftstore.testing.waiting import until
+
+SMALL_FILES = {"file_bytes_max": 65_536}
+ROUNDS = 6  # They fill at least four files.
+
+
+async def fill(node):
+    """Return the audit directory once the node has written all events."""
+    for _ in range(ROUNDS):
+        await asyncio.gather(*(node.create() for _ in range(200)))
+        await until(lambda: node.status()["counters"]["audit_durable_number"] >= node.audit_end())
+    return node.config.node(node.node_id).audit_dir
+
+
+async def test_a_node_compresses_its_closed_files():
+    async with local_cluster(1, audit=SMALL_FILES) as nodes:
+        directory = await fill(nodes["vpn-1"])
+        await until(lambda: {is_compressed(path) for path in list_files(directory)[:-2]} == {True})
+        report = verify_files(list_files(directory))
+        assert (report.first, report.last, report.problems) == (1, nodes["vpn-1"].audit_end(), [])
+
+
+async def test_a_node_at_level_4_leaves_files_that_the_last_release_reads(monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, "4")
+    async with local_cluster(1, audit=SMALL_FILES) as nodes:
+        endings = [path.suffix for path in (await fill(nodes["vpn-1"])).iterdir()]
+        assert len(endings) >= 4 and set(endings) == {".jsonl"}
+
+
+async def test_status_reports_files_that_a_nearly_full_disk_has_cost(monkeypatch, caplog):
+    monkeypatch.setattr(retention, "FILES_KEPT", 3)
+    monkeypatch.setattr("raftstore.store.node.runtime.free_bytes_wanted", lambda _: 1 << 62)
+    async with local_cluster(1, audit=SMALL_FILES) as nodes:
+        node = nodes["vpn-1"]
+        await fill(node)
+        await until(lambda: node.status()["audit_problem"] and "AUDIT_SHORTENED" in caplog.text)
+        assert Cause.AUDIT_INCOMPLETE in {problem.cause for problem in problems({"vpn-1": node.status()})}
