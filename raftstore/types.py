@@ -101,7 +101,8 @@ class Reason(StrEnum):
     # The node is shutting down, or has stopped serving. Use another node, and check this one's log.
     NODE_STOPPING = "NODE_STOPPING"
     # Too many operations or listings are pending, or the disk is too slow or too full. See "The disk is full or
-    # failing", spread the load, or raise the limit that the message names.
+    # failing", spread the load, or raise the limit that the message names. An unhealthy gateway with a hook also
+    # refuses an `attach` this way while a healthier one is up.
     OVERLOADED = "OVERLOADED"
     # The cluster map cannot change as requested, a drain would leave clients unserved, or the request needs a higher
     # protocol level. The message says what to do.

@@ -264,7 +264,7 @@ class Hook:
             client["connections"] = connections
         try:
             await self._program.call("release", client)
-        except HookError:
+        except HookError, asyncio.CancelledError:  # The node's own timeout may come first.
             self._health.note_release(has_failed=True)
             raise
         self._health.note_release(has_failed=False)

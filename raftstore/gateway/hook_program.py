@@ -103,7 +103,7 @@ class HookProgram:
         self._begun_s.append(begun_s)
         try:
             await self._run(what, session, stdout)
-        except HookError:
+        except HookError, asyncio.CancelledError:
             self.has_failed = True
             raise
         else:

@@ -140,14 +140,17 @@ async def test_a_drain_into_failing_gateways_is_refused(tmp_path):
         assert first.node.owns("alice")
 
 
-@pytest.mark.parametrize(("fault", "resigns"), [("is down", True), ("admits nobody", False)])
-async def test_only_a_hung_vpn_gives_up_the_lease_for_a_client_that_it_cannot_release(tmp_path, fault, resigns):
+@pytest.mark.parametrize(
+    ("fault", "release", "resigns"),
+    [("is down", "fails", True), ("is down", "waits", True), ("admits nobody", "fails", False)],
+)
+async def test_only_a_hung_vpn_resigns_for_a_client_that_it_cannot_release(tmp_path, fault, release, resigns):
     async with serving_alice(tmp_path) as (first, second, _):
         first.hook._lifecycle.keeps_vote = True
         await cause(fault, first)
         await until(lambda: not first.node.status()["ready"])
         assert first.node.owns("alice")
-        with first.when("release-fails"):
+        with first.when(f"release-{release}"):
             login = asyncio.create_task(
                 until(lambda: second.node.attach("alice", binding=LAPTOP, create=True), forgiven=(RaftstoreError,))
             )
