@@ -44,7 +44,7 @@ class _Step(NamedTuple):
     text: str
     about: str | None
     take: Take
-    is_question: bool
+    is_idle: bool  # whether it has certainly changed nothing
 
 
 @dataclass
@@ -71,7 +71,8 @@ class Take:
         now_s = time.monotonic()
         zero_s = self._transcript.began_s
         line = f"{(began_s or now_s) - zero_s:.3f} to {now_s - zero_s:.3f} s  {text}"
-        self._transcript.steps.append(_Step(line, about, self, call is not None and call.f in QUESTIONS))
+        is_idle = call is not None and (call.f in QUESTIONS or call.type == "fail")
+        self._transcript.steps.append(_Step(line, about, self, is_idle))
         drawn = {"session_id": about, "lasted_ns": round((now_s - (began_s or now_s)) * 1e9)}
         self._record("step", {"scene": self._scene, "text": line, **drawn, "call": call and call._asdict()})
 
@@ -97,7 +98,7 @@ class Take:
         if about is None:
             return [step.text for step in steps if step.take is self][-STEPS_SHOWN:]
         calls = [step for step in steps if step.about == about]
-        calls[:-STEPS_SHOWN] = [step for step in calls[:-STEPS_SHOWN] if not step.is_question][-CHANGES_SHOWN:]
+        calls[:-STEPS_SHOWN] = [step for step in calls[:-STEPS_SHOWN] if not step.is_idle][-CHANGES_SHOWN:]
         faults = [step for step in steps if step.about is None and step.take is self][-STEPS_SHOWN:]
         return [step.text for step in steps if step in calls or step in faults]
 

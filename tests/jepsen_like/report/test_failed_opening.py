@@ -4,7 +4,7 @@ import pytest
 
 from jepsen_like import store
 from jepsen_like.history import OPENING
-from jepsen_like.opening.scenes import STEPS_SHOWN, Broken, Call, Take
+from jepsen_like.opening.scenes import CHANGES_SHOWN, STEPS_SHOWN, Broken, Call, Take
 from jepsen_like.report import write_report
 from jepsen_like.rules.store import REPLAY
 from tests.jepsen_like.runs_on_disk import write_run
@@ -25,6 +25,8 @@ def run(tmp_path):
     take.step("create opening-1", "opening-1", call=Call("create", "n1", "ok", SESSION))
     take.step("the first use of the nonce", "opening-2", call=Call("reattach", "n1", "ok", SESSION))
     take.step("fault: n1 cut off")
+    for number in range(CHANGES_SHOWN):
+        take.step(f"a refusal, number {number}", "opening-2", call=Call("failover", "n2", "fail"))
     for number in range(2 * STEPS_SHOWN):
         take.step(f"a read, number {number}", "opening-2", call=Call("get", "n1", "ok", SESSION))
     take.step("the replay", "opening-2", call=Call("reattach", "n1", "ok", SESSION | {"state_version": 3}))
