@@ -13,6 +13,7 @@ from jepsen_like.convictions import defects_command
 from jepsen_like.sim.commands import mutants, sim
 from jepsen_like.tunnel.command import tunnel_command
 from jepsen_like.workers.command import workers_command
+from raftstore.excerpts import abridged
 
 BAD_ARGUMENTS = 254
 
@@ -30,13 +31,13 @@ class Suite(click.Group):
         try:
             return super().make_context(*given, **named)
         except click.UsageError as problem:
-            raise MisusedError(problem.format_message(), problem.ctx) from None
+            raise MisusedError(abridged(problem.format_message()), problem.ctx) from None
 
     def invoke(self, context: click.Context) -> Any:
         try:
             return super().invoke(context)
         except click.UsageError as problem:
-            raise MisusedError(problem.format_message(), problem.ctx) from None
+            raise MisusedError(abridged(problem.format_message()), problem.ctx) from None
 
 
 @click.group(cls=Suite, context_settings={"help_option_names": ["-h", "--help"]}, invoke_without_command=True)

@@ -38,6 +38,7 @@ from jepsen_like.runner import Plan, Run, show_progress
 from jepsen_like.workloads.catalogue import WORKLOADS
 from raftstore.config.tables import TimingTable
 from raftstore.config.timings import TIMINGS
+from raftstore.excerpts import abridged
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import MILLISECONDS, Duration
 
@@ -250,7 +251,7 @@ def _plan(*, workload: str, nemesis: str, nodes: int, time_limit: float, **given
 
 
 def _bad(problem: str) -> NoReturn:
-    click.echo(f"jepsen_like: {problem}", err=True)
+    click.echo(f"jepsen_like: {abridged(problem)}", err=True)
     sys.exit(BAD_ARGUMENTS)
 
 

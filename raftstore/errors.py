@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from errno import EACCES, ELOOP, ENAMETOOLONG, ENOTDIR, ENOTSOCK, EPERM, EPROTOTYPE
 
+from raftstore.excerpts import abridged
 from raftstore.types import OpId, Reason, Session
 
 _PERMANENT = (EACCES, EPERM, ENOTDIR, ENOTSOCK, EPROTOTYPE, ELOOP, ENAMETOOLONG)
@@ -21,6 +22,10 @@ class RaftstoreError(Exception):
 
     #: The reason code of a `Rejected`, an `Unavailable` or an `OutcomeUnknown`. For other errors it is None.
     reason: Reason | None = None
+
+    def __str__(self) -> str:
+        """Return the message. It quotes only the beginning of a very long input."""
+        return abridged(super().__str__())
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle the message and the fields. By default, the message would be passed in place of the fields."""
@@ -77,6 +82,7 @@ class InvalidArgument(RaftstoreError, ValueError):  # noqa: N818 - reads as the 
     """An argument is invalid, so nothing was sent. `field` names the argument, and `problem` says what is wrong."""
 
     def __init__(self, field: str, problem: str) -> None:
+        field, problem = abridged(field), abridged(problem)
         super().__init__(f"{field}: {problem}")
         self.field = field
         self.problem = problem

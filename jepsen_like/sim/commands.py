@@ -28,6 +28,7 @@ from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, ru
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 from raftstore import IS_COMPILED, __version__
 from raftstore.config.tables import MODES
+from raftstore.excerpts import abridged
 from raftstore.system.time_options import Duration
 from raftstore.system.wording import counted
 
@@ -328,7 +329,9 @@ def mutants(
         raise click.UsageError("defects cannot be planted in compiled modules; install the pure Python build")
     unknown = sorted(set(names) - set(MUTANTS))
     if unknown:
-        click.echo(f"Unknown mutant: {', '.join(unknown)}. Choose from: {', '.join(sorted(MUTANTS))}", err=True)
+        click.echo(
+            f"Unknown mutant: {abridged(', '.join(unknown))}. Choose from: {', '.join(sorted(MUTANTS))}", err=True
+        )
         sys.exit(BAD_ARGUMENTS)
     chosen = share_of(names or tuple(MUTANTS), turn, shares)
     if replays:

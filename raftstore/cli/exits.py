@@ -31,6 +31,7 @@ from raftstore.errors import (
     Rejected,
     Unavailable,
 )
+from raftstore.excerpts import abridged
 from raftstore.manage.errors import (
     CHECK_DNS,
     RENEW,
@@ -82,16 +83,20 @@ class Failure(click.ClickException):
 
     def __init__(self, message: str, exit_code: int = ERROR, body: Mapping[str, object] | None = None) -> None:
         lines = filter(None, map(str.strip, message.splitlines()))
-        super().__init__(" ".join(lines))  # Keep other whitespace, because it may be part of a path or a label.
+        super().__init__(abridged(" ".join(lines)))  # Keep other whitespace, which may be part of a path or a label.
         self.exit_code = exit_code  # type: ignore[misc]  # click declares it for the class and reads it here
         self.body = body
 
     def show(self, file: IO[Any] | None = None) -> None:
         if self.body is not None:
             with suppress(OSError):  # The message and the status matter more.
-                click.echo(json.dumps(self.body))
+                click.echo(json.dumps({key: _abridged_value(value) for key, value in self.body.items()}))
         with suppress(OSError):
             click.echo(f"raftstore: {self.message}", err=True, file=file)
+
+
+def _abridged_value(value: object) -> object:
+    return abridged(value) if isinstance(value, str) else value
 
 
 class Commands(TaskGroup):
@@ -125,6 +130,11 @@ def _exiting(ctx: click.Context) -> Iterator[None]:
         if ctx.meta.get(OUTPUT) != "json":
             failure.body = None
         raise failure from None
+    except click.UsageError as problem:
+        message = problem.format_message()
+        if abridged(message) == message:
+            raise
+        raise click.UsageError(abridged(message), problem.ctx) from None
 
 
 def failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:

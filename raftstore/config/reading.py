@@ -37,6 +37,7 @@ from raftstore.config.tables import (
 from raftstore.config.timings import SHORTHAND
 from raftstore.config.wireguard import read_wireguard
 from raftstore.errors import ConfigError
+from raftstore.excerpts import beginning_of
 from raftstore.members import LEARNER, MEMBERS_MAX, ROLES, VOTER, WITNESS
 from raftstore.system.text_files import character_name, expanded
 
@@ -124,7 +125,8 @@ class ConfigReader:
     def _message(self, key: str, sentences: str) -> str:
         line = self._line_of(key) or self._line_of(key.rpartition(".")[0])  # A missing key has only its table.
         place = f"{self.source}: line {line}" if line else self.source
-        return f"{place}: {key if key.isprintable() else repr(key)}: {sentences}"
+        shown = beginning_of(key if key.isprintable() else repr(key), SHOWN_VALUE_CHARS_MAX)
+        return f"{place}: {shown}: {sentences}"
 
     def _line_of(self, key: str) -> int | None:
         return None if self._file is None else self._file.line_of(key)
@@ -494,9 +496,7 @@ def _problem_with(value: object) -> str:
     """Say that a key is missing (None) or has a value that is not allowed."""
     if value is None:
         return "this key is missing"
-    shown = repr(value)
-    if len(shown) > SHOWN_VALUE_CHARS_MAX:
-        shown = f"{shown[:SHOWN_VALUE_CHARS_MAX]}..."
+    shown = beginning_of(repr(value), SHOWN_VALUE_CHARS_MAX)
     invisible = [each for each in value if not (each.isascii() or each.isprintable())] if isinstance(value, str) else []
     why = f", because it contains the invisible character {character_name(invisible[0])}" if invisible else ""
     return f"the value {shown} is not allowed{why}"

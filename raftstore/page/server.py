@@ -17,6 +17,7 @@ from aiohttp.http import HttpProcessingError
 from aiohttp.log import server_logger
 
 from raftstore.errors import RaftstoreError
+from raftstore.excerpts import abridged
 from raftstore.page import page as page_text
 from raftstore.page.changes import Changes, Order, Result
 from raftstore.page.clients import Selection
@@ -144,4 +145,4 @@ def _is_from_the_page(request: web.Request) -> bool:
 
 
 def _refusal(status: int, message: str) -> web.Response:
-    return web.json_response(Result("failed", message)._asdict(), status=status)
+    return web.json_response(Result("failed", abridged(message))._asdict(), status=status)
