@@ -47,7 +47,7 @@ _OTHER_NAT = (
 )
 _WG_EASY_FIREWALL = (
     "wg-easy 15 keeps its per-client firewall in its database, not in this file. If you use it, restricted clients "
-    "reach all of `networks` until you add their rules to each gateway's firewall."
+    "reach all of `networks` until you give them their lists with `raftstore wireguard set --allow`."
 )
 _FIXED_SOURCE = re.compile(r"(?:--to-source|--to|\bsnat(?: ip6?)? to)[ =]([0-9A-Fa-f.:-]{2,91})")
 _SOME_PACKETS = re.compile(r" (-d|--destination|--dst|daddr|-p|--protocol|[sd]port|--mark|mark|--match-set) |! -[so] ")
