@@ -24,7 +24,6 @@ Against **the last release,** they also check:
 import functools
 
 import pytest
-from tests.released.gateway_cluster import network  # noqa: F401
 
 from tests.gateway.gate_rig import site  # noqa: F401
 from tests.released import trees
