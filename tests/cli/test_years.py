@@ -73,7 +73,7 @@ def test_a_nodes_own_machine_says_where_to_run_an_operators_command(tmp_path, mo
     async def refuse(*_, **__):
         raise Forbidden("this needs the role operator")
 
-    monkeypatch.setattr("raftstore.client.transport.HttpTransport.call", refuse)
+    monkeypatch.setattr("raftstore.client.transport.HttpTransport._exchange", refuse)
     assert cli("init", str(tmp_path), *HOSTS).exit_code == 0
     for name in ("operator", "ca", "vpn-2", "vpn-3"):
         (tmp_path / f"{name}.key").unlink()
