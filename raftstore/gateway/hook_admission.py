@@ -113,6 +113,7 @@ class Admission:
         since_s = self._now_s() - UNGATED_SHOWN_S
         recent = (place for place, at_s in self._ungated.copy().items() if at_s > since_s)
         found = [f"it refuses logins, because {self._why_ungated(p)}" for p in recent if not self._places.covers(p)]
+        found += dict.fromkeys(warning for one in (self._instances or {}).values() for warning in one.warnings)
         faults = self._is_readable.fault, self._is_shared.fault
         return found + [fault.why for fault in faults if fault] + self._warnings
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 DENIALS_MAX = 50_000  # Of one instance of a hook's VPN. Further ones hold only at their own gateway, which warns.
+WARNINGS_MAX = 4  # Of one instance. The status shows no further ones.
 DIGEST_BYTES = 8
 SHOWN_CHARS_MAX = 96  # The name of an instance or of a file is cut to its last characters, to fit a table entry.
 CONFIGURATION = ""  # stands for all files of an instance, if the hook cannot even tell which they are
@@ -39,6 +40,7 @@ class Instance:
     unreadable: set[str] = field(default_factory=set)  # the files that may have more denials
     is_cut_off: bool = False  # whether it has more than DENIALS_MAX
     why_unsafe: str | None = None
+    warnings: list[str] = field(default_factory=list)
 
 
 class Login(NamedTuple):
@@ -77,6 +79,9 @@ def parse_instances(output: bytes) -> dict[str, Instance]:
             instance.unreadable.add(_label(text))
         elif word == "unsafe" and text:
             instance.why_unsafe = "".join(filter(str.isprintable, text))
+        elif word == "warn" and text:
+            if len(instance.warnings) < WARNINGS_MAX:
+                instance.warnings.append("".join(filter(str.isprintable, text)))
         elif word in ("device", "port") and text:
             instance.places.add(_place(word, text))
         else:

@@ -8,6 +8,7 @@ import pytest
 from raftstore.testing.waiting import wait_until
 from tests.examples.openvpn_lone import AS_IN_THE_UNIT, FILES, FRESH, LISTED, ROOT, inline, lone_gateway
 from tests.examples.openvpn_pki import EXPIRED, issue
+from tests.examples.openvpn_rig import SCRIPTS
 
 pytestmark = pytest.mark.real_clock
 
@@ -58,6 +59,32 @@ def test_an_edit_of_the_configuration_counts_once_openvpn_has_loaded_it(gateway)
     wait_until(lambda: (gateway.directory / "server.log").read_text().count("Sequence Completed") == 2)
     assert "has both `client-connect /bin/true` and `client-connect /bin/false now`" in gateway.check()
     assert said(gateway, "port") == ["1195/udp"]
+
+
+SHORT = "keepalive 2 10\nscript-security 2\n"
+PASSWORD = "auth-user-pass-verify /bin/true via-file\n"
+PAM = "plugin openvpn-plugin-auth-pam.so login\n"
+
+
+@pytest.mark.parametrize(
+    ("lines", "check"),
+    [
+        (SHORT + PASSWORD, "its password check"),
+        (f'script-security 2\npush "ping-restart 10"\n{PASSWORD}', "its password check"),
+        (f"{SHORT}client-connect /bin/true", "its connect script"),
+        (f"{SHORT}tls-verify /bin/true", "tls-verify"),
+        (SHORT + PAM, "PAM"),
+        (f"{SHORT}setenv deferred_auth_pam 1\n{PAM}", None),
+        (f'{SHORT}auth-user-pass-verify "{SCRIPTS}/check-password /bin/true" via-file', None),
+        (f'{SHORT}client-connect "{SCRIPTS}/client-connect /bin/true"', None),
+        (f"keepalive 10 120\nscript-security 2\n{PASSWORD}", None),
+    ],
+)
+def test_a_check_that_blocks_is_reported_beside_a_short_timeout(gateway, lines, check):
+    gateway.start(FILES + lines)
+    awaited = [warning.partition(" waits for ")[2].partition(".")[0] for warning in said(gateway, "warn")]
+    assert awaited == ([check] if check else [])
+    assert gateway.check() == ""
 
 
 DENIALS = {

@@ -3,7 +3,7 @@
 import pytest
 
 from jepsen_like.tunnel.waiting import until
-from tests.examples.openvpn_rig import ONCE, is_served
+from tests.examples.openvpn_rig import ONCE, UDP, OpenVpnGateways, is_served
 from tests.examples.openvpn_site import BEYOND, Site
 
 pytestmark = pytest.mark.real_clock
@@ -36,3 +36,25 @@ async def test_a_wrong_password_is_refused():
         await until(lambda: not device.processes[-1].is_running, "alice is refused")
         assert "authentication deferred" in site.server_log("vpn-1")
         assert (await site.status("vpn-1"))["sessions_total"] == 0
+
+
+async def test_status_reports_a_check_that_blocks_without_lowering_the_rank():
+    async with OpenVpnGateways(UDP, size=1, more="auth-user-pass-verify /bin/true via-file") as site:
+
+        async def warning():
+            status = await site.show_status()
+            return "argument of check-password" in " ".join(status.stdout.split()) and status
+
+        status = await until(warning, "the status names the check")
+        assert status.returncode == 6
+        assert "doubtful" not in status.stdout
+
+
+async def test_a_disabled_account_is_locked_out_despite_its_token():
+    async with Site() as site:
+        device = site.start_user("alice", "123456")
+        await until(lambda: is_served(device, BEYOND), "alice is served")
+        (site.directory / "keys/clients/alice").write_text("disable\n")
+        await site.wait_detached()
+        await until(lambda: any("'disable' directive" in site.server_log(one) for one in site.hosts), "she is refused")
+        assert not await is_served(device, BEYOND)
