@@ -74,7 +74,7 @@ def tail(
             click.echo(json.dumps(event) if target.output == "json" else line_of(event))
 
     async def run() -> None:
-        async with target.connect() as client:
+        async with (await _with_trail_of(target, session_id)).connect() as client:
             status = await client.status()
             warn_if_stale(status, "its trail")
             start = after
@@ -112,6 +112,15 @@ def tail(
     except KeyboardInterrupt:
         if not follow:
             raise
+
+
+async def _with_trail_of(target: Target, session_id: str | None) -> Target:
+    """Return the target whose trail has this session's events. Among sticky nodes, only the one that its id names."""
+    if session_id is None or target.node_id is not None or not target.config.is_sticky:
+        return target
+    async with target.connect() as client:
+        found = await client.explain(session_id)
+    return target.at(found["owner"] or found["node"])
 
 
 def line_of(event: dict[str, Any]) -> str:
