@@ -14,7 +14,7 @@ from raftstore.manage.majority import check_dispensable
 from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.system.durations import format_duration
 from raftstore.system.time_options import Duration
-from raftstore.system.wording import counted
+from raftstore.system.wording import counted, listed
 from raftstore.types import OpId
 
 
@@ -111,7 +111,7 @@ def failover(target: Target, owner: str) -> None:
       raftstore failover --from vpn-3
     """
     done = asyncio.run(fail_over(target, owner, progress=print_progress))
-    by = f" by {' and '.join(done['taken'])}" if done["taken"] else ""
+    by = f" by {listed(done['taken'])}" if done["taken"] else ""
     summary = f"{sum(done['taken'].values())} taken over{by}"
     show(target.output, done, *([] if done["refused"] else [summary]))
     if done["refused"]:

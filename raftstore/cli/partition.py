@@ -12,6 +12,7 @@ from raftstore.manage.cluster import TIMEOUT_DEFAULT_S
 from raftstore.manage.errors import RefusedError
 from raftstore.status import IsolateAnswer
 from raftstore.system.shell import shell_command
+from raftstore.system.wording import listed
 
 
 @click.command()
@@ -53,7 +54,7 @@ def partition(target: Target, heal: bool) -> None:
     if heal:
         show(target.output, done, f"{node_id} may connect to its peers again")
     else:
-        show(target.output, done, f"{node_id} is cut off from {' and '.join(done['peers'])}")
+        show(target.output, done, f"{node_id} is cut off from {listed(done['peers'])}")
 
 
 async def _peers_of(client: Client, node_id: str) -> list[str]:

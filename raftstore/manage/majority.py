@@ -6,6 +6,7 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.views import answers
 from raftstore.status import Status
+from raftstore.system.wording import listed
 
 VOTERS_MIN = 3  # With fewer voters, every stop costs the majority, so nobody expects otherwise.
 
@@ -26,7 +27,7 @@ async def check_dispensable(cluster: Cluster, node_id: str) -> None:
         return
     missing = sorted(set(status["voters"]) - _voting(status))
     raise RefusedError(
-        f"without {node_id} the cluster would have no majority, because {' and '.join(missing)} cannot vote. "
+        f"without {node_id} the cluster would have no majority, because {listed(missing)} cannot vote. "
         "Stopping it would stop every node from serving. See `raftstore status`, or drain it anyway with --force."
     )
 

@@ -16,6 +16,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.manage.full_tables import with_full_table
 from raftstore.manage.views import Views, answers
 from raftstore.system.lookups import host_name
+from raftstore.system.wording import listed
 
 ACCEPT_WAIT_S = 1.0  # how long `raftstore status` waits for a connection to a member's peer address
 
@@ -37,7 +38,7 @@ def about_nat(nodes: Iterable[NodeConfig]) -> str:
     names = [n.id for n in nodes if n.bind.host != n.peer.host and n.api.kind == "tcp" and n.api_bind is None]
     if not names:
         return ""
-    return f"If there is NAT, set api to the public address, and api_bind to a local one, for {' and '.join(names)}"
+    return f"If there is NAT, set api to the public address, and api_bind to a local one, for {listed(names)}"
 
 
 def _about_silent_apis(views: Views, config: ClusterConfig) -> list[str]:

@@ -40,7 +40,7 @@ from raftstore.manage.views import (
 )
 from raftstore.status import Status
 from raftstore.system.durations import format_duration
-from raftstore.system.wording import counted
+from raftstore.system.wording import counted, listed
 from raftstore.types import Reason
 
 # `raftstore status` warns when live sessions take more than this part of sessions.sessions_max.
@@ -149,7 +149,7 @@ def _about_faults(views: Views, members: list[str], verdict_text: str, *, has_ma
                 warning.setdefault(_without_futile_move(text, statuses), []).append(name)
     for reporters, singular, plural in ((refusing, "cannot serve now", "cannot serve now"), (warning, "warns", "warn")):
         for text, names in reporters.items():
-            yield f"{' and '.join(names)} {singular if len(names) == 1 else plural}: {text}"
+            yield f"{listed(names)} {singular if len(names) == 1 else plural}: {text}"
     if has_majority:
         yield from _about_disputes(statuses)
 
@@ -219,7 +219,7 @@ def _about_disputes(statuses: Mapping[str, Status]) -> Iterator[str]:
             if not advice and all(_has_own_warning(statuses[name]) for name in names):
                 continue
             text = f"{probe}; see the warning for {target}{advice[0] if advice else ''}"
-        yield f"{' and '.join(names)} {'warns' if len(names) == 1 else 'warn'}: {text}"
+        yield f"{listed(names)} {'warns' if len(names) == 1 else 'warn'}: {text}"
 
 
 def _has_own_warning(status: Status) -> bool:

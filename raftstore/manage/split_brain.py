@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.views import View, Views, answers, is_sticky
 from raftstore.members.lineage import is_successor
+from raftstore.system.wording import listed
 
 ID_SHOWN = 8  # digits of a cluster id, as in the logs
 
@@ -51,9 +52,9 @@ def about_two_clusters(views: Views) -> str:
 
     kept = max(clusters, key=claim_to_stay)
     others = {cluster_id: names for cluster_id, names in clusters.items() if cluster_id != kept}
-    to_stop = " and ".join(name for names in others.values() for name in names)
-    listed = "; ".join(f"{cluster_id[:ID_SHOWN]} at {', '.join(names)}" for cluster_id, names in clusters.items())
-    found = f"{'TWO' if len(clusters) == 2 else len(clusters)} CLUSTERS have this name ({listed})"
+    to_stop = listed(name for names in others.values() for name in names)
+    where = "; ".join(f"{cluster_id[:ID_SHOWN]} at {', '.join(names)}" for cluster_id, names in clusters.items())
+    found = f"{'TWO' if len(clusters) == 2 else len(clusters)} CLUSTERS have this name ({where})"
     if all(is_successor(kept, of=other) for other in others):
         return f"{found}. Stop {to_stop}, whose cluster was replaced, and start each with an empty data directory"
     return f"{found}. Stop {to_stop}, unless that is the cluster to keep. Then start each with an empty data directory"
@@ -64,8 +65,8 @@ def about_two_holders(views: Views) -> str:
     holders = _holders(views)
     if len(holders) < 2:
         return ""
-    to_stop = " and ".join(_all_but_newest(holders))
-    return f"{' and '.join(holders)} hold the virtual IP AT THE SAME TIME. Stop {to_stop}, and keep the logs"
+    to_stop = listed(_all_but_newest(holders))
+    return f"{listed(holders)} hold the virtual IP AT THE SAME TIME. Stop {to_stop}, and keep the logs"
 
 
 def _holders(views: Views) -> dict[str, int]:

@@ -14,7 +14,7 @@ from raftstore.manage.full_tables import with_full_table
 from raftstore.manage.takeover import STEP_NAMES
 from raftstore.manage.views import GONE, Views, answers, rows
 from raftstore.status import Status
-from raftstore.system.wording import counted
+from raftstore.system.wording import counted, listed
 
 SEVERAL_CLIENTS = 2  # This many unanswered clients are an outage even if probes pass. One may talk to a dead host.
 # This many silent clients are an outage, because so many rarely leave together. A gateway warns at the same number.
@@ -49,7 +49,7 @@ def about_unanswered_clients(views: Views) -> str:
     if sending >= SEVERAL_CLIENTS or suspect:
         who = counted(sending, "client sends requests and gets", "clients send requests and get")
         if full := sorted(name for name in with_full_table(views) & statuses.keys() if _unanswered_at(statuses[name])):
-            return f"{who} no answer from any gateway. The conntrack table of {' and '.join(full)} is full"
+            return f"{who} no answer from any gateway. The conntrack table of {listed(full)} is full"
         return _join(
             f"{who} no answer from any gateway", suspect, trials, *_what_to_check(statuses), _about_move(statuses)
         )

@@ -52,7 +52,7 @@ from raftstore.manage.views import (
 from raftstore.members import HOLD_VARIABLE
 from raftstore.status import LeaseStatus, ProbeStep, Status
 from raftstore.system.shell import shell_command
-from raftstore.system.wording import are_drained, counted, sessions_wait
+from raftstore.system.wording import are_drained, counted, listed, sessions_wait
 
 # Clients can be connected to a gateway that fails these steps of the probe, and still reach nothing.
 STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
@@ -180,13 +180,11 @@ def due_certificates(views: Views) -> Iterator[Problem]:
         if (end_ms := status["certificate_end_ms"]) and _has_come(status["certificate_renew_ms"])
     }
     if with_due_ca := [name for name in ends_ms if _is_authority_due(statuses[name])]:
-        yield Problem(
-            Cause.CERTIFICATE_DUE, f"The CA of {' and '.join(with_due_ca)} expires soon. Replace it", ROTATE_CA
-        )
+        yield Problem(Cause.CERTIFICATE_DUE, f"The CA of {listed(with_due_ca)} expires soon. Replace it", ROTATE_CA)
     if names := [name for name in ends_ms if name not in with_due_ca]:
         end = datetime.fromtimestamp(min(ends_ms[name] for name in names) / 1_000, UTC)
         sentence = (
-            f"The certificate of {' and '.join(names)} is valid until {end:%Y-%m-%d %H:%M} UTC. Run this on the "
+            f"The certificate of {listed(names)} is valid until {end:%Y-%m-%d %H:%M} UTC. Run this on the "
             "machine with ca.key, and install the new bundles"
         )
         if len(names) == len(statuses):  # They were issued together with the operator's.
@@ -212,7 +210,7 @@ def _certificate_has_expired(view: View) -> bool:
 def _forgotten_commits(views: Views) -> Iterator[Problem]:
     """Yield a problem if nodes have stopped, because they have committed entries that their cluster lacks."""
     peers = [peer for status in answers(views).values() for peer in status["peers"]]
-    if keepers := " and ".join(sorted({peer["node"] for peer in peers if peer.get("keeps_commits")})):
+    if keepers := listed(sorted({peer["node"] for peer in peers if peer.get("keeps_commits")})):
         sentence = (
             f"The cluster has FORGOTTEN committed changes, and {keepers} stopped to keep them. `raftstore recover` "
             'brings them back. See "Machines were restored from images" in the manual'
@@ -285,7 +283,7 @@ def _about_timeouts(views: Views) -> str:
     A node that the others have lost too is not merely slow.
     """
     suspects = _linked(views) if answers(views) else views
-    slow = " and ".join(name for name, view in views.items() if isinstance(view, TimedOut) and name in suspects)
+    slow = listed(name for name, view in views.items() if isinstance(view, TimedOut) and name in suspects)
     return slow and f". {slow} did not answer in time, so {RULE_OUT_SLOWNESS}"
 
 
@@ -310,12 +308,12 @@ def _way_to_majority(views: Views) -> str:
     if lacking > len(able):
         return 'Too few nodes still have their data. See "The majority is lost" in the manual'
     if lacking == 1:
-        return f"One more node is enough: start {' or '.join(able)} again"
+        return f"One more node is enough: start {listed(able, 'or')} again"
     if lacking > 1:
         return f"{lacking} more nodes are enough: start {lacking} of {', '.join(able)} again"
     if not_back := not_rejoined(views):  # A restored cluster waits for all of its nodes.
-        return f"Start {' and '.join(not_back)}, each with an empty data directory"
-    return f"Start {' and '.join(absent)} again" if absent else "Check the network between the nodes"
+        return f"Start {listed(not_back)}, each with an empty data directory"
+    return f"Start {listed(absent)} again" if absent else "Check the network between the nodes"
 
 
 def _about_unseated(unseated: list[str], statuses: Mapping[str, Status]) -> str:
@@ -365,7 +363,7 @@ def _outages(views: Views) -> Iterator[Problem]:
     if on_duty and all(takeover.is_unfit for takeover in gateways.values()):
         reasons = {name: in_words(full_reason(gateways[name], answered[name])) for name in on_duty}
         reason = reasons[on_duty[0]]
-        why = f"At {' and '.join(name for name in on_duty if reasons[name] == reason)}, {reason}".rstrip(".")
+        why = f"At {listed(name for name in on_duty if reasons[name] == reason)}, {reason}".rstrip(".")
         are_starting = all(reasons.get(name, "").startswith(JUST_STARTED) for name in gateways)
         sentence = STILL_STARTING if are_starting else f"The VPN may be down, because no gateway is healthy. {why}"
         yield Problem(Cause.NO_GATEWAY_FIT, sentence)

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 
 def counted(count: int, singular: str, plural: str | None = None) -> str:
     """Return a phrase such as "1 session" or "2 sessions". Pass `plural` if adding an s is not enough."""
     return f"{count} {singular if count == 1 else plural or singular + 's'}"
+
+
+def listed(names: Iterable[str], conjunction: str = "and") -> str:
+    """Return a phrase such as "A", "A and B" or "A, B and C". Without names it is empty."""
+    every = list(names)
+    return f"{', '.join(every[:-1])} {conjunction} {every[-1]}" if len(every) > 1 else "".join(every)
 
 
 def sessions_wait(count: int) -> str:
@@ -22,7 +28,7 @@ def stop_vpn_first(node_id: str) -> str:
 
 def are_drained(node_ids: Sequence[str]) -> str:
     """Return "A and B are drained", with the verb in agreement."""
-    return f"{' and '.join(node_ids)} {'is' if len(node_ids) == 1 else 'are'} drained"
+    return f"{listed(node_ids)} {'is' if len(node_ids) == 1 else 'are'} drained"
 
 
 def is_a_witness(node_id: str) -> str:

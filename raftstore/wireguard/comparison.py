@@ -23,7 +23,7 @@ from raftstore.errors import Unavailable
 from raftstore.gateway.checks import Fault
 from raftstore.status import GatewayStatus
 from raftstore.store.node.gateway_api import Fitness, GatewayApi
-from raftstore.system.wording import counted
+from raftstore.system.wording import counted, listed
 from raftstore.wireguard.kernel.forwarding import ExtraLan
 from raftstore.wireguard.shared_settings import (
     ANNOUNCE,
@@ -92,10 +92,10 @@ class Comparison:
     def _about(self, name: str, node_ids: Iterable[str]) -> str:
         if name == ANNOUNCE:
             own = "has an" if self._has_announce_program else "has no"
-            return f"it {own} announce program, unlike {' and '.join(node_ids)}; give one to all gateways or to none"
+            return f"it {own} announce program, unlike {listed(node_ids)}; give one to all gateways or to none"
         what = f"the key in {self._settings.key}" if name == PUBLIC_KEY else f"wireguard.{name}"
         remedy = "make it the same on all gateways, and restart the ones that you change"
-        return f"{what} differs from the one on {' and '.join(node_ids)}; {remedy}"
+        return f"{what} differs from the one on {listed(node_ids)}; {remedy}"
 
 
 def _differing(name: str, own: str, others: Digests) -> list[str]:
@@ -121,6 +121,6 @@ def _about_lans(lans: Iterable[ExtraLan], others: Digests) -> Iterator[str]:
             node_id for node_id, reported in others.items() if wanted in reported.get(LANS, "").split(",")
         ):
             yield (
-                f"clients reach {lan.network} through {' and '.join(ids)}, but this gateway does not forward from "
+                f"clients reach {lan.network} through {listed(ids)}, but this gateway does not forward from "
                 f"{lan.interface}; add that network to wireguard.networks on all gateways, or disable forwarding there"
             )

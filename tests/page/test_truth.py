@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
-from raftstore.manage.views import Unanswered
+from raftstore.manage.views import TimedOut, Unanswered
 from raftstore.page import scans
 from raftstore.page.watch import LISTED
 from raftstore.types import Binding
-from tests.page.rig import ask, put
+from tests.page.rig import ask, put, with_clients
+from tests.support.fake_node import first_map
 from tests.support.page_events import event
 
 pytestmark = pytest.mark.real_clock
@@ -159,3 +160,20 @@ def test_a_witness_confirms_the_leases_that_it_knows_of(cluster, address):
     assert "vpn-3" in ask(address, "state")["lease_holders"]
     cluster.nodes["vpn-3"].leader = None
     assert ask(address, "leases?node=vpn-3") == {"valid_ms": 0}
+
+
+def test_advice_lists_three_names_with_commas(cluster, address, monkeypatch):
+    async def time_out(_cluster, _node):
+        return TimedOut("no answer in time")
+
+    monkeypatch.setattr("raftstore.manage.cluster.Cluster.status_of", time_out)
+    assert "vpn-1, vpn-2 and vpn-3 did not answer" in ask(address, "state")["advice"]
+
+
+def test_the_advice_does_not_repeat_the_headline(cluster, serve):
+    with_clients(cluster, {})
+    cluster.maps.append(first_map())
+    for node in cluster.nodes.values():
+        node.leader = None
+    state = ask(serve(), "state")
+    assert state["headline"] == "The VPN is down" and "VPN is down" not in state["advice"] != ""

@@ -28,7 +28,7 @@ from raftstore.manage.members import changed_node, node_files
 from raftstore.manage.members.catching_up import wait_for_vote
 from raftstore.manage.members.removal import probe, take_out
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.manage.views import Unanswered, Views, answers, best_of, lease_of
+from raftstore.manage.views import Unanswered, Views, answers, best_of, lag_of, lease_of
 from raftstore.manage.wireguard.hosts import check_no_client_covers
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed
 from raftstore.system.shell import quoted, shell_command
@@ -128,10 +128,11 @@ def _missing_founders(cluster: Cluster, views: Views) -> list[str]:
 async def list_members(cluster: Cluster, *, progress: Progress = silent) -> MemberList:
     """Return the cluster map as `read_cluster_map` does, and the replication lag of each member."""
     cluster_map = await read_cluster_map(cluster, progress=progress)
-    best = best_of(await cluster.at(None).ask_all())
+    views = await cluster.at(None).ask_all()
+    best = best_of(views)
     if best is None:
         return MemberList(cluster_map, {})
-    lags = {peer["node"]: peer.get("lag") for peer in best["peers"]}
+    lags = {peer["node"]: lag_of(peer["node"], views) for peer in best["peers"]}
     if best["role"] == "leader":
         lags[best["node"]] = 0
     return MemberList(cluster_map, lags)

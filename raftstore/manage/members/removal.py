@@ -17,7 +17,7 @@ from raftstore.manage.views import Unanswered, lease_of
 from raftstore.members import ClusterMap, Member
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.status import Status
-from raftstore.system.wording import counted
+from raftstore.system.wording import counted, listed
 
 
 async def take_out(
@@ -87,7 +87,7 @@ def _check_majority(cluster_map: ClusterMap, node_id: str, connected: set[str]) 
         has_majority_now = 2 * len(cluster_map.seats.keys() - connected) < len(cluster_map.seats)
         or_remove = ", or remove them first with --lost" if has_majority_now else ""
         raise RefusedError(
-            f"without {node_id} the cluster would have no majority, because {' and '.join(missing)} cannot be reached. "
+            f"without {node_id} the cluster would have no majority, because {listed(missing)} cannot be reached. "
             f"Bring them back{or_remove}."
         )
 

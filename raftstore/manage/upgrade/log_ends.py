@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument, StorageError
+from raftstore.system.wording import listed
 
 _TEXT = re.compile(r"(?P<node>[^\s:]+):(?:none|(?P<term>[0-9]{1,19}):(?P<index>[0-9]{1,19}))")
 
@@ -46,7 +47,7 @@ class LogEndsMissing(StorageError):  # noqa: N818 - says what is the case
         options = " ".join(f"--log-end {end}" for end in known)
         super().__init__(
             f"nothing was changed yet, because the newest log of all nodes must be used, and there is no log of "
-            f"{' and '.join(missing)} here. Known so far: {options} "
+            f"{listed(missing)} here. Known so far: {options} "
             f"Stop all nodes, and run `raftstore upgrade` on each machine to learn the rest. For a node whose data is "
             f"lost, use --log-end {self.missing[0]}:none. Then run the command on each machine again, with the "
             "options of all nodes."

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Literal, NamedTuple
 
 from raftstore.client import Client
@@ -80,21 +80,20 @@ async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> 
     gateways_of(cluster)
     async with cluster.connect() as client:
         entries = (await client.read_table()).entries  # This comes first, because the node catches up for it.
-        live, rows = await asyncio.gather(_live_sessions(client), cluster.ask_all())
+        clients = all_clients_in(entries)
+        live, rows = await asyncio.gather(_live_sessions(client, clients), cluster.ask_all())
     statuses = answers(rows)
-    found = (
-        _described(name, entry, live.get(name), statuses, entries)
-        for name, entry in sorted(all_clients_in(entries).items())
-    )
+    found = (_described(name, entry, live.get(name), statuses, entries) for name, entry in sorted(clients.items()))
     return [each for each in found if each.state == "expired" or not expired]
 
 
-async def _live_sessions(client: Client) -> dict[str, Session]:
-    """Read the node's copy, which the caller has just brought up to date."""
+async def _live_sessions(client: Client, names: Container[str]) -> dict[str, Session]:
+    """Read these sessions from the node's copy, which the caller has just brought up to date."""
     live: dict[str, Session] = {}
     after = None
     while page := await client.list_sessions(limit=PAGE, after=after, consistency="local"):
-        live |= {each.session_id: each for each in page if each.state is not SessionState.TERMINATED}
+        wanted = (each for each in page if each.session_id in names)
+        live |= {each.session_id: each for each in wanted if each.state is not SessionState.TERMINATED}
         after = page[-1].session_id
     return live
 

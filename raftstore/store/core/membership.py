@@ -33,7 +33,7 @@ from raftstore.members import (
 )
 from raftstore.members.revoked_names import beyond, why_not_listed
 from raftstore.store.core.answer_times import why_too_short
-from raftstore.system.wording import counted
+from raftstore.system.wording import counted, listed
 
 if TYPE_CHECKING:
     from raftstore.store.core.core import Core
@@ -85,7 +85,7 @@ class Membership:
         never = self.why_never_bootstrap()
         missing = [node for node in core.founders if node != core.node_id and not core.raft.is_connected(node)]
         if never is None and missing:
-            return f"{core.node_id} is not connected to {' and '.join(missing)}; start every node, and check its log"
+            return f"{core.node_id} is not connected to {listed(missing)}; start every node, and check its log"
         return never
 
     def why_never_bootstrap(self) -> str | None:
@@ -220,7 +220,7 @@ class Membership:
         owners = [member.node_id for member in wanted.members if member.node_id in voters and member.owns]
         if shut_out and (len(voters) <= len(wanted.seats) // 2 or not owners):
             return (
-                f"without {' and '.join(shut_out)} the cluster would have no majority that can serve; bring the other "
+                f"without {listed(shut_out)} the cluster would have no majority that can serve; bring the other "
                 "members back, or revoke and renew the certificates one node at a time"
             )
         if core.node_id in shut_out:
