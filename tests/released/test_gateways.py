@@ -79,7 +79,11 @@ def test_a_download_survives_the_upgrade(last_release, network):
     with gateways(last_release, network) as cluster:
         cluster.begin(last_release)
         cluster.run(PRESENT, "wireguard", "client-settings", "--mtu", "1400")
+        cluster.run(last_release, "wireguard", "add", "former")
+        cluster.run(PRESENT, "wireguard", "remove", "former")  # The release now finds retired keys in the table.
         make_device(network.near).connect(cluster.run(last_release, "wireguard", "add", CLIENT))
+        assert cluster.run(last_release, "wireguard", "export").count("[Peer]") == 1
+        assert CLIENT in cluster.run(last_release, "wireguard", "list")
         assert "MTU = 1400" in cluster.run(PRESENT, "wireguard", "show", CLIENT)
         with Download(network.inside, network.near) as download:
 

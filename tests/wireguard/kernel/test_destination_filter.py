@@ -11,8 +11,13 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from jepsen_like.tunnel.user import SERVER, User, received, udp
 from raftstore.system.classic_bpf import Instruction, filter_socket
 from raftstore.system.programs import CommandError
+from raftstore.testing.network import INSIDE, PORT, SHARED
+from raftstore.testing.waiting import wait_until
+from raftstore.wireguard.clients.client_file import configuration
+from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.probe.packets import datagram
 
@@ -79,6 +84,37 @@ def test_cluster_conf_decides_until_the_table_is_known(lone, keys, expected):
     lone.first.start(**keys)
     assert reachable(lone.first, "10.20.0.9", "10.9.0.1", "192.0.2.53", "192.0.2.54", "2001:db8::1") == expected
     assert reachable(lone.first, "10.20.128.2", "fd02::8:2") == ["10.20.128.2", "fd02::8:2"]
+
+
+def test_clients_and_their_sites_are_reachable_unless_the_gateway_rejects_them(lone):
+    gateway = lone.first
+    gateway.start(networks=("192.0.2.0/24",))
+
+    def tell(*sites):
+        entries = (ClientEntry(public_key(new_key()), (address,), SERVER, networks=(site,)) for address, site in sites)
+        gateway.path.clients = {entry.key: entry.pack() for entry in entries}
+        gateway.run(gateway.path._guard.review())
+        return reachable(gateway, "172.16.7.1", "10.9.0.1", "10.20.0.9", "203.0.113.9")
+
+    office = ("10.9.0.1", "172.16.7.0/24")  # Its address is from a previous range.
+    over_a_lan = ("10.20.128.2", "203.0.113.0/24")
+    assert tell(office, over_a_lan) == ["172.16.7.1", "10.9.0.1"]
+    assert tell(over_a_lan) == []
+
+
+def test_a_service_behind_dnat_is_reached_at_its_listed_address(lone):
+    gateway = lone.first
+    gateway.start(networks=("192.0.2.0/24",))
+    rules = f"type nat hook prerouting priority dstnat; ip daddr 192.0.2.53 dnat to {INSIDE[0]};"
+    gateway.host.run("nft", "-f", "-", text=f"table ip container {{ chain c {{ {rules} }}; }}")
+    client = lone.add(lone._stack, User(lone.net, lone.net.near))
+    gateway.take(client)
+    endpoint = f"{SHARED[0]}:{PORT}"
+    client.client.connect(
+        configuration(client._private, client.addresses, server_key=SERVER, endpoint=endpoint, networks=["192.0.2.53"])
+    )
+    with udp(lone.net.near, client.addresses[0]) as near, udp(lone.net.inside, INSIDE[0], 53) as far:
+        wait_until(lambda: near.sendto(b"question", ("192.0.2.53", 53)) and received(far))
 
 
 def test_many_networks_pass_exactly(lone):
