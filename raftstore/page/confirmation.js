@@ -9,10 +9,14 @@ let isConfirmed = true, isConfirming = false, lapseTimer = 0, confirmTimer = 0;
 // Shows the verdict of a new state, unless the end of a lease has overtaken it. A state never confirms itself, because
 // its answers may be seconds old.
 function showConfirmed(state, previous) {
+  const wasAsking = reassuring !== null;
   reassuring = state.severity !== "outage" && state.lease_holders.length ? state : null;
   if (!previous) lapseIn(CONFIRM_EVERY_MAX_MS + VALID_MIN_MS);
   showVerdict(state, previous);
-  if (reassuring && !isConfirmed) lapse();
+  if (reassuring && !isConfirmed) {
+    if (wasAsking) lapse();
+    else showNoVerdict("Confirming the leases.", ""); // as after a pause, which is no reason for alarm
+  }
   confirmLeases();
 }
 

@@ -37,10 +37,13 @@ class Scans:
 
     async def find(self, typed: str, node_ids: Sequence[str]) -> Matches:
         """Return the matches among the sessions that these nodes know, as far as they have been read."""
-        if typed not in self._scans:
+        if typed in self._scans:
+            scan = self._scans.pop(typed)
+        else:
+            scan = _Scan(self._cluster, Search(typed))
             for beginning in [other for other in self._scans if typed.startswith(other)]:  # The typing goes on.
                 self._scans.pop(beginning).cancel()
-        scan = self._scans[typed] = self._scans.pop(typed, None) or _Scan(self._cluster, Search(typed))
+        self._scans[typed] = scan
         if len(self._scans) > SCANS_MAX:
             self._scans.pop(next(iter(self._scans))).cancel()
         await scan.refresh(node_ids)
