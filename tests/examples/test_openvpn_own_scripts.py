@@ -9,7 +9,7 @@ from raftstore.testing.waiting import PATIENCE_S
 from tests.examples.openvpn_fakes import BINDING, SCRIPTS, Gateway, either_program
 from tests.examples.openvpn_steps import FAULTS, with_each_fault
 
-DEFER = 'echo 2 >"$client_connect_deferred_file"; (/bin/sleep 0.01; echo {} >"$client_connect_deferred_file") &'
+DEFER = 'echo 2 >"$client_connect_deferred_file"; (/bin/sleep 0.05; echo {}) >"$client_connect_deferred_file" &'
 REFUSALS = ["exit 1", "exit 2", 'echo " disable" >"$1"', 'echo 0 >"$client_connect_deferred_file"', DEFER.format(0)]
 
 
