@@ -16,7 +16,7 @@ ACCESS_RULES_MAX = 16  # The destinations in one WireGuard client's access list.
 # each is a chain that every check of a gateway's firewall has to read.
 ACCESS_LISTS_MAX = 256
 ICMP = "icmp"
-PORT_PROTOCOLS = ("tcp", "udp")
+PORT_PROTOCOLS = {"tcp": 6, "udp": 17}  # with their numbers
 
 _PORT_MAX = 65_535
 _FORMS = "write it like 10.0.0.0/24, 10.0.0.20:443/tcp, 10.0.0.20:8000-8099 or [fd00::20]:443/tcp"

@@ -24,25 +24,31 @@ import os
 import re
 import secrets
 import select
+import socket
 import subprocess
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from ipaddress import ip_network
 
 from raftstore.config import WireguardTable
 from raftstore.system.platform import create_memory_file
 from raftstore.system.programs import COMMAND_TIMEOUT_S, KILLED_WAIT_S, CommandError, require, run
 from raftstore.wireguard.clients.access import ICMP, PORT_PROTOCOLS, AccessRule, read_rule
-from raftstore.wireguard.kernel.state import Address, Network
+from raftstore.wireguard.kernel.state import Address, Network, covers
 
 Lists = Mapping[str, tuple[str, ...]]  # by source prefix, such as "10.8.0.7/32". An empty list passes only DNS.
 
 _NAME = "raftstore_access-"  # and the device. A name that began with "raftstore-" would be taken for a NAT table.
 _FAMILIES = {4: "ip", 6: "ip6"}
-_ICMP = {4: "1", 6: "58"}  # A minimal system has no /etc/protocols.
-_ICMP_ERRORS = {4: "icmp type { 3, 11, 12 }", 6: "icmpv6 type 1-4"}
-_LATER_FRAGMENTS = {4: "ip frag-off & 0x1fff != 0", 6: "frag frag-off != 0"}
+_ICMP = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}  # A minimal system has no /etc/protocols for the names.
+_SHARED = """set port_protocols { type inet_proto; elements = { 6, 17 }; }
+chain errors_and_fragments {
+icmp type { destination-unreachable, time-exceeded, parameter-problem } accept
+icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem } accept
+ip frag-off & 0x1fff != 0 accept
+frag frag-off != 0 accept
+}"""
 # `nft --interactive` says nothing when a command has succeeded, so a second one follows that always prints this.
 _ECHO = "describe meta mark"
 _ECHOED = b"datatype mark"
@@ -55,7 +61,7 @@ class AccessTable:
         self._settings = settings
         self._table = _table_of(settings.device)
         self._body = ""
-        self._listed = ""  # how `nft` listed the ordinary copy after it was loaded
+        self._listed = ""  # the ordinary copy's `_listing` after it was loaded
         self._owner: _TableOwner | None = None
 
     @property
@@ -70,8 +76,9 @@ class AccessTable:
 
     def load(self, lists: Lists, dns: Collection[Address]) -> None:
         """Replace both copies. At any moment, and after a failure, a packet must pass the old lists or the new ones."""
-        body = "\n".join(_definition(self._settings, lists, dns))
-        owner = _TableOwner(f"inet raftstore_owned-{self._settings.device}-{secrets.token_hex(4)}", body)
+        load_id = secrets.token_hex(4)
+        body = "\n".join(_definition(self._settings, lists, dns, load_id))
+        owner = _TableOwner(f"inet raftstore_owned-{self._settings.device}-{load_id}", body)
         try:
             self._replace(body)
         except CommandError:
@@ -81,7 +88,7 @@ class AccessTable:
         self._owner = owner
 
     def restore(self) -> list[str]:
-        """Reload the ordinary copy if others have changed it, and return what was changed."""
+        """Reload the ordinary copy if others have removed or replaced it, and return what was changed."""
         if self._listed and self._listing() == self._listed:
             return []
         self._replace(self._body)
@@ -105,9 +112,9 @@ class AccessTable:
         self._listed = self._listing()
 
     def _listing(self) -> str:
-        """Leave out the maps' elements, so that the cost does not depend on the number of clients."""
+        """List only the base chain, which is cheap. Its comment tells this load from one that an operator has saved."""
         try:
-            return run("nft", "--terse", "list", "table", *self._table.split())
+            return run("nft", "--terse", "list", "chain", *self._table.split(), "prerouting")
         except CommandError:
             return ""
 
@@ -186,9 +193,10 @@ def _table_of(device: str) -> str:
     return f"inet {_NAME}{device}"
 
 
-def _definition(settings: WireguardTable, lists: Lists, dns: Collection[Address]) -> Iterator[str]:
+def _definition(settings: WireguardTable, lists: Lists, dns: Collection[Address], load_id: str) -> Iterator[str]:
     chains = {allow: f"list_{number}" for number, allow in enumerate(dict.fromkeys(lists.values()))}
     ranges = [ip_network(text) for text in settings.clients]
+    yield _SHARED
     for allow, chain in chains.items():
         yield from (f"chain {chain} {{", *_chain([read_rule(text) for text in allow], ranges), "}")
 
@@ -205,42 +213,40 @@ def _definition(settings: WireguardTable, lists: Lists, dns: Collection[Address]
 
     yield "chain prerouting {"
     yield "type filter hook prerouting priority raw; policy accept;"
-    yield f'iifname != "{settings.device}" accept'
-    for server in dns:
-        yield from (f"{match} accept" for match in _matches(AccessRule(ip_network(server), range(53, 54))))
+    yield f'iifname != "{settings.device}" accept comment "load {load_id}"'
+    yield from (f"{_match(AccessRule(ip_network(server), range(53, 54)))} accept" for server in dns)
     yield from (*lookups, "}")
 
 
 def _chain(rules: Collection[AccessRule], ranges: Collection[Network]) -> Iterator[str]:
     """Yield the rules for one list. A destination covers other clients only if it lies within their range."""
-    among_clients = [rule for rule in rules if any(_is_within(rule.network, clients) for clients in ranges)]
+    among_clients = [rule for rule in rules if any(covers(clients, rule.network) for clients in ranges)]
     yield from _passing(among_clients)
     yield from (f"{_destination(clients)} drop" for clients in ranges)
-    yield from _passing(rule for rule in rules if rule not in among_clients)
+    yield from _passing([rule for rule in rules if rule not in among_clients])
     yield "drop"
 
 
-def _passing(rules: Iterable[AccessRule]) -> Iterator[str]:
-    return (f"{match} return" for match in dict.fromkeys(match for rule in rules for match in _matches(rule)))
+def _passing(rules: Collection[AccessRule]) -> Iterator[str]:
+    """Yield few rules, because every check of the machine's firewall reads them all."""
+    yield from (f"{_match(rule)} return" for rule in rules)
+    for version, family in _FAMILIES.items():
+        narrowed = {rule.network for rule in rules if rule.network.version == version and (rule.ports or rule.protocol)}
+        outermost = (each for each in narrowed if not any(covers(other, each) for other in narrowed - {each}))
+        if listed := ", ".join(sorted(map(str, outermost))):
+            yield f"{family} daddr {{ {listed} }} jump errors_and_fragments"
 
 
-def _matches(rule: AccessRule) -> Iterator[str]:
-    destination = _destination(rule.network)
-    version = rule.network.version
+def _match(rule: AccessRule) -> str:
+    words = [_destination(rule.network)]
     if rule.protocol == ICMP:
-        yield f"{destination} meta l4proto {_ICMP[version]}"
+        words.append(f"meta l4proto {_ICMP[rule.network.version]}")
     elif rule.protocol or rule.ports:
-        for protocol in [rule.protocol] if rule.protocol else PORT_PROTOCOLS:
-            yield f"{destination} {protocol} dport {rule.port_text if rule.ports else '0-65535'}"
-        yield f"{destination} {_ICMP_ERRORS[version]}"
-        yield f"{destination} {_LATER_FRAGMENTS[version]}"
-    else:
-        yield destination
+        words.append(f"meta l4proto {PORT_PROTOCOLS[rule.protocol] if rule.protocol else '@port_protocols'}")
+    if rule.ports:
+        words.append(f"th dport {rule.port_text}")
+    return " ".join(words)
 
 
 def _destination(network: Network) -> str:
     return f"{_FAMILIES[network.version]} daddr {network}"
-
-
-def _is_within(network: Network, other: Network) -> bool:
-    return network.network_address in other and network.prefixlen >= other.prefixlen

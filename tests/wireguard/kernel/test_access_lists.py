@@ -171,6 +171,16 @@ def test_a_list_outlasts_a_flush_and_then_its_process(restricted):
     assert restricted.reached() == ONLY_WEB
 
 
+def test_a_saved_copy_of_older_lists_is_replaced(restricted):
+    gateway = restricted.gateway
+    saved = gateway.sh("nft list table inet raftstore_access-wg0")
+    restricted.serve(*WEB[:1], f"{INSIDE[1]}/128", f"[fd02::/64]:{OPEN}", f"[fd02::/96]:{OPEN}")
+    gateway.host.run("nft", "-f", "-", text=f"flush ruleset\n{saved}")
+    assert restricted.reached() == ONLY_WEB
+    gateway.restore()
+    assert restricted.reached() == ONLY_WEB | {(INSIDE[1], SHUT), (GATEWAY[1], OPEN)}
+
+
 def test_a_list_stays_until_its_peer_is_gone(restricted):
     restricted.follow({})
     assert restricted.reached() == ONLY_WEB
