@@ -27,6 +27,7 @@ import pytest
 
 from tests.gateway.gate_rig import site  # noqa: F401
 from tests.released import trees
+from tests.released.gateway_cluster import network  # noqa: F401
 from tests.released.releases import LAST_RELEASE
 
 TEST_TIMEOUT_S = 900  # Each test starts many processes one after the other, which is slow on a busy machine.

@@ -7,7 +7,7 @@ from raftstore.manage.wireguard.clients import change_table
 from raftstore.testing.network import INSIDE
 from raftstore.wireguard.clients.entry import CLIENTS, all_clients_in
 from tests.released.api import until
-from tests.released.test_gateways import gateways, network  # noqa: F401
+from tests.released.gateway_cluster import gateways
 from tests.released.trees import PRESENT
 from tests.wireguard.rig import sh
 
@@ -33,7 +33,7 @@ def restrict_guest(entries):
     return {CLIENTS + "guest": all_clients_in(entries)["guest"]._replace(allow=ALLOW).pack()}
 
 
-def test_a_restricted_client_is_cut_off_rather_than_freed(last_release, network):  # noqa: F811
+def test_a_restricted_client_is_cut_off_rather_than_freed(last_release, network):
     def is_served(entry):
         return any(entry.key in sh(host, "wg show wg0 peers") for host in network.gateways)
 
