@@ -282,8 +282,8 @@ class World:
         """Mark the current cluster as permanently lost. From now on its data belongs to a previous cluster."""
         for machine in self.machine_list:
             if machine.disk.cluster_id:
+                self.note_cluster(machine)  # Its disk may have been exchanged since its last process ran.
                 self.lost.setdefault(machine.disk.cluster_id, self.clusters_lost)
-                self._belongs[machine.node_id] = self.lost[machine.disk.cluster_id]
         self.clusters_lost += 1
         self.maps, self.pace = Maps(), Pace(self.plan, self.scheduler, self.violation)
         self.promise.leaders.clear()

@@ -10,9 +10,11 @@ from random import Random
 import pytest
 
 from jepsen_like.sim.cluster.maps import Maps
+from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.machine.disk import SimDisk
 from jepsen_like.sim.plans.plan import RESTORE, Moment, draw
 from jepsen_like.sim.run import Options, run_plan
+from jepsen_like.sim.schedules import quiet_plan
 from raftstore.members import ClusterMap, Member
 
 pytestmark = pytest.mark.slow
@@ -29,6 +31,20 @@ def test_a_restored_cluster_keeps_every_promise(seed: int, tmp_path: Path) -> No
     assert result.valid is True, result.line()
     checkers = json.loads((tmp_path / "results.json").read_text())["checkers"]
     assert checkers["eras"]["stats"]["eras"] == 2
+
+
+def test_the_history_shows_an_old_disk_that_has_returned_just_before_the_next_loss() -> None:
+    """Otherwise the checkers would take what its node reads there for an answer of the later cluster."""
+    world = World(quiet_plan())
+    machine = world.machine_list[0]
+    machine.disk.cluster_id = "first"
+    world.lose_cluster()
+    machine.exchange_disk()
+    machine.disk.cluster_id = "second"
+    world.note_cluster(machine)
+    machine.exchange_disk()
+    world.lose_cluster()
+    assert [(event["f"], event["value"]) for event in world.history] == [("emptied", 1), ("returned", 0)]
 
 
 def test_half_of_the_seats_may_continue() -> None:
