@@ -105,3 +105,19 @@ def test_a_file_that_omits_client_addresses_is_always_followed(conf, start_over)
     conf.write_text(conf.read_text() + '\n[audit]\nclient_addresses = "omit"\n')
     assert start_over("--keep-sessions").exit_code == 0
     assert new_state(conf).params["client_addresses"] == "omit"
+
+
+def test_a_clock_behind_an_earlier_restore_needs_a_number_above_its_epochs(conf, start_over):
+    """Otherwise the new cluster would repeat the epochs that the old one has issued since its data was current."""
+    ahead = 4 * 10**15  # microseconds, in the year 2096
+    assert start_over("--keep-sessions", "--above", str(ahead)).exit_code == 0
+    saved = conf.with_name("again.snap")
+    with stopped_node(data_of(conf)) as found:
+        header = SnapshotHeader(*found.end, digest16("test"))
+        saved.write_bytes(b"".join(encode_file(header, FrozenState(found.machine).chunks())))
+    options = ("--keep-sessions", "--confirm", recovery.CONFIRMATION, "-c", str(conf))
+    restore = ("snapshot", "restore", str(saved), "--node", "vpn-2", *options)
+    for command in (restore, ("recover", "--node", "vpn-1", *options)):
+        refused = cli(*command)
+        assert refused.exit_code == 1 and "Correct the clock, or pass --above" in refused.stderr
+    assert cli(*restore, "--above", str(ahead + 10**9)).exit_code == 0

@@ -108,6 +108,7 @@ def restore_cluster(
                 f"{directory} is not empty. Move its contents elsewhere if this node's data is not needed."
             )
     saved = load_backup(file)
+    _check_clock(saved, above)
     if not config.is_sticky and (unclear := _probe_others(config, node, saved.cluster_map.members, progress)):
         progress(_about_open_ports(unclear))
         _require_confirmation(confirm)
@@ -151,6 +152,7 @@ def recover_cluster(
         disk=DATA_DISK,
     )
     with stopped_node(node.data_dir, trail=trail) as found:
+        _check_clock(found, above)
         if unclear := _probe_others(config, node, found.cluster_map.members, progress):
             progress(_about_open_ports(unclear))
         index, term = found.end
@@ -184,6 +186,20 @@ def _founder(config: ClusterConfig, node_id: str) -> NodeConfig:
             f"{node.id} there, and name that directory as `data_dir` of {node.id} in cluster.conf."
         )
     return node
+
+
+def _check_clock(found: SavedState, above: int) -> None:
+    """Raise ProcedureError if neither the wall clock nor `above` exceeds the numbers of an earlier restore.
+
+    The new numbers would then continue from the saved ones, and repeat those that the old cluster has issued since.
+    """
+    floor = found.machine.floor
+    if max(time.time_ns() // 1_000, above) <= floor:
+        raise ProcedureError(
+            f"nothing was changed, because the old cluster's epochs start at {floor}, which is ahead of this machine's "
+            "clock in microseconds. Correct the clock, or pass --above with a number above all epochs and versions "
+            "that the old cluster may have issued."
+        )
 
 
 def _replace_directory(
