@@ -28,6 +28,7 @@ from raftstore.system.disk import ReadOnlyFile, SequentialReader
 _HEADER_START = b"\x1f\x8b\x08\x04\0\0\0\0\0\xff\x0c\0RA\x08\0"
 _TWO_WORDS = struct.Struct("<II")  # the sizes in the extra field, or the checksum and the size in the trailer
 _HEADER_BYTES = len(_HEADER_START) + _TWO_WORDS.size
+_EFFORT = 3  # zlib's default of 6 takes twice the CPU time from the node, and saves only an eighth of the space.
 
 
 class DamagedFileError(OSError):
@@ -43,7 +44,7 @@ class _Start(NamedTuple):
 
 def compress_block(content: bytes) -> bytes:
     """Return one block of a compressed file. Other threads run meanwhile."""
-    body = zlib.compress(content, wbits=-zlib.MAX_WBITS) + _TWO_WORDS.pack(zlib.crc32(content), len(content))
+    body = zlib.compress(content, _EFFORT, -zlib.MAX_WBITS) + _TWO_WORDS.pack(zlib.crc32(content), len(content))
     return _HEADER_START + _TWO_WORDS.pack(_HEADER_BYTES + len(body), len(content)) + body
 
 

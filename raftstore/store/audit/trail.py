@@ -51,7 +51,7 @@ class Pace(NamedTuple):
     slice_s: float = 0.0001  # after every RENDER_SLICE_EVENTS events, so that the event loop gets the GIL
     retry_first_s: float = 0.2  # after the first disk failure. The pause doubles with each further failure.
     retry_last_s: float = 5.0  # the longest pause after a failure
-    tidy_s: float = 0.02  # after each step of compression, which leaves most of a CPU to the node
+    tidy_s: float = 0.05  # after each step of compression, which therefore takes about a tenth of a CPU
 
 
 class AuditTrail:
