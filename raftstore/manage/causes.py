@@ -75,7 +75,7 @@ class Cause(StrEnum):
     WORKER_GROUP_REFUSED = auto()
     """A node cannot admit the group that `worker_group` names, so its workers cannot connect."""
     AUDIT_INCOMPLETE = auto()
-    """An audit file of a node was truncated, renamed or deleted, or the node cannot write its audit files."""
+    """An audit file of a node was truncated, renamed or deleted, even for lack of space, or none can be written."""
     CERTIFICATE_DUE = auto()
     """The certificate of a node, or its CA, is due for renewal."""
     REVOCATION_UNENFORCED = auto()

@@ -3,6 +3,7 @@
 import gzip
 import json
 import re
+from contextlib import suppress
 
 HEADS = "heads"  # the file with the signed chain heads
 END_OF_BATCH = re.compile(rb'"[0-9a-f]{64}"\]\n')  # The last line of each batch ends with the chain head.
@@ -12,14 +13,23 @@ def read_all(cluster):
     """Return the complete batches of each audit file, archived or not. A node may truncate a torn tail."""
     contents = {}
     for path in [*cluster.directory.glob("data/*/audit/audit-*"), *cluster.directory.glob("archive/*/audit-*")]:
-        content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+        content = _content_of(path)
         end = max((match.end() for match in END_OF_BATCH.finditer(content)), default=0)
-        contents[str(path.relative_to(cluster.directory))] = content[:end]
+        contents[str(path.relative_to(cluster.directory)).removesuffix(".gz")] = content[:end]
     return contents
 
 
+def _content_of(path):
+    """A running node may compress the file at any moment."""
+    if path.suffix != ".gz":
+        with suppress(FileNotFoundError):
+            return path.read_bytes()
+        path = path.with_name(f"{path.name}.gz")
+    return gzip.decompress(path.read_bytes())
+
+
 def check_kept(cluster, before):
-    """Check that each of these files still exists. It may have grown."""
+    """Check that each of these files still exists. It may have grown, or been compressed."""
     now = read_all(cluster)
     for name, content in before.items():
         assert name in now, f"{name} is gone"
