@@ -120,13 +120,14 @@ def _failures(material: Material, places: Places) -> str:
     for check in material.checks:
         for kind in check.kinds:
             example = f"<ul><li>{_example(kind.examples[0], places)}</li></ul>" if kind.examples else ""
-            count = f'<a href="#check-{_text(quote(check.checker))}">{_text(check.checker)} found {kind.total}</a>'
+            link = f'<a href="#check-{_text(quote(check.checker))}">{_text(check.checker)}</a>'
+            example += f"<p>The checker {link} has found {kind.total} of this kind.</p>"
             if rule := tally.rule_of(check.checker, kind.what, STORE_RULES, STORE_FINDINGS):
                 title = f'<h2 id="broken-{rule.name}">The rule {rule.name} is broken: {_text(rule.text)}</h2>'
-                of_rules[rule.name] = f"{of_rules.get(rule.name, title)}{example}<p>The checker {count} like this.</p>"
+                of_rules[rule.name] = of_rules.get(rule.name, title) + example
             else:
                 title = f"<h2>Error: {_text(figures.error_title(kind.what))}</h2>"
-                others.append(f"{title}{example}<p>The checker {count} like this.</p>")
+                others.append(title + example)
     found = "".join([*of_rules.values(), *others])
     return found and f'<section id="failures">{found}</section>'
 

@@ -18,7 +18,7 @@ function dayOf(ms) {
 const startOf = (day) => new Date(`${day}T00:00`).getTime();
 
 // A text field drops line breaks, so it shows these symbols in their place.
-const LINE_BREAKS = { "\n": "\u240a", "\r": "\u240d" };
+const LINE_BREAKS = { "\n": "\u21b5", "\r": "\u240d" };
 const breaksIn = (label) => Object.entries(LINE_BREAKS).filter(([character]) => label.includes(character));
 const withSymbols = (label) => breaksIn(label).reduce((text, [character, symbol]) => text.replaceAll(character, symbol), label);
 const withBreaks = (typed, stored) => breaksIn(stored).reduce((text, [character, symbol]) => text.replaceAll(symbol, character), typed);

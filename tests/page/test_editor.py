@@ -45,7 +45,7 @@ def test_a_new_date_alone_says_that_the_client_stays_disabled(gateways, disabled
     assert "alice is still disabled" in gateways.run("wireguard", "set", "alice", "--expires", "9d").stderr
 
 
-@pytest.mark.parametrize("label", ["a\tb\nc\r\n", "C:\\temp\\new \u240a", "\u202bx\u202c\x1b"])
+@pytest.mark.parametrize("label", ["a\tb\nc\r\n", "C:\\temp\\new \u21b5", "\u202bx\u202c\x1b"])
 def test_an_edited_label_keeps_its_other_characters(gateways, managed, page, label):
     change(managed, "add", label=label)
     page.open(managed)
