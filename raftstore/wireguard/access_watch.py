@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from ipaddress import ip_address
 from typing import Any
 
 from raftstore.config import WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.store.node.gateway_api import Node
 from raftstore.system.programs import CommandError, NotReadyYet
+from raftstore.wireguard.clients.client_file import dns_servers
 from raftstore.wireguard.clients.file_settings import FILE_SETTINGS, for_files
 from raftstore.wireguard.kernel.client_setup import access_of
 from raftstore.wireguard.kernel.data_path import KernelPath
@@ -85,6 +85,4 @@ class AccessWatch:
         texts = self._settings.dns
         with contextlib.suppress(CommandError):  # The commands that write client files report it.
             texts += for_files(self._settings, stored).dns
-        for text in texts:
-            with contextlib.suppress(ValueError):  # It is a search domain.
-                yield ip_address(text)
+        return (server.network_address for server in dns_servers(texts))

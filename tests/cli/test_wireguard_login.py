@@ -28,6 +28,7 @@ CUTS = [
     ("set", "--preshared-key"),
     ("set", "--no-preshared-key"),
     ("set", "--expires", "1h"),
+    ("set", "--allow", "10.0.0.20"),
 ]
 
 

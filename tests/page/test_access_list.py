@@ -1,5 +1,7 @@
 """The editor sets, shows, keeps and removes a client's access list."""
 
+from ipaddress import ip_address
+
 import pytest
 
 from tests.cli.wireguard_rig import alice, table
@@ -36,6 +38,19 @@ def test_a_new_client_gets_the_typed_list(gateways, managed, page):
     page.open(managed)
     page.click("#add")
     save(page, name="alice", allow=LIST[0])
+    assert alice(gateways).allow == LIST[:1]
+
+
+def test_restricting_the_operators_own_client_asks_first(gateways, managed, serve, page):
+    change(managed, "add")
+    page.open(serve(manage=True, login=ip_address(alice(gateways).addresses[0])))
+    page.click("[data-kind=edit]")
+    page.fill("#edit-allow", LIST[0])
+    page.click("#save")
+    page.until("$('confirm').open")
+    assert "This may cut you off" in page.text("#confirm") and alice(gateways).allow == ()
+    page.click("#confirmed")
+    page.until("!$('edit').open")
     assert alice(gateways).allow == LIST[:1]
 
 

@@ -36,7 +36,7 @@ def set_client(target: Target, name: str, change: ClientChange, output: ClientOu
         if is_own and draft.earlier_expiry:
             _ask(name, f"This cuts you off at {format_time(draft.earlier_expiry * 1_000)}.")
         if draft.interrupts and not draft.changed.configuration and "allow" in change.fields:
-            _ask(name, "This interrupts its tunnel, and a new access list may keep you out afterwards.")
+            _ask(name, "This interrupts its tunnel, and changes what you may reach through it.")
         elif shows_key or draft.interrupts:
             _deliver_and_apply(target, change, draft, output, asks=is_own)
             return
