@@ -17,7 +17,6 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, replace
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self
 
@@ -26,7 +25,7 @@ from raftstore.client.reading import NameUnresolved
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
-from raftstore.manage.errors import CHECK_DNS, RENEW, USE_OWN_RELEASE, NoNodeAnswersError, ProcedureError
+from raftstore.manage.errors import CHECK_DNS, RENEW, USE_OWN_RELEASE, NoNodeAnswersError
 from raftstore.manage.missing_addresses import about_nat
 from raftstore.manage.starting import runs_as_services, service_start
 from raftstore.manage.views import (
@@ -48,9 +47,8 @@ from raftstore.system.text_files import expanded
 from raftstore.version import OLDEST_SUPPORTED
 
 if TYPE_CHECKING:
-    import ssl
-
     from raftstore.client import Client
+    from raftstore.manage.certificates.credentials import Credentials
     from raftstore.members import ClusterMap
 
 TIMEOUT_DEFAULT_S = 5.0
@@ -198,9 +196,8 @@ class Cluster:
 
         revoked = read_revoked(self.config.ca_path)
         local = self._local_endpoint(node)
-        return Client(
-            f"https://{api.address}", self._tls, timeout_s, node_id=node.id, revoked=revoked, local_endpoint=local
-        )
+        tls = self._credentials.context()
+        return Client(f"https://{api.address}", tls, timeout_s, node_id=node.id, revoked=revoked, local_endpoint=local)
 
     def _local_endpoint(self, node: NodeConfig) -> str | None:
         """Return where the node's API listens if the node may run on this machine, or None.
@@ -369,22 +366,10 @@ class Cluster:
         return min(here, key=lambda node: node.id != self.node_id, default=None)
 
     @functools.cached_property
-    def _tls(self) -> ssl.SSLContext:
-        # A Unix socket does not need this import.
-        from raftstore.store.transport.tls import TlsFiles, certificates_in, check_dates, client_context, renewal_of
+    def _credentials(self) -> Credentials:
+        from raftstore.manage.certificates.credentials import Credentials  # A Unix socket does not need this import.
 
-        cert, key = self.identity
-        for path in (cert, key):
-            if not path.exists():
-                raise ProcedureError(
-                    f"{path}: no such file, and nodes accept no commands without it. Copy {cert.name} and "
-                    f"{key.name} from the machine where you ran `raftstore init`. If you have a certificate of your "
-                    "own, name it with RAFTSTORE_CERT and RAFTSTORE_KEY."
-                )
-        own = certificates_in(cert)[0]
-        command = f"renew {OPERATOR}" if cert.stem == OPERATOR else renewal_of(own)
-        check_dates(cert, own, command, datetime.now(UTC))
-        return client_context(TlsFiles(self.config.ca_path, cert, key))
+        return Credentials(self.config.ca_path, *self.identity)
 
 
 async def ask_each[T](

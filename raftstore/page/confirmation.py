@@ -34,7 +34,7 @@ class LeaseCheck:
 
     async def close(self) -> None:
         """Close the connections."""
-        for client in self._clients.values():
+        for client in list(self._clients.values()):
             await client.close()
 
     async def _ask(self, node_id: str) -> int:
@@ -44,6 +44,8 @@ class LeaseCheck:
                 self._clients[node_id] = self._cluster.client(node, self._cluster.probe_timeout_s)
             return _lease_ms(await self._clients[node_id].status())
         except RaftstoreError:
+            if failed := self._clients.pop(node_id, None):  # The next one has the current certificates.
+                await failed.close()
             return 0
 
 

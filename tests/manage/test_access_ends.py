@@ -1,15 +1,20 @@
 """Access ends with its reason: a removal, or the retirement of a CA. Each real node has its own directory."""
 
 import shutil
+import time
+from contextlib import AsyncExitStack, aclosing
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from raftstore import manage
 from raftstore.client import Client, Forbidden
 from raftstore.errors import RaftstoreError
+from raftstore.page.confirmation import LeaseCheck
 from raftstore.store.codec import FrameType
-from raftstore.store.transport.certs import read_revoked
+from raftstore.store.transport import open_chains
+from raftstore.store.transport.certs import CLIENT_LIFE, read_revoked
 from raftstore.store.transport.hello import RefusalReason, decode_refusal
 from raftstore.store.transport.tls import TlsFiles, client_context
 from raftstore.testing.waiting import until
@@ -78,6 +83,17 @@ async def test_sticky_nodes_admit_each_others_certificates(running):
         assert await site.refusing("vpn-2") == []
 
 
+async def rotate(site, *files):
+    """Take the next step of `cert rotate-ca`, and copy these files to each node."""
+
+    async def is_taken():
+        return (await site.type("cert", "rotate-ca")).exit_code == 0
+
+    await until(is_taken)
+    for node_id in site.nodes:
+        site.copy(node_id, *(file.format(node_id) for file in files))
+
+
 async def test_a_rotation_ends_old_connections_without_costing_a_lease(running):
     async with running() as site:
         for node_id, node in site.nodes.items():
@@ -86,27 +102,64 @@ async def test_a_rotation_ends_old_connections_without_costing_a_lease(running):
         def counted(event):
             return sum(node._runtime.links.counters[event] for node in site.nodes.values())
 
-        async def take_step(*files):
-            async def is_taken():
-                return (await site.type("cert", "rotate-ca")).exit_code == 0
+        def presents_only_new(node):
+            if node.status()["authority"] == old_authority:
+                return False
+            links = node._runtime.links
+            renewed = [link for link in list(links.current.values()) if not links.tls.has_presented_previous(link.tls)]
+            return len(renewed) == 2
 
-            await until(is_taken)
-            for node_id in site.nodes:
-                site.copy(node_id, *(file.format(node_id) for file in files))
-
-        await take_step("ca.pem")
+        old_authority = site.nodes["vpn-1"].status()["authority"]
+        await rotate(site, "ca.pem")
         old = client_context(keep_copy(site, "operator", "old"))
-        await take_step("{}.pem", "{}.key")
-        await until(lambda: counted("CERTIFICATE_RENEWED") >= 3, "each link is reopened")
+        await rotate(site, "{}.pem", "{}.key")
+        await until(lambda: all(map(presents_only_new, site.nodes.values())), "each link is reopened")
         async with Client(f"https://{site.config.node('vpn-1').api.address}", old) as connected:
             await connected.status()
-            await take_step("ca.pem")
+            await rotate(site, "ca.pem")
             with pytest.raises(RaftstoreError):
                 await until(lambda: never(connected.status()))
         await until(lambda: all(len(node.status()["authorities"]) == 1 for node in site.nodes.values()))
         await site.seated()
         assert counted("CERTIFICATE_LAPSED") == 0
         assert all(node.owns(f"client-of-{node_id}") for node_id, node in site.nodes.items())
+
+
+async def test_a_command_that_keeps_running_follows_a_rotation(running):
+    """`status --watch` and the page keep one `Cluster`, and the page also keeps connections."""
+    async with running(1) as site, AsyncExitStack() as stack:
+        leases = LeaseCheck(site.cluster)
+        stack.push_async_callback(leases.close)
+        assert await leases.valid_ms(["vpn-1"])
+        async with site.client("alice", "vpn-1") as connected:
+            await connected.status()
+            await rotate(site, "ca.pem")
+            await rotate(site, "{}.pem", "{}.key")
+            await rotate(site, "ca.pem")
+            with pytest.raises(RaftstoreError):
+                await until(lambda: never(connected.status()), "the old connections are closed")
+        assert (await manage.check_health(site.cluster)).causes == []
+        await until(lambda: leases.valid_ms(["vpn-1"]), "the page confirms the lease again")
+
+
+async def test_a_command_that_keeps_running_outlasts_a_half_copied_certificate(running):
+    async with running(1) as site:
+        await site.cluster.ask_all()
+        (site.here / "operator.pem").write_text("-----BEGIN CERTIFICATE-----\n")
+        assert (await site.cluster.ask_all())["vpn-1"]["ready"]
+
+
+async def test_the_api_closes_a_connection_when_its_certificate_expires(running, monkeypatch):
+    async with running(1) as site, site.client("alice", "vpn-1") as alice, site.client("operator", "vpn-1") as operator:
+        async with aclosing(alice.events(0, follow=True)) as events:
+            await anext(events)
+            later = SimpleNamespace(time=lambda: time.time() + CLIENT_LIFE.total_seconds() + 60)
+            monkeypatch.setattr(open_chains, "time", later)
+            with pytest.raises(RaftstoreError):
+                await until(lambda: never(anext(events)))
+        with pytest.raises(Forbidden, match="has expired, so alice needs a new one"):
+            await alice.status()
+        assert (await operator.status())["ready"]
 
 
 async def test_the_role_metrics_waits_for_the_end_of_an_upgrade(running, monkeypatch):

@@ -341,7 +341,7 @@ class TlsContexts:
 
     def _stamps(self) -> tuple[object, ...]:
         files = self._files
-        return tuple(_stamp(path) for path in (files.ca, files.cert, files.key, revoked_path(files.ca)))
+        return tuple(stamp_of(path) for path in (files.ca, files.cert, files.key, revoked_path(files.ca)))
 
 
 def check_files(files: TlsFiles, cluster: str, node_id: str, *, now: datetime | None = None) -> Checked:
@@ -524,7 +524,8 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
             side.do_handshake()
 
 
-def _stamp(path: str | Path) -> tuple[int, int, int] | None:
+def stamp_of(path: str | Path) -> tuple[int, int, int] | None:
+    """Return a value that changes when the file is written or replaced."""
     try:
         status = os.stat(expanded(path))
     except OSError:
