@@ -52,7 +52,8 @@ FATAL_KINDS: Mapping[str, Severity] = {
     # machine starts the node.
     "NODE_FENCED": Severity.PAGE,
     # The node was removed from the cluster, and may have been added again since. Disable the service. To bring the node
-    # back, run `raftstore member add` if that has not been done, and start it again. It may keep its data directory.
+    # back, run `raftstore member add` if that has not been done, and start it with its new certificate. It may keep its
+    # data directory.
     "NODE_REMOVED": Severity.INFO,
     # The cluster uses a protocol level, or a log entry format, that this node's release does not support. Install the
     # release that the other nodes run, and start the node again with the same data directory.

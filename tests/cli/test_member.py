@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 import tomllib
 from pathlib import Path
 from types import SimpleNamespace
@@ -153,6 +154,17 @@ def test_a_new_member_gets_its_files_where_the_ca_is(tmp_path: Path) -> None:
     cli("cert", "revoke", "alice", "-c", str(file))
     on_a_used_host = Member("vpn-5", "10.0.0.4:7420")
     assert "Copy cluster.conf, ca.pem, revoked, vpn-5.pem and vpn-5.key from here" in prepare(again, on_a_used_host)
+
+
+def test_a_returning_member_gets_no_bundle_with_its_revoked_certificate(tmp_path: Path) -> None:
+    cli("init", str(tmp_path), *(part for i in (1, 2, 3) for part in ("--host", f"10.0.0.{i}")))
+    (tmp_path / "ca.key").unlink()
+    file = tmp_path / "cluster.conf"
+    forget(Target(file), "vpn-3")
+    steps = prepare(Target(file), Member("vpn-3", "10.0.0.3:7400"), revoked={"vpn-3": int(time.time())})
+    assert "raftstore cert renew vpn-3" in steps
+    assert "bundle" not in steps.replace(str(tmp_path), "")
+    assert not (tmp_path / "vpn-3.bundle").exists()
 
 
 def test_a_removed_member_leaves_cluster_conf(tmp_path: Path) -> None:

@@ -84,14 +84,16 @@ def prepare(
         except ConfigError, OSError:
             steps.append("\n       ".join([f"Add this node to {file}:", *lines]))
     cert = config.node(node_id).cert if node_id in config.node_ids else config.tls_dir / f"{node_id}.pem"
-    if not cert.exists() or (node_id in revoked and not starts_at_or_after(cert, revoked[node_id])):
+    is_certified = starts_at_or_after(cert, revoked[node_id]) if node_id in revoked else cert.exists()
+    if not is_certified:
         try:
             config = ClusterConfig.load(file)  # which names the node now
             certify(after_revocations(read_ca(config, progress=progress), revoked), config, node_id)
+            is_certified = True
         except RaftstoreError, OSError:
             renewal = shell_command("raftstore cert renew", node_id)
             steps.append(f"On the machine with ca.key, issue its certificate: {renewal}")
-    command = offer_bundle(file, node_id)
+    command = offer_bundle(file, node_id) if is_certified else None  # The certificate here may be revoked.
     refresh_bundles(file)  # They contain cluster.conf. Other nodes need not reinstall, because the map informs them.
     if _may_need_bind_keys(config, node_id):
         rebuild = "" if command is None else f", and run: {shell_command('raftstore bundle', node_id)}"

@@ -375,7 +375,7 @@ class Membership:
                 "NODE_REMOVED",
                 f"{self._core.node_id} was removed from the cluster, according to version {map_version} of the cluster "
                 f"map at {peer_id}; stop this service, or add the node with 'raftstore member add' (unless that was "
-                "already done) and start it again",
+                "already done) and start it with its new certificate",
             )
 
     def _send(self, peer_id: str, message: dict[str, object]) -> None:
