@@ -268,7 +268,7 @@ groups:
         for: 1m
         labels: { severity: ticket, cause: gateway_warns }
         annotations:
-          summary: '{{ $labels.instance }} warns that packets may not pass'
+          summary: '{{ $labels.instance }} warns of a problem'
           description: '`raftstore status` shows the warning.'
       - alert: RaftstoreDoctorObjects
         expr: 'raftstore_gateway_problems > 0'

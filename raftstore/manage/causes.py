@@ -69,7 +69,7 @@ class Cause(StrEnum):
     DOCTOR_OBJECTS = auto()
     """The checks of `raftstore doctor` find a problem on a running gateway, or any node is short of inodes."""
     GATEWAY_WARNS = auto()
-    """A gateway warns that packets may not pass."""
+    """A gateway warns of a problem with its packets, its VPN or whom that admits."""
     SESSIONS_UNSERVED = auto()
     """A node without a gateway does not act for sessions that are bound there."""
     WORKER_GROUP_REFUSED = auto()

@@ -132,9 +132,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     yield from (Problem(Cause.GATEWAY_WARNS, sentence) for sentence in about_full_standbys(views))
     for name, status in answered.items():
         if status.get("warnings"):
-            yield Problem(
-                Cause.GATEWAY_WARNS, f"The nodes serve, but packets may not pass. See the warnings for {name}"
-            )
+            yield Problem(Cause.GATEWAY_WARNS, f"The nodes serve, but {name} has a problem. See its warnings")
     for name, status in current.items():
         has_gateway = "clients" in status  # It rebinds its clients automatically, or has disconnected them on purpose.
         if not has_gateway and (unserved := about_unserved(name, status)):

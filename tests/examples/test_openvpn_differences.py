@@ -47,12 +47,12 @@ async def test_after_a_crash_of_openvpn_its_sessions_are_detached_and_its_gatewa
         site.hosts["vpn-1"].processes[-1].kill()
         device.processes[-1].kill()
         assert await site.wait_detached() == "NO_CLIENT"
-        assert "doubtful: its VPN does not answer" in (await site.show_status()).stdout
+        assert "doubtful: no OpenVPN is running" in (await site.show_status()).stdout
         site.start_server("vpn-1", UDP)
         device = site.new_device()
         site.start_client(device)  # It tries again if it logs in just as the hook finds the new instance.
         await until(lambda: is_served(device), "the new instance serves alice")
-        assert "does not answer" not in (await site.show_status()).stdout
+        assert "doubtful" not in (await site.show_status()).stdout
 
 
 @either_user

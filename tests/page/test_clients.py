@@ -38,7 +38,7 @@ LINES_OF_NUMBERS = """[...document.querySelectorAll('#clients .endpoint span spa
         (HOLDS, "vpn-1 is ready for clients", ""),
         (ANSWERS, "The VPN is up", ""),
         ({}, "The gateways report no problem", ""),
-        (HOLDS | {"warnings": ["no NAT"]}, "The VPN needs attention", "The nodes serve, but packets may not pass"),
+        (HOLDS | {"warnings": ["no NAT"]}, "The VPN needs attention", "The nodes serve, but vpn-1 has a problem"),
         (FAILS_TO_ANNOUNCE, "The VPN may be down", "vpn-1 holds the virtual IP, and cannot announce it"),
         ({"traffic": IDLE | {"unanswered_clients": 5}}, "The VPN may be down", "5 clients send"),
     ],
