@@ -5,13 +5,14 @@ is missing, old or damaged adds nothing, and the order in which an operator copi
 
 | entry | content |
 |---|---|
-| `denials/NODE` | the process that wrote it, and the instances that were running |
+| `denials/NODE` | the process that wrote it, the instances that were running, and those that had stopped |
 | `denials/NODE/CHECKSUM` | a *page*: an instance, one of its files, and the digests of credentials that it denies |
 
 A change adds its pages before it removes those that they replace, so no denial lapses in between.
 
 **A denial holds at the instances of the same name,** because another one may have another authority, or other users. At
-an instance that the denying gateway lacks, it holds if all instances of that gateway have it.
+an instance that the denying gateway has never run, it holds if all instances of that gateway have it. Stopped ones
+count too, or a restart would widen the denials of those that keep running.
 
 **A denial outlives its gateway,** or a failover would lift it. But nobody can edit the files of a gateway that is down.
 So a gateway that lifts a denial also lifts it for the instances that are not running. If one returns with its old file,
@@ -55,6 +56,7 @@ class Denial(NamedTuple):
 class _Head(NamedTuple):
     run: str
     instances: list[str]
+    stopped: list[str]  # the latest first
 
 
 class SharedDenials:
@@ -76,8 +78,8 @@ class SharedDenials:
         except ValueError:
             return
         match fields:
-            case {"run": str(run), "instances": list(instances)}:
-                self._heads[gateway] = _Head(run, list(map(str, instances)))
+            case {"run": str(run), "instances": list(instances), "stopped": list(stopped)}:
+                self._heads[gateway] = _Head(run, list(map(str, instances)), list(map(str, stopped)))
             case {"instance": str(instance), "file": str(file)}:
                 page = {digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)}
                 self._pages[Origin(gateway, instance, file)][name] = page
@@ -110,13 +112,18 @@ class SharedDenials:
         return gateway in self._heads and self._heads[gateway].run == run
 
     def _denied_by(self, gateway: str, instance: str, credentials: Set[bytes]) -> Set[bytes]:
-        running, denying = self._running(gateway), self._denied.get(gateway, {})
-        for each in [instance] if instance in running or instance in denying else running or denying:
+        if gateway not in self._heads:  # Its first pages do not say which other instances it has.
+            return frozenset()
+        known = {*self._known(gateway), *self._denied.get(gateway, {})}
+        for each in [instance] if instance in known else known:
             credentials = credentials & self._of(gateway, each)
         return credentials
 
     def _running(self, gateway: str) -> list[str]:
         return self._heads[gateway].instances if gateway in self._heads else []
+
+    def _known(self, gateway: str) -> list[str]:
+        return self._running(gateway) + self._heads[gateway].stopped if gateway in self._heads else []
 
     def _of(self, gateway: str, instance: str) -> Set[bytes]:
         return self._denied.get(gateway, {}).get(instance, frozenset())
@@ -160,10 +167,17 @@ class SharedDenials:
                 pages = dict(self._paged(origin, credentials, present))
                 new |= {name: value for name, value in pages.items() if name not in present}
                 old |= {name: None for name in present if name not in pages}
-        head = orjson.dumps(_Head(runs[gateway], sorted(instances))._asdict())
+        head = self._head(gateway, runs[gateway], instances)
         if self.entries.get(DENIALS + gateway) != head:
             new[DENIALS + gateway] = head
         return new | old
+
+    def _head(self, gateway: str, run: str, running: Collection[str]) -> bytes:
+        """It names as many stopped instances as fit."""
+        head = _Head(run, sorted(running), [name for name in self._known(gateway) if name not in running])
+        while len(value := orjson.dumps(head._asdict())) > TABLE_VALUE_BYTES_MAX and head.stopped:
+            head.stopped.pop()
+        return value
 
     def _lift(
         self,

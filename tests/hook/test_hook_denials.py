@@ -83,6 +83,34 @@ def test_a_denial_spares_the_other_instances_of_its_gateway(cluster):
     assert not cluster.shared.lacking("vpn-2")
 
 
+@pytest.mark.parametrize("left", [denying("alice", instance="admins"), ""], ids=["one stops", "both stop"])
+def test_a_denial_spares_an_instance_while_that_restarts(cluster, left):
+    cluster.publish("vpn-1", denying("alice", instance="admins") + denying())
+    cluster.publish("vpn-2", denying())
+    for run in ("first", "second"):
+        cluster.runs["vpn-1"] = run
+        cluster.publish("vpn-1", left)
+        assert cluster.denies("alice", "admins")
+        assert not cluster.denies("alice", "main") and not cluster.denies("alice", "unknown")
+        assert not cluster.shared.lacking("vpn-2")
+    assert cluster.publish("vpn-1", left) == 0
+
+
+def test_a_denial_spares_an_instance_while_it_is_first_published(cluster):
+    def check():
+        assert not cluster.denies("alice", "main")
+
+    assert cluster.publish("vpn-1", denying("alice", instance="admins") + denying(), check) > 1
+
+
+def test_the_instances_that_stopped_longest_ago_are_forgotten(cluster):
+    for number in range(200):
+        cluster.publish("vpn-1", denying(instance=f"{number:064}"))
+    cluster.publish("vpn-1", denying("alice"))
+    assert not cluster.denies("alice", f"{199:064}")
+    assert cluster.publish("vpn-1", denying("alice")) == 0
+
+
 @pytest.mark.parametrize("fate", ["is down", "was downgraded", "has stopped its VPN"])
 def test_a_gateway_lifts_a_denial_for_one_that_cannot(cluster, fate):
     cluster.publish("vpn-1", denying("alice", "bob"))
