@@ -125,7 +125,7 @@ def _in_doubt(history: Sequence[Event], test: Mapping[str, Any], errors: Compari
         if since is None or op.invoke["time"] <= since + allowed_ns or op.f == "migrate":
             continue
         # A stop proposes its last values even without a leader, and no caller waits for them.
-        # Allowed by docs/reference/hosts.md, "Stops and drains": "A stop waits until its limit."
+        # Allowed by docs/reference/stops.md, "Stops and drains": "A stop waits until its limit."
         if (op.invoke.get("value") or {}).get("is_of_a_stop"):
             continue
         count += 1

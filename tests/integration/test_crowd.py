@@ -1,7 +1,7 @@
 """Three real nodes with workers and the default timing, of which the leader has 50,000 clients.
 
 Whatever happens to that node, all its sessions arrive elsewhere, and the other nodes' clients keep their handles.
-The limit of a stop and the workers' garbage collectors are set as docs/reference/hosts.md advises for so many.
+The limit of a stop and the workers' garbage collectors are set as docs/reference/stops.md advises for so many.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Checks graceful stops and drains against their promise in docs/reference/hosts.md.
+"""Checks graceful stops and drains against their promise in docs/reference/stops.md.
 
 - If nothing disturbs it, a stop or a drain releases each handle that was live when it began, and saves its last value.
 - Whatever happens, the summary of a stop does not report plain success after a last value was lost.
@@ -148,7 +148,7 @@ class StopWatch:
     def _is_undisturbed(self, departure: Departure) -> bool:
         """Whether the node has had a majority and its lease, and no server has had a fault or a callback that hangs.
 
-        Allowed by docs/reference/hosts.md, "Stops and drains": "While a majority lives and the program's callbacks keep
+        Allowed by docs/reference/stops.md, "Stops and drains": "While a majority lives and the program's callbacks keep
         finishing, a graceful stop or a drain goes on saving last values until its overall limit."
         Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the node."
         """
@@ -159,7 +159,7 @@ class StopWatch:
     def _has_reached_limit(self, stop: Departure) -> bool:
         """Whether the stop has used up its time, on a clock that may be fast.
 
-        Allowed by docs/reference/hosts.md, "Stops and drains": "The limit of a stop is 25 s unless you pass
+        Allowed by docs/reference/stops.md, "Stops and drains": "The limit of a stop is 25 s unless you pass
         `release_timeout_ms`."
         """
         took_ms = (self._world.scheduler.now - stop.began) / MS
@@ -179,7 +179,7 @@ class StopWatch:
     def _check_wait(self, departure: Departure, watched: Watched) -> None:
         """Check the time from a handle's end to that of its callback, if the plan says how long its own work takes.
 
-        Allowed by docs/reference/hosts.md, "Many releases at once": "If the first four take longer than half a second,
+        Allowed by docs/reference/stops.md, "Many releases at once": "If the first four take longer than half a second,
         the host takes them for independent."
         """
         host = self._world.plan.host

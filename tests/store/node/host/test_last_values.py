@@ -1,4 +1,4 @@
-"""The promise of docs/reference/hosts.md, for each pair of circumstances. All times are those of the virtual clock."""
+"""The promise of docs/reference/stops.md, for each pair of circumstances. All times are those of the virtual clock."""
 
 import asyncio
 import inspect
