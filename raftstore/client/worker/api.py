@@ -98,6 +98,19 @@ class WorkerHost(Host):
     turn does not come in time. Once it is sent, a call without `timeout_ms` waits for as long as the node answers the
     requests for a deadline.
 
+    The wait in the worker counts against `timeout_ms`. Without `timeout_ms`, it may add a minute to a `get`, and six
+    seconds to a login or a reconnect, so cancel the call if its client has gone. A `get` that has waited for more than
+    six seconds is refused if its client has meanwhile connected at any host, because the reconnect would disconnect
+    that client again.
+
+    A worker cannot cancel a call that has reached its node. That call takes the session, and the worker closes the
+    handle.
+
+    In a forked child no handle is live, so create each host after the fork. Under uWSGI that takes `--lazy-apps`. With
+    `spawn`, or `forkserver`, which is the default, the helper processes of `multiprocessing` import your main module
+    again. A host at the top of that module connects from them too, and is offered sessions. Create it under `if
+    __name__ == "__main__":`, or in the function that the child runs.
+
     Renewals do not update `handle.session`, so it is the node that ends a handle when its TTL expires. If the node is
     paused then, the handle lasts until the deadline. A move, a `detach` and a `terminate` through the HTTP API wait for
     the worker's release, and an `attach` or a `reattach` is refused with NOT_RELEASED. Under gevent or eventlet, use

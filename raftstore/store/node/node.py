@@ -204,7 +204,7 @@ class Node(Caller):
         hang, the node logs how many it has skipped, and other nodes must wait for its lease to expire.
 
         A last value waits out an election, and without a majority it waits on disk for the node's next start. The
-        summary in the log counts those values, and any that are or may be lost. See "Rules of hosts" in the manual.
+        summary in the log counts those values, and any that are or may be lost. See "Stops and drains" in the manual.
         """
         runtime = self._runtime
         runtime.set_release_timeout(release_timeout_ms)

@@ -216,6 +216,10 @@ class Host:
         address, and the proof is not spent. That may be the client's own earlier request, so let it send one more, and
         get the session again. Only calls with counters at one node take turns instead.
 
+        Only the result of a `get` knows which proofs were spent. With any other `Session`, such as one from a listing
+        or one that you have rebuilt from its fields, a counter races from the start of its call, and a token needs an
+        unchanged epoch.
+
         If you pass `value` or `ttl_ms`, they are set atomically with the new binding. **A value is written only over
         the one that you have read,** so the call binds only if the stored value still equals `session.value`. Otherwise
         it raises Rejected with VERSION_MISMATCH, or OutcomeUnknown if the previous handle had already been released for
@@ -233,12 +237,17 @@ class Host:
     async def end(self, session_id: str | Session, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
         """End the session on whichever node it is, and return when none of its handles is live or can become live.
 
-        That also holds if its owner is dead, paused or cut off, and the call then takes up to a lease. The result says
-        whether there was a session. For one that has already ended, the call still waits until its last owner has
-        stopped. It never ends a later life than the one that it finds, so disable the account first.
+        That also holds if its owner is dead, paused or cut off, and the call then takes up to a lease and a second. The
+        result says whether there was a session. For one that has already ended, the call still waits until its last
+        owner has stopped. It never ends a later life than the one that it finds, so disable the account first.
 
         Pass a `Session` from `get` or `sessions` in place of the id to end only that life, wherever it has moved since.
         If a later login has taken the id, that client stays connected, and the result is false.
+
+        A listing leaves out a session that `terminate` has just ended, so pass its id to wait for its owner.
+
+        With a healthy owner the call takes about as long as a reconnect. A node ends eight sessions of each owner at a
+        time, so an embedded host should keep no more than a few dozen calls in flight.
 
         `reason` is one word for the audit trail, and the handle gets it as its reason at any node. If the call fails,
         the session may live on although its handle has heard that.
