@@ -229,9 +229,8 @@ class Status(GatewayStatus):
     revoked: list[str]  #: The names whose certificates it refuses. A long list is cut off with a count.
     revoked_by_file: list[str]  #: Those listed in its `revoked` file.
     revoked_by_cluster: list[str]  #: Those listed in the latest cluster map in its log.
-    #: By name, the Unix time in seconds before which it refuses certificates, or None for all of them. A long list has
-    #: only the latest. Nodes before 0.11.0 omit it.
-    revoked_before: NotRequired[dict[str, int | None]]
+    # It refuses a name's certificates from before that time. A long list has only the latest. 0.10.0 omits it.
+    revoked_before: NotRequired[dict[str, int | None]]  #: Each name's cutoff in Unix seconds. None refuses all.
     revoked_problems: list[str]  #: The lines of its `revoked` file that it cannot parse.
     security_events: list[SecurityEvent]  #: The newest unusual events.
     last_event_ms: dict[str, int]  #: When each kind last happened, as Unix time.
