@@ -212,7 +212,7 @@ class AdminServer:
     async def start(self) -> None:
         """Open the endpoint and start serving. Raises TransportError if the endpoint cannot be opened.
 
-        A socket for workers that cannot be opened is only logged.
+        A socket for workers that cannot be opened is only reported, in the log and the status.
         """
         await self._runner.setup()
         self._make_socket_dir()

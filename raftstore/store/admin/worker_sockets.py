@@ -70,7 +70,7 @@ class WorkerSocket(Listener):
         self._is_closed = False
 
     async def start(self) -> None:
-        """Start listening, or log why that is not possible."""
+        """Start listening, or report why that is not possible."""
         try:
             await super().start()
         except TransportError as problem:
@@ -83,6 +83,7 @@ class WorkerSocket(Listener):
 
     def _report(self, problem: str) -> None:
         log.warning("%s runs without a local socket for workers: %s", self._node_id, problem)
+        self.problem = f"it has no local socket for workers until it is restarted: {problem}"
 
     def _identify(self, info: ExtraInfo) -> ApiUser:
         return ApiUser(local_user(peer_user_id(info("socket"))), GATEWAY, self._node_id)

@@ -132,8 +132,9 @@ async def test_a_socket_for_workers_leaves_alone_what_is_in_its_way(directory, o
         async with running(is_tcp=True, prepare=prepare, worker_group=OWN_GROUP) as node:
             assert node.status()["ready"]
             assert bool(node.status()["worker_group_problem"]) == (directory == "run-workers")
-            await node.stop()
             [(path, before)] = found.items()
+            assert [str(path) in text for text in node.status()["link_problems"]] == [True] * (directory == "run")
+            await node.stop()
             assert identity(path) == before
     assert [record.levelname for record in caplog.records if str(path) in record.getMessage()] == ["WARNING"]
 
@@ -158,6 +159,7 @@ async def test_a_path_that_is_too_long_only_warns(monkeypatch, caplog):
     monkeypatch.setattr("raftstore.system.platform.sys", type("System", (), {"platform": "other"}))
     async with running(is_tcp=True) as node:
         assert node.status()["ready"]
+        assert "no local socket for workers" in " ".join((await command(node, "status")).output.split())
     assert "runs without a local socket for workers" in caplog.text and "File name too long" in caplog.text
 
 
