@@ -19,6 +19,7 @@ from raftstore.cli.output import print_step, shown
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, api_command, common_options
 from raftstore.client import NoAnswer
+from raftstore.manage.audit.since import number_before
 from raftstore.manage.audit.trails import files_of
 from raftstore.store.audit.addresses import quoted
 from raftstore.store.audit.archive import archive_files
@@ -50,8 +51,8 @@ def tail(
 ) -> None:
     """Show a node's most recent audit events.
 
-    With `-o json`, each line is one object with the same fields as in the audit files. `--session` and `--since` are
-    fast on the machine that has the audit files. Anywhere else, the node has to send the whole trail. For a
+    With `-o json`, each line is one object with the same fields as in the audit files. `--session` is fast on the
+    machine that has the audit files. Anywhere else, add `--since`, or the node has to send the whole trail. For a
     WireGuard client, `--session` also shows who added, changed or removed it.
 
     If the node stops sending before its newest event, the exit status is 1, and the message says how to resume.
@@ -82,7 +83,7 @@ def tail(
                 start = max(0, status["event_seq"] - lines)
                 if session_id is not None or since_ms is not None:
                     paths: list[Path] = []
-                    with suppress(OSError):  # The files may be on another machine. The node then sends all events.
+                    with suppress(OSError):  # The files may be on another machine. The node then sends the events.
                         paths = files_of(target.config, status["node"])
                     for event in events_since(paths, session_id, since_ms):
                         if (
@@ -91,6 +92,8 @@ def tail(
                             start = event["from"] - 1
                         else:
                             print_event(event)
+                    if not paths and since_ms is not None:
+                        start = await number_before(client, status, since_ms)
             with suppress(NoAnswer):  # The messages below also say where to resume.
                 async with aclosing(client.events(start, follow=follow)) as events:  # type: ignore[type-var]
                     async for event in events:

@@ -274,3 +274,23 @@ def test_programs_get_the_same_results_as_data(desk):
     assert (report.found.last["owner"], report.agree, report.is_partial) == ("vpn-2", list(NODES), False)
     assert manage.verify_audit(cluster).agree == [list(NODES)]
     assert len(manage.collect_audit_heads(cluster).signed) == 3
+
+
+@pytest.mark.parametrize(("since", "has_skipped"), [("2025-12-17 20:35Z", True), ("2025-12-17 19:00Z", False)])
+def test_tail_since_a_time_does_not_ask_for_the_years_before(desk, since, has_skipped):
+    node = desk.cluster.nodes["vpn-1"]
+    compress(desk.cluster.config.node("vpn-1").audit_dir)
+    for batch in HISTORY:
+        for fields in batch:
+            desk.cluster.call(lambda wall_ms=fields["wall_ms"]: node.add_event(wall_ms=wall_ms))
+    asked = []
+    events = node.events
+
+    def recording(after, **options):
+        asked.append(after)
+        return events(after, **options)
+
+    node.events = recording
+    lines = desk.audit("tail", "--since", since, "--node", "vpn-1", "-o", "json").stdout.splitlines()
+    assert [json.loads(line)["number"] for line in lines] == ([8, 9] if has_skipped else [*range(1, 10)])
+    assert [after > 0 for after in asked] == [has_skipped]

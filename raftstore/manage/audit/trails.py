@@ -10,7 +10,7 @@ import asyncio
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,6 +21,7 @@ from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import NoNodeAnswersError, ProcedureError
 from raftstore.manage.views import Unanswered
+from raftstore.status import Status
 from raftstore.store.audit.compression import COMPRESSION_LEVEL
 from raftstore.store.audit.gzip_blocks import DamagedFileError
 from raftstore.store.audit.lines import first_of, is_compressed
@@ -104,6 +105,15 @@ def files_of(config: ClusterConfig, node_id: str) -> list[Path]:
     return with_archived(files, archived)
 
 
+def listed_trail(status: Status, names: Iterable[str]) -> list[Path]:
+    """The trail among the files that the node with this status has listed, oldest first."""
+    paths = [Path(status["node"], name) for _, name in by_first_event(names)]
+    if status["level"] >= COMPRESSION_LEVEL:
+        return paths
+    archived = list(filter(is_compressed, paths))  # A node of 0.10.0 also lists some that are not in its trail.
+    return with_archived([path for path in paths if not is_compressed(path)], archived)
+
+
 def _given(files: Sequence[Path]) -> list[Trail]:
     """The files of each directory, from a list of files and directories. Files in one directory belong to one node."""
     trails: dict[Path, list[Path]] = {}
@@ -154,11 +164,7 @@ def _at_the_nodes(cluster: Cluster, stack: ExitStack, store: IO[bytes], *, with_
         except RaftstoreError as problem:
             trails.leave_out(name, _in_words(problem))
             continue
-        paths = [Path(name, file) for _, file in by_first_event(sizes)]
-        if view["level"] < COMPRESSION_LEVEL:  # A node of 0.10.0 also lists archived files that are not in its trail.
-            archived = list(filter(is_compressed, paths))
-            paths = with_archived([path for path in paths if not is_compressed(path)], archived)
-        if paths:
+        if paths := listed_trail(view, sizes):
             trails.found.append(Trail(paths, _Copies(runner, client, sizes, store), name))
         else:
             trails.leave_out(name, "it has no audit files")

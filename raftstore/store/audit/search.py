@@ -71,7 +71,7 @@ def events_since(
     They look like those of `search`, and the last is the gap that starts where the files end. `concerns` says which
     events belong to a session. At most one batch is in memory, however many events there are.
     """
-    if since_ms is None or not (paths and 0 < _begins_ms(paths[0], disk) < since_ms):
+    if since_ms is None or not (paths and 0 < begins_ms(paths[0], disk) < since_ms):
         yield from _before(paths)
     if since_ms is None:
         yield from _forward(paths, session_id, disk)
@@ -270,7 +270,7 @@ def why_unproven(report: VerifyReport, found: OwnerFound, at_ms: int) -> str | N
 def _up_to(paths: Sequence[Path], at_ms: int, disk: Source) -> Sequence[Path]:
     """Return the files up to `at_ms` and the next one, which may show what became of the owner."""
     end = len(paths)
-    while end > 1 and _begins_ms(paths[end - 1], disk) > at_ms:
+    while end > 1 and begins_ms(paths[end - 1], disk) > at_ms:
         end -= 1
     return paths[: end + 1]
 
@@ -278,12 +278,12 @@ def _up_to(paths: Sequence[Path], at_ms: int, disk: Source) -> Sequence[Path]:
 def _from(paths: Sequence[Path], since_ms: int, disk: Source) -> Sequence[Path]:
     """Return the newest file that starts before `since_ms`, and all later ones. Files without a time do not count."""
     begin = max(0, len(paths) - 1)
-    while begin > 0 and not 0 < _begins_ms(paths[begin], disk) < since_ms:
+    while begin > 0 and not 0 < begins_ms(paths[begin], disk) < since_ms:
         begin -= 1
     return paths[begin:]
 
 
-def _begins_ms(path: Path, disk: Source) -> int:
+def begins_ms(path: Path, disk: Source) -> int:
     """Return the time of the first event in a file."""
     with open_lines(path, disk) as file:
         layout = read_layout(path, file)
