@@ -105,6 +105,7 @@ DENIALS = {
     ),
     "included": (CLIENTS, {"clients/a": "config off", "off": "config off\ndisable"}, ["name a"]),
     "not disabled": (CLIENTS, {"clients/a": "#disable\n; disable\ndisable-dco", "clients/DEFAULT": "disable"}, []),
+    "an editor's copies": (CLIENTS, {"clients/a": "", "clients/a~": "disable", "clients/.a.swp": "disable"}, []),
     "chroot": (f"{CLIENTS}chroot jail\ntmp-dir /", {"jail/x": "", "jail/clients/a": "disable"}, ["name a"]),
 }
 

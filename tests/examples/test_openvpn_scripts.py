@@ -206,3 +206,13 @@ def test_a_client_that_has_roamed_long_after_its_login_is_detached(tmp_path: Pat
     gateway = Gateway(tmp_path)
     gateway.run("client-disconnect", untrusted_ip="198.51.100.1", time_duration="7200")
     assert "detach" in gateway.calls()
+
+
+@pytest.mark.parametrize(("device", "needs_address"), [("tun7", True), ("tap7", False)])
+def test_the_hook_names_the_device_that_openvpn_has_kept_through_a_soft_restart(tmp_path, device, needs_address):
+    """After SIGUSR1 with `persist-tun`, OpenVPN sets neither `dev` nor `dev_type`."""
+    gateway = Gateway(tmp_path, "curl")
+    (tmp_path / "openvpn.sock@1234+setup").write_text(f"77 state\ndevice {device}\nport 1194/udp\n")
+    assert gateway.may_admit(gateway.run("client-connect", ifconfig_pool_remote_ip="10.8.0.2"))
+    assert f"Raftstore-Login: device {device}" in gateway.calls()
+    assert gateway.may_admit(gateway.run("client-connect")) is not needs_address
