@@ -124,7 +124,7 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
     "networks",
     multiple=True,
     metavar="RANGE",
-    help="A network that clients can reach. 0.0.0.0/0 is a full tunnel, also for IPv6. [default: only each other]",
+    help="A network that clients can reach. 0.0.0.0/0 is a full tunnel, also for IPv6. Required without --lan.",
 )
 @click.option("--dns", multiple=True, metavar="IP", help="A DNS server or search domain for clients.")
 @click.option("--masquerade/--no-masquerade", default=None, help="Whether to use NAT for clients' traffic.")
@@ -213,8 +213,6 @@ def init(
         table = table_for_lan(lan, given)
     elif old_file is None:
         _check_gateway_options(wireguard, given, key_file)
-        if wireguard and "networks" not in given:  # An empty list would mean everything.
-            table = given | {"networks": given["clients"]}
     old_server = None if old_file is None else read_server_file(file_or_stdin(old_file))
     if old_server is not None and not rules_moved:
         refuse_restrictions(old_server)
@@ -234,8 +232,6 @@ def init(
     if lan is not None:
         for line in describe_lan_table(table, given):
             click.echo(f"  {line}")
-    elif wireguard and "networks" not in given:
-        click.echo("  Clients can reach only each other. --network adds more.")
     _print_next_steps(directory / CONFIG_NAME, made, old_file, rules_moved=rules_moved)
 
 
@@ -290,6 +286,11 @@ def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str
         raise click.UsageError(
             "Use --wireguard, --address and --clients together, or none of them. The other options for gateways need "
             "these three, or --lan or --from."
+        )
+    if wireguard and "networks" not in given:  # An empty list would mean everything.
+        raise click.UsageError(
+            "Give --network RANGE for each network that clients reach, or --network 0.0.0.0/0 for all. For clients "
+            f"that reach only each other, give --network {given['clients'][0]}."
         )
 
 

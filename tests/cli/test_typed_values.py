@@ -77,7 +77,7 @@ def test_no_command_accepts_a_mistyped_endpoint(gateways, tmp_path, host):
         gateways.run("wireguard", "set", "north", "--endpoint", typo),
         gateways.run("wireguard", "client-settings", "--endpoint", typo),
         gateways.run("member", "update", "vpn-2", "--public-address", typo),
-        cli("init", str(tmp_path / "new"), *GATEWAYS, "--endpoint", typo),
+        cli("init", str(tmp_path / "new"), *GATEWAYS, "--network", "10.0.0.0/24", "--endpoint", typo),
     ):
         assert refused.exit_code == 2 and f"{typo!r} cannot be used, because" in refused.stderr
     assert table(gateways) == before

@@ -328,7 +328,10 @@ def test_a_witness_needs_no_wireguard(tmp_path: Path) -> None:
     [
         (["--wireguard"], "Use --wireguard, --address and --clients together, or none of them."),
         (["--address", "1.2.3.4", "--clients", "10.0.0.0/24"], "Use --wireguard, --address and --clients together"),
-        (["--wireguard", "--address", "x", "--clients", "10.0.0.0/24"], "wireguard.address: 'x' cannot be used"),
+        (
+            ["--wireguard", "--address", "x", "--clients", "10.0.0.0/24", "--network", "10.1.0.0/24"],
+            "wireguard.address: 'x' cannot be used",
+        ),
         (
             ["--host", "a", "--host", "b", "--host", "c", "--witness", "d", "--nodes", "3"],
             "3 hosts for 2 nodes besides the witness",

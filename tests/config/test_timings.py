@@ -9,7 +9,7 @@ from raftstore.config.tables import GATEWAY_TIMING, TimingTable
 from raftstore.config.timings import BUSY, DEDICATED, DISTANT, TIMINGS, keys_of, slower_timing, timing_of
 from raftstore.errors import ConfigError
 
-GATEWAYS = ("--wireguard", "--address", "192.0.2.1", "--clients", "10.8.0.0/24")
+GATEWAYS = ("--wireguard", "--address", "192.0.2.1", "--clients", "10.8.0.0/24", "--network", "10.0.0.0/24")
 
 
 def config(timing):

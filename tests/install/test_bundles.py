@@ -19,7 +19,7 @@ from raftstore.manage.members.node_files import forget
 from tests.support.fake_cluster import cli
 
 HOSTS = ("--host", "10.0.0.1", "--host", "10.0.0.2", "--witness", "10.0.0.9")  # Nothing here sends to them.
-GATEWAYS = ("--wireguard", "--address", "10.0.0.5", "--clients", "10.8.0.0/24")
+GATEWAYS = ("--wireguard", "--address", "10.0.0.5", "--clients", "10.8.0.0/24", "--network", "10.0.0.0/24")
 
 
 def read(data):

@@ -77,8 +77,8 @@ def test_init_prints_how_it_read_a_range_with_host_bits(tmp_path):
 
 
 def test_nothing_is_derived_without_a_lan(tmp_path):
-    table, _ = init(tmp_path, "--wireguard", *HOSTS, *ADDRESSES)
-    assert table == WireguardTable(address="10.0.0.10", clients=("10.0.0.128/26",), networks=("10.0.0.128/26",))
+    table, _ = init(tmp_path, "--wireguard", *HOSTS, *ADDRESSES, "--network", "10.1.0.0/24")
+    assert table == WireguardTable(address="10.0.0.10", clients=("10.0.0.128/26",), networks=("10.1.0.0/24",))
 
 
 @pytest.mark.parametrize(

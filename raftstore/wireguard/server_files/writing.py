@@ -29,6 +29,8 @@ def wg_quick_file(
 def _head(gateways: WireguardTable) -> Iterator[str]:
     yield f"# Written by `raftstore wireguard export`. Clients send to {gateways.public_endpoint}."
     yield "# Stop the gateways before you start this server, and point that address at it."
+    if gateways.networks and "0.0.0.0/0" not in gateways.networks:
+        yield "# Unlike the gateways, this server does not keep clients to `networks`. That takes firewall rules."
     if gateways.endpoint:
         endpoint = Address.parse(gateways.endpoint)
         yield f"# ENDPOINT {endpoint.host if endpoint.port == gateways.port else endpoint}"

@@ -24,6 +24,7 @@ from tests.wireguard.conftest import made_site
 from tests.wireguard.rig import sh
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "announce-route"
+GATEWAYS = ("--wireguard", "--address", "192.0.2.1", "--clients", "10.8.0.0/24", "--network", "10.0.0.0/24")
 
 
 @pytest.mark.real_clock
@@ -157,7 +158,7 @@ def test_so_is_a_program_that_is_canceled_before_asyncio_has_reported_its_start(
 
 
 def test_only_floating_mode_takes_a_program(tmp_path):
-    words = ["init", str(tmp_path), "--wireguard", "--address", "192.0.2.1", "--clients", "10.8.0.0/24"]
+    words = ["init", str(tmp_path), *GATEWAYS]
     assert CliRunner().invoke(main, words).exit_code == 0
     words = ["run", "--config", str(tmp_path / "cluster.conf"), "--node", "vpn-1", "--announce", "/bin/true"]
     result = CliRunner().invoke(main, words)
@@ -182,7 +183,7 @@ def test_a_gateway_drains_before_it_stops_if_the_network_has_to_leave_first(tmp_
 
     monkeypatch.setattr("raftstore.cli.run.serve", serve)
     monkeypatch.setattr("raftstore.cli.run.configure_logging", lambda *_: None)
-    words = ["init", str(tmp_path), "--wireguard", "--address", "192.0.2.1", "--clients", "10.8.0.0/24", "--mode", mode]
+    words = ["init", str(tmp_path), *GATEWAYS, "--mode", mode]
     assert CliRunner().invoke(main, [*words, "--witness", "127.0.0.1"]).exit_code == 0
     assert CliRunner().invoke(main, ["run", "--config", str(tmp_path / "cluster.conf"), "--node", node]).exit_code == 0
     assert asked == [drains]

@@ -380,6 +380,12 @@ def test_an_export_has_the_settings_of_the_gateways(gateways):
     assert (list(map(str, server.addresses)), server.endpoint) == (["192.0.2.1/24"], "vpn.example.org:443")
 
 
+@pytest.mark.parametrize(("networks", "is_lifted"), [("[]", False), ('["0.0.0.0/0"]', False), ('["10.0.0.0/8"]', True)])
+def test_an_export_says_that_it_lifts_the_limit_of_networks(gateways, networks, is_lifted):
+    gateways.path.write_text(f"{gateways.path.read_text()}networks = {networks}\n")
+    assert ("does not keep clients to `networks`" in gateways.export()) == is_lifted
+
+
 SITE = ClientEntry(key(2), ("192.0.2.2",), public_key(PRIVATE), "North", None, ("172.16.7.0/24",), "198.51.100.7:1", 25)
 
 
@@ -557,10 +563,11 @@ def test_init_says_what_it_still_needs(tmp_path, monkeypatch, sample, options, p
     assert SECRET not in result.output and not Path("gw").exists()
 
 
-def test_a_new_cluster_without_networks_lets_clients_reach_only_each_other(tmp_path):
+def test_a_new_cluster_must_say_what_clients_reach(tmp_path):
     result = cli("init", str(tmp_path), "--wireguard", *MACHINES, "--clients", "10.8.0.0/24")
-    assert "Clients can reach only each other" in result.stdout
-    assert ClusterConfig.load(tmp_path / "cluster.conf").wireguard.networks == ("10.8.0.0/24",)
+    assert result.exit_code == 2
+    assert "only each other, give --network 10.8.0.0/24." in result.stderr
+    assert not (tmp_path / "cluster.conf").exists()
 
 
 @pytest.mark.parametrize(
