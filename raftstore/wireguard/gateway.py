@@ -224,6 +224,9 @@ class WireguardGateway(Gateway, DataPath):
         for made in self._path.sockets:
             asyncio.get_running_loop().remove_reader(made)
         self._changes.notifications.close()
+        lifecycle = self._engine.lifecycle
+        if lifecycle.is_stopping:
+            await self._do(self._path.lift_destinations, lifecycle.stops_behind_gate)
         await self._do(self._path.close)
 
     async def carry(self, session: Session, entry: bytes) -> None:

@@ -7,6 +7,7 @@ import pytest
 from jepsen_like.tunnel.networks import Lan
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.devices import make_device
+from raftstore.testing.network import INNER_NETWORKS
 from tests.released import audit_files
 from tests.released.api import until
 from tests.released.download import Download
@@ -66,6 +67,26 @@ def test_a_download_survives_the_upgrade(last_release, network):
         assert arrived == sent
         cluster.stop(*cluster.ids)
         audit_files.verify(cluster, PRESENT)
+
+
+def test_a_rollback_stops_enforcing_networks(last_release, network):
+    """An operator who has overlooked a network that clients use is the likeliest to roll back."""
+    with gateways(last_release, network) as cluster:
+        cluster.config.write_text(cluster.config.read_text().replace(INNER_NETWORKS[0], "192.0.2.0/24"))
+        cluster.begin(last_release)
+        text = cluster.run(last_release, "wireguard", "add", CLIENT)
+        make_device(network.near).connect(text.replace("192.0.2.0/24", INNER_NETWORKS[0]))
+        with Download(network.inside, network.near) as download:
+            owner = wait_served(cluster, download)
+            standby = next(node_id for node_id in cluster.ids if node_id != owner)
+            for tree in (PRESENT, last_release):
+                cluster.stop(standby)
+                cluster.start(tree, standby)
+                assert wait_served(cluster, download) == owner
+            cluster.run(last_release, "wireguard", "move", CLIENT, "--to", standby)
+            assert wait_served(cluster, download) == standby
+            sent, arrived = download.finish()
+        assert arrived == sent
 
 
 @pytest.mark.parametrize("network", [Lan], indirect=True)

@@ -1,7 +1,10 @@
 """A stock client reaches only what it was given, and only for as long, at gateways that are each a `raftstore run`."""
 
+import asyncio
 import contextlib
+import os
 import re
+import signal
 from functools import partial
 
 import pytest
@@ -10,7 +13,7 @@ from jepsen_like.tunnel.user import received, udp, why_no_laboratory
 from raftstore.testing.devices import make_device
 from tests.wireguard.example_network import SERVERS, VIRTUAL_IP
 from tests.wireguard.rig import sh
-from tests.wireguard.running_network import RunningNetwork
+from tests.wireguard.running_network import PATIENCE_S, RunningNetwork
 
 pytestmark = pytest.mark.real_clock
 
@@ -90,6 +93,20 @@ def test_a_client_cannot_widen_its_own_access(net, mode):
         sh(net.router, f"ip route replace {VIRTUAL_IP} via 10.0.0.2")
     net.nodes.kill(owner)
     assert reached(net, own) == [UNLISTED[6]]
+
+
+def test_a_restarted_gateway_enforces_networks_again(net):
+    net.start(**KEYS, mode="floating")
+    _, standby = net.holder_and_standby()
+    own = connect(net, command(net, "add", "contractor"))
+    command(net, "client-settings", "--network", UNLISTED[4])
+    os.kill(net.nodes.pids()[standby], signal.SIGTERM)
+    asyncio.run(net.nodes.wait_ended(standby, PATIENCE_S))
+    assert " pref 3 " not in net.machines[standby].sh("tc filter show dev wg0 ingress")
+    net.nodes.start(standby)
+    net.wait_until_proven()
+    net.move_to(standby)
+    assert reached(net, own) == [UNLISTED[4]]
 
 
 def test_a_stolen_file_stays_useless(net):

@@ -1,6 +1,6 @@
 """Drops packets from the tunnel unless their destination is allowed, with classic BPF filters of `tc`.
 
-These filters need no nftables, survive a firewall reload and this process, and disappear with the device. Routing rules
+These filters need no nftables, survive a firewall reload and a crash, and disappear with the device. Routing rules
 would see the destination only after DNAT, as for a DNS server in a container. With `rp_filter`, they would also keep
 the gateway from answering ARP for its clients.
 
@@ -8,7 +8,7 @@ A filter either drops a packet or leaves it to the next one, so their order does
 before the old ones are removed. In between, a packet passes exactly if both sets allow it.
 
 A cloud's metadata service would take a client for the machine, and give it the machine's credentials. Its ports vary,
-so all are dropped except DNS, which providers serve at the same addresses.
+so all are dropped except DNS and NTP, which providers serve at the same addresses.
 """
 
 from __future__ import annotations
@@ -35,8 +35,7 @@ METADATA_SERVICES = (
     "fd20:ce::254",  # Google
     "fd00:c1::a9fe:a9fe",  # Oracle
     "fd00:a9fe:a9fe::1",  # Linode
-    "169.254.42.42",  # Scaleway
-    "fd00:42::42",  # Scaleway
+    "169.254.42.42",  # Scaleway. Its fd00:42::42 is left out, because many private networks use that prefix.
     "100.100.100.200",  # Alibaba
 )
 # More networks get more filters, because the kernel may refuse to delete a filter that is larger than one page.
@@ -45,7 +44,7 @@ NETWORKS_PER_FILTER = 24
 _PRIORITY = 3  # after the gate and the filter for probes
 _HANDLES = range(MARK << 24, (MARK + 1) << 24)
 _LISTED = re.compile(rf" pref {_PRIORITY} bpf .*?handle (0x\w+) .*bytecode '([^']*)'")
-_DNS_PORT = 53
+_DNS_AND_NTP = ((socket.IPPROTO_UDP, 53), (socket.IPPROTO_TCP, 53), (socket.IPPROTO_UDP, 123))
 
 Program = list[Instruction]
 
@@ -81,11 +80,10 @@ class DestinationFilter:
         self._filtered = number if is_complete else None
         if is_complete and self.allowed is None:
             return []
-        place = f"dev {self._tunnel} ingress prio {_PRIORITY} protocol all"
         unused = (handle for handle in _HANDLES if handle not in current)
         missing = [code for code in self._wanted if code not in current.values()]
-        lines = [f"filter add {place} handle {next(unused):#x} bpf direct-action bytecode '{code}'" for code in missing]
-        lines += [f"filter del {place} handle {each:#x} bpf" for each in current if current[each] not in self._wanted]
+        lines = [f"filter add {self._selector(next(unused))} direct-action bytecode '{code}'" for code in missing]
+        lines += [f"filter del {self._selector(each)}" for each in current if current[each] not in self._wanted]
         if not lines:
             return []
         try:
@@ -97,6 +95,17 @@ class DestinationFilter:
             raise CommandError(f"{problem}; to limit what clients reach, the gateway needs {needs}") from None
         self._filtered = number
         return ["the filters that limit what clients reach"]
+
+    def remove(self) -> None:
+        """Remove the filters, beginning with the one that marks a complete set."""
+        self._filtered = None
+        current = self._current()
+        marker = _metadata_filter()
+        handles = sorted(current, key=lambda handle: current[handle] != marker)
+        run("tc", "-batch", "-", text="\n".join(f"filter del {self._selector(handle)}" for handle in handles))
+
+    def _selector(self, handle: int) -> str:
+        return f"dev {self._tunnel} ingress prio {_PRIORITY} protocol all handle {handle:#x} bpf"
 
     def _current(self) -> dict[int, str]:
         listed = _LISTED.findall(show_filters(self._tunnel, "ingress"))
@@ -120,9 +129,8 @@ def _metadata_filter() -> str:
 
 def _metadata_rules() -> Iterator[Rule]:
     for layout in LAYOUTS.values():
-        to_dns = Bytes(layout.body + 2, _DNS_PORT.to_bytes(2))
-        for protocol in (socket.IPPROTO_UDP, socket.IPPROTO_TCP):
-            yield Rule([*layout.carries(protocol), to_dns], GO_ON)
+        for protocol, port in _DNS_AND_NTP:
+            yield Rule([*layout.carries(protocol), Bytes(layout.body + 2, port.to_bytes(2))], GO_ON)
     for service in map(ip_network, METADATA_SERVICES):
         yield Rule([LAYOUTS[service.version].is_version, *_is_for(service)], DROP)
 

@@ -56,18 +56,25 @@ def allow(gateway, networks):
 
 
 @pytest.mark.parametrize("networks", [(), ("0.0.0.0/0",), METADATA], ids=["none", "all", "listed"])
-def test_only_dns_reaches_a_metadata_service(lone, networks):
+def test_only_dns_and_ntp_reach_a_metadata_service(lone, networks):
     lone.first.start(networks=networks)
     protocols = (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
     dns = [packet(service, 53, protocol) for service in METADATA for protocol in protocols]
+    ntp = [packet(service, 123, socket.IPPROTO_UDP) for service in METADATA]
     others = [
         packet(service, port, protocol) for service in METADATA for port in (80, 32_526) for protocol in protocols
     ]
+    others += [packet(service, 123) for service in METADATA]
     to_dns = packet(METADATA[0], 53)
     with_options = b"\x46" + to_dns[1:]
     fragment = to_dns[:6] + b"\x00\x01" + to_dns[8:]
     with_extension_header = packet(METADATA[2], 53, socket.IPPROTO_DSTOPTS)
-    assert passing(lone.first, [*dns, *others, with_options, fragment, with_extension_header]) == dns
+    assert passing(lone.first, [*dns, *ntp, *others, with_options, fragment, with_extension_header]) == dns + ntp
+
+
+def test_no_host_in_a_popular_private_range_counts_as_a_metadata_service(lone):
+    lone.first.start(networks=("fd00:42::/64",))
+    assert reachable(lone.first, "fd00:42::42") == ["fd00:42::42"]
 
 
 @pytest.mark.parametrize(
