@@ -27,6 +27,7 @@ from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.coverage import covered
 from jepsen_like.checkers.verdict import Verdict, worst
 from jepsen_like.rules import tally
+from jepsen_like.rules.rule import Rule
 from jepsen_like.rules.store import STORE_FINDINGS, STORE_RULES
 
 OF_A_CHECK = "verdict.txt"  # Only runs of the `check` command have this file.
@@ -85,7 +86,7 @@ def judge(run_dir: Path, more: Sequence[Verdict] = ()) -> dict[str, Any]:
     verdicts = check_all(loaded.events, test, finals)
     torn = [Verdict("unknown", "history", why=loaded.torn)] if loaded.torn else []
     if not test.get("checkers"):  # A run that chooses its checkers does not test raftstore.
-        verdicts[tally.NAME] = tally.verdict(loaded.events, STORE_RULES, STORE_FINDINGS, verdicts.values())
+        verdicts[tally.NAME] = tally.verdict(loaded.events, _rules_of(run_dir), STORE_FINDINGS, verdicts.values())
     all_verdicts = {**verdicts, **{verdict.checker: verdict for verdict in (*more, *torn)}}
     results = {
         "valid": worst(verdict.valid for verdict in all_verdicts.values()),
@@ -100,6 +101,18 @@ def judge(run_dir: Path, more: Sequence[Verdict] = ()) -> dict[str, Any]:
 
 def kept_verdicts(run_dir: Path) -> list[Verdict]:
     """Return the runner's own verdict on a stored run, which cannot be derived from the history."""
+    kept = _kept_verdict(run_dir, "run")
+    return [] if kept is None else [kept]
+
+
+def _rules_of(run_dir: Path) -> Sequence[Rule]:
+    """Return the rules that existed when a run was first judged. Its opening cannot have tried later ones."""
+    kept = _kept_verdict(run_dir, tally.NAME)
+    known = {row.name for row in tally.rows_of(kept)} if kept and tally.NAME in kept.stats else set()
+    return [rule for rule in STORE_RULES if rule.name in known] or STORE_RULES
+
+
+def _kept_verdict(run_dir: Path, checker: str) -> Verdict | None:
     path = run_dir / "results.json"
     kept: Mapping[str, Any] = json.loads(path.read_text())["checkers"] if path.exists() else {}
-    return [Verdict.from_dict(kept["run"])] if "run" in kept else []
+    return Verdict.from_dict(kept[checker]) if checker in kept else None

@@ -223,6 +223,16 @@ def test_a_stored_run_without_an_opening_has_no_verdict_on_the_rules(tmp_path):
 
 
 @pytest.mark.usefixtures("no_pictures")
+async def test_a_stored_run_is_not_asked_for_rules_that_came_after_it(tmp_path, monkeypatch):
+    run = write_run(tmp_path / "run", await opening_of(Scene(keeps_one, [ONE])))
+    for rules in ([ONE], [ONE, TWO]):
+        monkeypatch.setattr(store, "STORE_RULES", rules)
+        assert store.judge(run)["checkers"]["rules"]["valid"] is True
+    (run / "results.json").unlink()
+    assert store.judge(run)["checkers"]["rules"]["valid"] == "unknown"
+
+
+@pytest.mark.usefixtures("no_pictures")
 async def test_the_report_has_the_table_with_the_calls_as_text(tmp_path):
     async def replays(stage, take):
         take.step("reattach <b>alice</b>")
