@@ -85,7 +85,7 @@ class Retention:
         self.problem = (
             "its oldest files were deleted, because the disk was nearly full. Free some space, or run `raftstore audit "
             f"archive` with a directory on another disk, and then delete {self._mark}. To accept such deletions, set "
-            'audit.files_max. See "Keep the trail for years" in the manual'
+            'audit.files_max to a number of files that fits. See "Keep the trail for years" in the manual'
         )
 
     def _keep_to_limit(self) -> bool:
