@@ -74,7 +74,7 @@ class Take:
         is_idle = call is not None and (call.f in QUESTIONS or call.type == "fail")
         self._transcript.steps.append(_Step(line, about, self, is_idle))
         drawn = {"session_id": about, "lasted_ns": round((now_s - (began_s or now_s)) * 1e9)}
-        self._record("step", {"scene": self._scene, "text": line, **drawn, "call": call and call._asdict()})
+        self._record("step", {"scene": self._scene, "text": line, **drawn, "drawn_as": call and call._asdict()})
 
     def judge(self, rule: Rule, holds: bool, otherwise: str, about: str | None = None) -> None:
         """Record one trial of a rule. Unless it `holds`, record `otherwise` with the last steps, and raise Broken.

@@ -16,7 +16,7 @@ def calls(events: Iterable[Event]) -> list[Op]:
     for event, step in _values(events, "step"):
         if step.get("session_id") is None:
             continue
-        call = step.get("call") or {"f": SCENE, "node": None, "type": "ok", "value": None}
+        call = step.get("drawn_as") or {"f": SCENE, "node": None, "type": "ok", "value": None}
         began = max(0, event["time"] - step["lasted_ns"])
         op = Op(event["index"], {**event, **call, "time": began, "key": step["session_id"], "text": words_of(step)})
         op.ret = event["index"]

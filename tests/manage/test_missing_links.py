@@ -1,5 +1,6 @@
 """`raftstore status` exits with status 6 if a missing connection leaves the majority dependent on one node."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -34,7 +35,7 @@ def causes_in(views):
 class Scripted:
     """A cluster that gives these answers in turn, and then repeats the last one."""
 
-    config = SimpleNamespace(nodes=(), wireguard=None)
+    config = SimpleNamespace(nodes=(), wireguard=None, ca_path=Path("/nonexistent/ca.pem"))
 
     def __init__(self, *rounds):
         self._rounds = rounds
