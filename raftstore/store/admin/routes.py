@@ -175,7 +175,7 @@ async def _read_body(request: web.Request) -> object:
             raw = await request.read()
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
-    value = _parse(raw) if raw.strip() else None  # Generated clients send null for an omitted body.
+    value = _parse(raw) if raw else None  # Generated clients send null for an omitted body.
     return {} if value is None else value
 
 
