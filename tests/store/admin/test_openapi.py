@@ -196,7 +196,7 @@ async def test_each_outcome_is_described(api, tmp_path, error, status):
         (("GET", "/v1/ops/{op_id}", "/v1/ops/vpn-1:0123456789abcdef:7"), {}, 404),
         (("POST", "/v1/debug/isolate"), {"json": {"peers": []}}, 404),
         (("POST", "/v1/table"), {"data": b" " * 70_000}, 413),
-        (("POST", "/v1/undrain"), {"data": b"\x0c\n"}, 400),
+        (("POST", "/v1/node/drain"), {"data": b"\x0c\n"}, 400),
     ],
 )
 async def test_each_refusal_of_the_server_is_described(api, tmp_path, request_, options, status):
