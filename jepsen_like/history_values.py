@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from raftstore.store.ownership import StateMachine, to_session
-from raftstore.store.ownership.sweep import as_swept
+from raftstore.ownership import StateMachine, to_session
+from raftstore.ownership.sweep import as_swept
 from raftstore.types import Session, Table
 
 _INSTANT = re.compile(r"\b(at|since)(?: instant)? (\d{7,})\b")

@@ -72,38 +72,38 @@ __all__ = [
 
 # Whether the compiled build is installed (docs/internals/speed.md). This only looks for the file of the ownership
 # machine, because importing the machine would slow down every start of the command line.
-_machine = PathFinder.find_spec("machine", [f"{path}/store/ownership" for path in __path__])
+_machine = PathFinder.find_spec("machine", [f"{path}/ownership" for path in __path__])
 IS_COMPILED = _machine is not None and not str(_machine.origin).endswith(".py")
 
 # A node depends on many libraries. The command line imports this module too but rarely runs a node, so the following
 # names are imported on first use.
 if TYPE_CHECKING:
-    from raftstore.client.worker.api import BlockingWorkerHost, WorkerHost
     from raftstore.config import ClusterConfig
     from raftstore.gateway import Gateway
+    from raftstore.host.handle import BlockingSessionHandle, SessionHandle
+    from raftstore.host.methods import BlockingHost, Host
+    from raftstore.host.worker.api import BlockingWorkerHost, WorkerHost
     from raftstore.local import blocking_local_cluster, local_cluster
+    from raftstore.node.blocking import BlockingNode
+    from raftstore.node.node import Node
+    from raftstore.node.session_host import BlockingSessionHost, SessionHost
     from raftstore.sealing import Seal, SealError
-    from raftstore.store.node.blocking import BlockingNode
-    from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
-    from raftstore.store.node.host.methods import BlockingHost, Host
-    from raftstore.store.node.host_api import BlockingSessionHost, SessionHost
-    from raftstore.store.node.node import Node
 else:
     _MODULE_OF = {
-        "BlockingHost": "raftstore.store.node.host.methods",
-        "BlockingNode": "raftstore.store.node.blocking",
-        "BlockingSessionHandle": "raftstore.store.node.host.handles",
-        "BlockingSessionHost": "raftstore.store.node.host_api",
-        "BlockingWorkerHost": "raftstore.client.worker.api",
+        "BlockingHost": "raftstore.host.methods",
+        "BlockingNode": "raftstore.node.blocking",
+        "BlockingSessionHandle": "raftstore.host.handle",
+        "BlockingSessionHost": "raftstore.node.session_host",
+        "BlockingWorkerHost": "raftstore.host.worker.api",
         "ClusterConfig": "raftstore.config",
         "Gateway": "raftstore.gateway",
-        "Host": "raftstore.store.node.host.methods",
-        "Node": "raftstore.store.node.node",
+        "Host": "raftstore.host.methods",
+        "Node": "raftstore.node.node",
         "Seal": "raftstore.sealing",
         "SealError": "raftstore.sealing",
-        "SessionHandle": "raftstore.store.node.host.handles",
-        "SessionHost": "raftstore.store.node.host_api",
-        "WorkerHost": "raftstore.client.worker.api",
+        "SessionHandle": "raftstore.host.handle",
+        "SessionHost": "raftstore.node.session_host",
+        "WorkerHost": "raftstore.host.worker.api",
         "blocking_local_cluster": "raftstore.local",
         "local_cluster": "raftstore.local",
     }

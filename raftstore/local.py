@@ -19,8 +19,8 @@ from typing import Any
 from raftstore.config import ClusterConfig
 from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.members import WITNESS
-from raftstore.store.node.blocking import BlockingNode
-from raftstore.store.node.node import START_TIMEOUT_MS, Node
+from raftstore.node.blocking import BlockingNode
+from raftstore.node.node import START_TIMEOUT_MS, Node
 from raftstore.testing.child import EXIT_WAIT_S, ChildProcess, dies_with_parent, kill_all, python_environment
 from raftstore.testing.files import (
     CONFIG_NAME,

@@ -12,13 +12,13 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftstore.errors import InvalidArgument, Unavailable
-from raftstore.store.admin.metrics import status_metrics, up_metric
-from raftstore.store.node.node import Node
+from raftstore.node.http.metrics import status_metrics, up_metric
+from raftstore.node.node import Node
 from raftstore.system.threads import NoThreadError, fulfil, start_thread
 
 if TYPE_CHECKING:
+    from raftstore.node.blocking import BlockingNode
     from raftstore.status import Status
-    from raftstore.store.node.blocking import BlockingNode
 
 __all__ = ["NodeCollector"]
 

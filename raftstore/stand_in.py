@@ -17,7 +17,7 @@ from pathlib import Path
 
 from raftstore.errors import InvalidArgument
 from raftstore.gate import Gate, GateError
-from raftstore.store.node.node import Node
+from raftstore.node.node import Node
 from raftstore.system.platform import allocate
 
 __all__ = ["stand_in_gate"]

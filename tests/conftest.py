@@ -296,4 +296,4 @@ def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def forgetful_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the cluster forget ended sessions of a gateway without a gate, as a restore does."""
-    monkeypatch.setattr("raftstore.store.ownership.sweep.is_held", lambda machine, record: False)
+    monkeypatch.setattr("raftstore.ownership.sweep.is_held", lambda machine, record: False)

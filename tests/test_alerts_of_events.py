@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from raftstore.store.admin.metrics import ApiMetrics
-from raftstore.store.event_kinds import SEVERITIES, Severity
+from raftstore.node.http.metrics import ApiMetrics
+from raftstore.protocol.event_kinds import SEVERITIES, Severity
 from tests.support.prometheus import RULES, Recording
 from tests.support.statuses import node_status
 

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from raftstore import OutcomeUnknown, Reason, Unavailable, WorkerHost
 from raftstore.metrics import NodeCollector
-from raftstore.store.admin.metrics import ApiMetrics
+from raftstore.node.http.metrics import ApiMetrics
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.rig import address, both_hosts, lose_all, paused, refusal_of, servers, socket_of

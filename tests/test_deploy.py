@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import deploy
-from raftstore.store.node.serving.dispatch import STOP_RELEASES_MAX_MS
+from raftstore.host.dispatch import STOP_RELEASES_MAX_MS
 
 ROOT = Path(__file__).parents[1]
 UNIT = deploy.path(deploy.UNIT)

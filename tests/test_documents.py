@@ -47,10 +47,10 @@ def test_each_limit_that_its_page_names_is_one_constant_with_a_comment() -> None
     ("module", "name"),
     [
         ("raftstore.types", "Reason"),
-        ("raftstore.store.event_kinds", "FATAL_KINDS"),
-        ("raftstore.store.event_kinds", "OTHER_KINDS"),
-        ("raftstore.store.transport.counters", "LinkEvent"),
-        ("raftstore.store.transport.hello", "RefusalReason"),
+        ("raftstore.protocol.event_kinds", "FATAL_KINDS"),
+        ("raftstore.protocol.event_kinds", "OTHER_KINDS"),
+        ("raftstore.transport.counters", "LinkEvent"),
+        ("raftstore.transport.hello", "RefusalReason"),
     ],
 )
 def test_each_reason_and_event_has_a_comment_for_the_manual(module: str, name: str) -> None:

@@ -114,6 +114,6 @@ def test_an_embedder_loads_no_gateway_wireguard_or_command_code(tmp_path):
 def test_a_worker_loads_neither_the_node_nor_the_core_and_its_node_adds_only_the_api(tmp_path):
     worker, node = loaded_by(NODE + NODE_OF_A_WORKER + RUN_AND_REPORT, WORKER + RUN_AND_REPORT, directory=tmp_path)
     assert our_packages(worker) == OF_A_WORKER
-    assert not worker & {"raftstore.store.node.node", "pysyncobj.", "cryptography.", "aiohttp.", "click.", "rich."}
+    assert not worker & {"raftstore.node.node", "pysyncobj.", "cryptography.", "aiohttp.", "click.", "rich."}
     assert our_packages(node) == OF_AN_EMBEDDER | OF_THE_API
     assert not node & {"click.", "rich."}

@@ -13,8 +13,8 @@ import pytest
 
 from raftstore import ConfigError, Node, RaftstoreError, blocking_local_cluster, local_cluster
 from raftstore.local import LocalNode, LocalProcesses, NodeFailed
+from raftstore.node import runtime
 from raftstore.protocol import ops
-from raftstore.store.node import runtime
 from raftstore.testing.waiting import until
 
 

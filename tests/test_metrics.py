@@ -10,7 +10,7 @@ from prometheus_client.openmetrics import exposition, parser
 
 from raftstore import BlockingNode, ClusterConfig, InvalidArgument, Node, local_cluster
 from raftstore.metrics import NodeCollector
-from raftstore.store.admin.metrics import ApiMetrics
+from raftstore.node.http.metrics import ApiMetrics
 from raftstore.testing.files import free_ports
 from tests.store.node.host.rig import CALM, paused, servers
 from tests.support.effort import SMALL_STORAGE
@@ -80,14 +80,14 @@ async def test_another_thread_may_scrape_throughout_the_life_of_a_node(config):
 async def test_a_blocked_node_does_not_fail_the_scrape(monkeypatch):
     async with local_cluster(1, timing=CALM) as nodes:
         with paused(nodes["vpn-1"]), monkeypatch.context() as patch:
-            patch.setattr("raftstore.store.node.intake.bridge.CALL_WAIT_S", 0.01)
+            patch.setattr("raftstore.system.bridge.CALL_WAIT_S", 0.01)
             [metric] = NodeCollector(nodes["vpn-1"]).collect()
     assert (metric.name, metric.samples[0].value) == ("raftstore_up", 0)
 
 
 @pytest.mark.real_clock
 async def test_a_scrape_gives_up_on_a_blocked_node_sooner_than_other_calls(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.intake.bridge.CALL_WAIT_S", 3_600)
+    monkeypatch.setattr("raftstore.system.bridge.CALL_WAIT_S", 3_600)
     async with local_cluster(3, timing=CALM) as nodes:
         with paused(nodes["vpn-1"]):
             [up, *_] = NodeCollector(*nodes.values()).collect()

@@ -10,7 +10,7 @@ from typing import Any
 
 from raftstore import BlockingNode, Node
 from raftstore.client import Client
-from raftstore.store.admin.sessions import OPS
+from raftstore.node.http.sessions import OPS
 from tests.support.fake_node import FakeNode
 
 NOT_FOR_THREADS = {"not_running": "makes the error that BlockingNode itself raises"}

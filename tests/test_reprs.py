@@ -7,8 +7,8 @@ import pytest
 from raftstore.install.files import WantedFile
 from raftstore.manage.wireguard.changing import ChangedWireguardClient, ClientChange
 from raftstore.manage.wireguard.clients import NewWireguardClient
-from raftstore.store.transport.certs import Issued
-from raftstore.store.transport.pem import Block, _Piece
+from raftstore.transport.certs import Issued
+from raftstore.transport.pem import Block, _Piece
 from raftstore.wireguard.clients.keys import new_key
 from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.server_files.model import Command, Server, ServerPeer

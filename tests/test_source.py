@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from raftstore import deploy
-from raftstore.store.event_kinds import SEVERITIES
+from raftstore.protocol.event_kinds import SEVERITIES
 from tests.support.sources import ROOT, package_files
 
 ONLY_IN_A_CHECKOUT = re.compile(

@@ -27,10 +27,10 @@ from raftstore import status
 from raftstore.cli.main import LazyCommand, main
 from raftstore.config.tables import TimingTable
 from raftstore.config.timings import TIMINGS, keys_of
-from raftstore.store.admin.metrics import describe_metrics
-from raftstore.store.admin.openapi import document
-from raftstore.store.core.proposals import BEFORE_PROPOSAL
-from raftstore.store.event_kinds import SEVERITIES
+from raftstore.core.proposals import BEFORE_PROPOSAL
+from raftstore.node.http.metrics import describe_metrics
+from raftstore.node.http.openapi import document
+from raftstore.protocol.event_kinds import SEVERITIES
 from raftstore.types import Reason
 
 
@@ -219,7 +219,7 @@ class EventReference(Generated):
     required_arguments = 1
 
     def lines(self) -> Iterator[str]:
-        comments = lists.codes("raftstore.store.event_kinds", self.arguments[0])
+        comments = lists.codes("raftstore.protocol.event_kinds", self.arguments[0])
         rows = [(f"`{kind}`", SEVERITIES[kind], lists.with_links(comment)) for kind, comment in comments.items()]
         return markdown_table(("kind", "severity", "meaning, and what to do"), rows)
 
@@ -228,8 +228,8 @@ class ConnectionReference(Generated):
     """A row for each event of a connection, and for each reason to refuse one."""
 
     def lines(self) -> Iterator[str]:
-        comments = lists.codes("raftstore.store.transport.counters", "LinkEvent")
-        for reason, comment in lists.codes("raftstore.store.transport.hello", "RefusalReason").items():
+        comments = lists.codes("raftstore.transport.counters", "LinkEvent")
+        for reason, comment in lists.codes("raftstore.transport.hello", "RefusalReason").items():
             comments[f"HELLO_REFUSED.{reason}"] = comment
         rows = [(f"`{event}`", comment) for event, comment in sorted(comments.items())]
         return markdown_table(("event", "meaning, and what to do"), rows)

@@ -26,11 +26,11 @@ from pathlib import Path
 import msgpack
 
 from raftstore.config import ClusterConfig
+from raftstore.ownership.batches import pack_op
 from raftstore.protocol import ops
-from raftstore.store.ownership.batches import pack_op
-from raftstore.store.transport.tls import TlsFiles, client_context, server_context
 from raftstore.testing.child import EXIT_WAIT_S, dies_with_parent
 from raftstore.testing.files import loopback_nodes, write_cluster
+from raftstore.transport.tls import TlsFiles, client_context, server_context
 
 PACKS = 2_000
 SYNC_SAMPLES = 40

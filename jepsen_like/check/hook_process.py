@@ -9,10 +9,10 @@ from jepsen_like.check.clients import is_connection_at
 from jepsen_like.check.journal import JournalWriter, noted_call, now_ns
 from raftstore import Binding, Node, Session
 from raftstore.gate import Gate
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_comparison import parse_list
-from raftstore.gateway.hook_places import GatedPlace
-from raftstore.gateway.hook_program import HookBusyError, HookError, HookProgram
+from raftstore.hook.comparison import parse_list
+from raftstore.hook.gateway import Hook
+from raftstore.hook.places import GatedPlace
+from raftstore.hook.program import HookBusyError, HookError, HookProgram
 
 LIST_PAUSE_S = 0.2  # between the check's own calls of `list`
 

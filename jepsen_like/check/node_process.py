@@ -25,8 +25,8 @@ from raftstore import ClusterConfig, Gateway, Node, Session, calm_collector
 from raftstore.gate import Gate
 from raftstore.gateway import UserSpaceGate
 from raftstore.gateway.api import SubclassPath, engine_of
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook.gateway import Hook
+from raftstore.hook.places import GatedPlace
 from raftstore.service import configure_logging
 from raftstore.stand_in import StandInGate, deadline_file
 

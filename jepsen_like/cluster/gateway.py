@@ -17,8 +17,8 @@ from typing import Any, cast
 import uvloop
 
 from raftstore.config import ClusterConfig
+from raftstore.node.node import Node
 from raftstore.service import configure_logging, serve
-from raftstore.store.node.node import Node
 
 PACKET_BYTES_MAX = 256
 

@@ -13,8 +13,8 @@ import sys
 
 from jepsen_like.sim.patching import patched
 from jepsen_like.sim.releases import NEW, two_releases
+from raftstore.core import core
 from raftstore.manage.backup import saving as backup
-from raftstore.store.core import core
 
 
 def main() -> None:

@@ -8,28 +8,27 @@ from typing import Any
 from jepsen_like.defects.defect import Defect, of_the_simulator
 from jepsen_like.rules import handles as rules
 from jepsen_like.sim.patching import attribute, edit, several
-from raftstore.client.worker.held import HeldHandles
-from raftstore.client.worker.worker import WorkerClient
+from raftstore.core.hand_over_messages import Declined
+from raftstore.core.lease import LeaseKeeper
+from raftstore.core.proposals import Requests
 from raftstore.errors import OutcomeUnknown, Rejected
-from raftstore.store.core.hand_over_messages import Declined
-from raftstore.store.core.lease import LeaseKeeper
-from raftstore.store.core.proposals import Requests
-from raftstore.store.node.host import arguments, references
-from raftstore.store.node.host.binders import FirstLogin, Login, Reconnect
-from raftstore.store.node.host.callbacks import HostCallbacks
-from raftstore.store.node.host.ending import End
-from raftstore.store.node.host.handles import REPLACED, BaseHandle
-from raftstore.store.node.host.origins import Origins
-from raftstore.store.node.host.ttl import KeepAlive
-from raftstore.store.node.host.unreleased import Unreleased
-from raftstore.store.node.moves import fetch
-from raftstore.store.node.moves.hand_over import HandOvers
-from raftstore.store.node.serving import dispatch
-from raftstore.store.node.serving.kept_values import KeptValues
-from raftstore.store.node.serving.open_releases import OpenReleases
-from raftstore.store.node.serving.window import ReleaseWindow
-from raftstore.store.node.workers.worker import RemoteWorker
-from raftstore.store.ownership import sweep, transitions
+from raftstore.host import arguments, dispatch, references
+from raftstore.host.callbacks import HostCallbacks
+from raftstore.host.handle import REPLACED, BaseHandle
+from raftstore.host.release_window import ReleaseWindow
+from raftstore.host.worker.held import HeldHandles
+from raftstore.host.worker.worker import WorkerClient
+from raftstore.node.handles.binder import FirstLogin, Login, Reconnect
+from raftstore.node.handles.ending import End
+from raftstore.node.handles.origins import Origins
+from raftstore.node.handles.release import Unreleased
+from raftstore.node.handles.ttl import KeepAlive
+from raftstore.node.moves.hand_over import requester as fetch
+from raftstore.node.moves.hand_over.owner import HandOvers
+from raftstore.node.serving.kept_values import KeptValues
+from raftstore.node.serving.open_releases import OpenReleases
+from raftstore.node.workers.worker import RemoteWorker
+from raftstore.ownership import sweep, transitions
 from raftstore.types import OpId, Reason
 
 SHORT_PATIENCE_S = 0.1

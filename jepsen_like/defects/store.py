@@ -6,16 +6,16 @@ from jepsen_like.defects.defect import Defect, of_the_simulator
 from jepsen_like.defects.handles import DETACH_FAILS
 from jepsen_like.rules import store as rules
 from jepsen_like.sim.patching import edit, several
-from raftstore.store.audit import verify
-from raftstore.store.core import lease
-from raftstore.store.core.core import Core
-from raftstore.store.core.proposals import Proposals
-from raftstore.store.node.intake.admission import Admission
-from raftstore.store.node.moves.attach import Attachment
-from raftstore.store.ownership import records, sweep, transitions
-from raftstore.store.ownership.machine import Step
-from raftstore.store.raft.hardened import HardenedSyncObj
-from raftstore.store.storage import wal, wal_reading
+from raftstore.audit import verify
+from raftstore.core import lease
+from raftstore.core.core import Core
+from raftstore.core.proposals import Proposals
+from raftstore.node.moves.attach import Attachment
+from raftstore.node.requests.admission import Admission
+from raftstore.ownership import records, sweep, transitions
+from raftstore.ownership.machine import Step
+from raftstore.raft.node import HardenedSyncObj
+from raftstore.storage import wal, wal_reading
 
 _CHECKS_VERSION = "record.state_version != op[EXPECTED_VERSION_AT]"
 _HAS_EXPIRED = "now_ms >= record.expires_at_ms"

@@ -27,7 +27,7 @@ from jepsen_like.sim.releases import NEW
 from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import load_backup, stopped_node
 from raftstore.members import Member
-from raftstore.store.ownership import StateMachine
+from raftstore.ownership import StateMachine
 from raftstore.testing.waiting import WaitFailed, until
 
 BEGINS_WAIT_S = 45.0  # how long to wait for a restored cluster, which waits for the leases of the previous one

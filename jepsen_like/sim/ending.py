@@ -24,14 +24,14 @@ from jepsen_like.sim.cluster.world import CHANGE_MAX_MS, World
 from jepsen_like.sim.faults.injector import Faults
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.releases import NEW, OLD
+from raftstore.audit.lines import parse_line
+from raftstore.audit.read import list_files, open_lines
+from raftstore.audit.verify import verify_files
 from raftstore.errors import RaftstoreError, Rejected
-from raftstore.store.audit.lines import parse_line
-from raftstore.store.audit.read import list_files, open_lines
-from raftstore.store.audit.verify import verify_files
-from raftstore.store.node.node import Node
-from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
-from raftstore.store.ownership.records import is_lost
-from raftstore.store.raft.seams import LEADER
+from raftstore.host.dispatch import RELEASE_MAX_S
+from raftstore.node.node import Node
+from raftstore.ownership.records import is_lost
+from raftstore.raft.pysyncobj_adapter import LEADER
 from raftstore.types import Binding, Reason, SessionState
 
 FOREVER_NS = 1 << 62

@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager
 
 from jepsen_like.sim.patching import patched
 from raftstore.members import LEVEL_MAX
-from raftstore.store.codec import MessageCodec
-from raftstore.store.raft import messages
+from raftstore.protocol.codec import MessageCodec
+from raftstore.raft import messages
 
 OLD, NEW = LEVEL_MAX, LEVEL_MAX + 1  # the highest level that each release supports
 PREVIOUS = LEVEL_MAX - 1  # that of the last release. A node of this release that is held there stands in for it.

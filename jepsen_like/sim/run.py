@@ -60,9 +60,9 @@ from jepsen_like.sim.releases import two_releases
 from jepsen_like.sim.workers.clients import WorkerLoad
 from jepsen_like.sim.workers.overload import OverloadLoad
 from raftstore.config.tables import BALANCED, FLOATING
+from raftstore.core import proposals
 from raftstore.errors import CorruptionError
-from raftstore.gateway.hook_program import HookError
-from raftstore.store.core import proposals
+from raftstore.hook.program import HookError
 
 SUPERVISE_EVERY_NS = 250 * MS
 EVENT_MAX_S = 10.0  # An event is considered stuck after this many seconds of CPU time.

@@ -14,7 +14,7 @@ from jepsen_like.tunnel.disks import StallingDisks
 from jepsen_like.tunnel.waiting import until
 from raftstore.config import Address, tables
 from raftstore.config.timings import GATEWAY_DEFAULT
-from raftstore.store.ownership.gateway_reports import GATEWAYS
+from raftstore.ownership.gateway_reports import GATEWAYS
 from raftstore.testing.network import PORT, SHARED, GatewayNetwork, Site
 from raftstore.types import Session, SessionState
 from raftstore.wireguard.clients import entry as clients

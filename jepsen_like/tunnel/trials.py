@@ -20,9 +20,9 @@ from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
 from jepsen_like.tunnel.user import Crowd, SlowPath, User
 from jepsen_like.tunnel.waiting import until
 from jepsen_like.tunnel.watch import Watch, moves
+from raftstore.node.gateway_api import HEALTHY_FOR_MS
+from raftstore.node.moves.outages import WAIT_MAX_MS
 from raftstore.protocol.gateway_names import NOWHERE
-from raftstore.store.node.gateway_api import HEALTHY_FOR_MS
-from raftstore.store.node.moves.outages import WAIT_MAX_MS
 from raftstore.types import Session, SessionState
 
 FLOWING = 100  # This many answers show that traffic is flowing.

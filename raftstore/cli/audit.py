@@ -11,6 +11,10 @@ from typing import Any
 
 import click
 
+from raftstore.audit.addresses import quoted
+from raftstore.audit.archive import archive_files
+from raftstore.audit.lines import GAP_EVENT
+from raftstore.audit.search import concerns, events_since
 from raftstore.cli.audit_owner import owner, who_asked
 from raftstore.cli.audit_verify import head, verify
 from raftstore.cli.exits import Failure
@@ -21,10 +25,6 @@ from raftstore.cli.target import Target, api_command, common_options
 from raftstore.client import NoAnswer
 from raftstore.manage.audit.since import number_before
 from raftstore.manage.audit.trails import files_of
-from raftstore.store.audit.addresses import quoted
-from raftstore.store.audit.archive import archive_files
-from raftstore.store.audit.lines import GAP_EVENT
-from raftstore.store.audit.search import concerns, events_since
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_timestamp
 from raftstore.system.wording import counted

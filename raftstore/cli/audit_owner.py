@@ -9,14 +9,14 @@ from typing import Any
 
 import click
 
+from raftstore.audit.addresses import about_address
+from raftstore.audit.search import OwnerFound
 from raftstore.cli.audit_verify import trail_options
 from raftstore.cli.exits import DEGRADED, Failure
 from raftstore.cli.output import show
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, output_option
 from raftstore.manage.audit.owner import find_owner
-from raftstore.store.audit.addresses import about_address
-from raftstore.store.audit.search import OwnerFound
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_time
 

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import click
 
+from raftstore.audit.verify import VerifyReport
 from raftstore.cli.exits import DEGRADED, Failure
 from raftstore.cli.output import print_progress, show, table_of
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Option, Target, common_options, node_option, output_option, timeout_option
 from raftstore.manage.audit.verification import AuditCheck, collect_audit_heads, verify_audit
 from raftstore.manage.cluster import TIMEOUT_DEFAULT_S
-from raftstore.store.audit.verify import VerifyReport
 
 _SHOWN = ("node", "cluster", "first", "last", "last_index", "gaps", "problems", "unfinished")  # JSON keys
 

@@ -30,8 +30,8 @@ from raftstore.manage.certificates.revocation import (
 from raftstore.manage.certificates.rotation import rotate
 from raftstore.manage.certificates.status_file import read_views
 from raftstore.manage.cluster import OPERATOR
-from raftstore.store.transport.certs import GATEWAY, METRICS, ROLES, Issued, client_uri, issue_client, revoked_path
 from raftstore.system.shell import shell_command
+from raftstore.transport.certs import GATEWAY, METRICS, ROLES, Issued, client_uri, issue_client, revoked_path
 
 
 @click.group()

@@ -29,11 +29,11 @@ from raftstore.manage.bundles.writing import bundle_path, stale_bundles
 from raftstore.manage.certificates.issuing import missing_hosts
 from raftstore.manage.cluster_map import change_settings, read_cluster_map, settings_of
 from raftstore.members.revoked_names import beyond, time_text
-from raftstore.store.transport.revocations import read_revocations, revoked_path, shown_names
-from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.shell import shell_command
 from raftstore.system.text_files import QUOTES, with_plain_spaces
 from raftstore.system.time_options import MILLISECONDS
+from raftstore.transport.revocations import read_revocations, revoked_path, shown_names
+from raftstore.transport.tls import TlsFiles, check_files
 
 
 @click.group()

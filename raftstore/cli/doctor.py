@@ -15,7 +15,7 @@ from raftstore.cli.run import gate_option
 from raftstore.cli.target import Target, common_options, file_or_stdin, node_option, output_option, timeout_option
 from raftstore.doctor import Check, Report, Verdict, examine
 from raftstore.doctor.examination import TIMEOUT_S
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook.places import GatedPlace
 from raftstore.install.lookup import installed_node
 
 COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.PROBLEM: "red", Verdict.UNCHECKED: "cyan"}

@@ -31,10 +31,10 @@ from raftstore.manage.new_cluster import (
 )
 from raftstore.manage.starting import runs_as_services
 from raftstore.manage.wireguard.single_lan import describe_lan_table, table_for_lan
-from raftstore.store.transport.pem import certificates_in
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 from raftstore.system.wording import counted
+from raftstore.transport.pem import certificates_in
 from raftstore.wireguard.server_files.reading import read_key_file, read_server_file
 from raftstore.wireguard.server_files.rules import refuse_restrictions
 

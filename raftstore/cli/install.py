@@ -15,7 +15,7 @@ from raftstore.cli.paths import TypedPath
 from raftstore.cli.run import gateway_options
 from raftstore.cli.target import STDIN, Target, common_options, file_or_stdin
 from raftstore.doctor import Report, Verdict
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook.places import GatedPlace
 from raftstore.manage.bundles.writing import how_to_install, write_bundle
 from raftstore.system.platform import require_linux, require_node_platform
 

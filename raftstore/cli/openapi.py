@@ -6,7 +6,7 @@ import json
 
 import click
 
-from raftstore.store.admin.openapi import document
+from raftstore.node.http.openapi import document
 
 
 @click.command()

@@ -17,14 +17,14 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.tables import SHARED
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook.gateway import Hook
+from raftstore.hook.places import GatedPlace
+from raftstore.host.dispatch import STOP_RELEASES_MAX_MS
 from raftstore.members import WITNESS
+from raftstore.node.node import Node
 from raftstore.service import GaveUpError, configure_logging, serve
 from raftstore.service.logs import LOG_FORMATS, LOG_LEVELS
 from raftstore.service.options import RunOptions
-from raftstore.store.node.node import Node
-from raftstore.store.node.serving.dispatch import STOP_RELEASES_MAX_MS
 from raftstore.system.platform import require_node_platform
 from raftstore.system.time_options import Duration
 

@@ -24,9 +24,9 @@ from raftstore.install.machine import locked
 from raftstore.manage.backup.files import BackupFile
 from raftstore.manage.backup.recovery import CONFIRMATION, recover_cluster, restore_cluster
 from raftstore.manage.backup.saving import SavedState, UnreadBackup, download_backup, load_backup, stream_backup
+from raftstore.ownership.records import STATE_NAMES
 from raftstore.protocol.ops import NUMBER_MAX
-from raftstore.store.ownership.records import STATE_NAMES
-from raftstore.store.storage.wal_format import digest16
+from raftstore.storage.wal_format import digest16
 from raftstore.system.shell import quoted
 
 _STDIN = ("-", "/dev/stdin")

@@ -17,10 +17,20 @@ from rich.text import Text
 from raftstore.cli.output import console, show, table_of
 from raftstore.cli.target import Target, api_command
 from raftstore.config.tables import FLOATING
-from raftstore.manage.causes import Condition
-from raftstore.manage.health import Health, check_health
-from raftstore.manage.takeover import takeovers
-from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View, answers, in_words, releases
+from raftstore.manage.status.causes import Condition
+from raftstore.manage.status.health import Health, check_health
+from raftstore.manage.status.takeover import takeovers
+from raftstore.manage.status.views import (
+    NO_MEMBER,
+    NOT_IN_FILE,
+    SERVES,
+    Row,
+    Unanswered,
+    View,
+    answers,
+    in_words,
+    releases,
+)
 from raftstore.system.durations import format_duration
 
 WATCH_EVERY_S = 1.0

@@ -16,12 +16,12 @@ from raftstore.cli.paths import TypedPath
 from raftstore.cli.private_output import make_stdout_private
 from raftstore.cli.target import output_option
 from raftstore.members import read_map_entry
+from raftstore.ownership.batches import BATCH_FORMAT, decode_batch, who_asked
 from raftstore.protocol.ops import OP_NAMES
-from raftstore.store.ownership.batches import BATCH_FORMAT, decode_batch, who_asked
-from raftstore.store.raft.entries import check_entries, unknown_entry_format
-from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR
-from raftstore.store.storage import inspect
-from raftstore.store.storage.inspect import BAD, RecordView
+from raftstore.raft.entries import check_entries, unknown_entry_format
+from raftstore.raft.journal import NEW_MAP, NO_OP, REGULAR
+from raftstore.storage import inspect
+from raftstore.storage.inspect import BAD, RecordView
 from raftstore.system.disk import OsDisk
 
 OPS_SHOWN = 4  # for a log entry with many operations

@@ -126,7 +126,10 @@ class NodeConnector(aiohttp.TCPConnector):
 
     def _verified(self, connection: Connection) -> Connection:
         """Return the connection if it leads to the expected node. Otherwise close it, and raise."""
-        from raftstore.store.transport import revocations, tls  # Already imported by whoever created the TLS context.
+        from raftstore.transport import (
+            revocations,
+            tls,  # Already imported by whoever created the TLS context.
+        )
 
         transport = connection.transport
         shown = None if transport is None else transport.get_extra_info("ssl_object")

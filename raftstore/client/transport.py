@@ -208,7 +208,7 @@ class HttpTransport:
             case aiohttp.ClientConnectorCertificateError() | aiohttp.ClientSSLError():
                 return Unreachable(self._endpoint, f"the TLS handshake failed: {problem}")
             case aiohttp.ClientConnectorError():
-                from raftstore.store.transport.sockets import in_words  # imported only on failure
+                from raftstore.transport.sockets import in_words  # imported only on failure
 
                 return Unreachable(self._endpoint, in_words(problem.os_error))
             case aiohttp.ConnectionTimeoutError():

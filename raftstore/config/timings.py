@@ -2,7 +2,7 @@
 
 A cluster stores the keys and never the name, so releases that do not recognize the names run with the same values.
 
-The values follow from the short lease (raftstore/store/core/short_lease.py):
+The values follow from the short lease (raftstore/core/short_lease.py):
 
 - A node sends five lease heartbeats per short lease, so it survives a pause of almost four fifths of that lease.
 - The others take over one short lease after the last lease heartbeat. If the lost node was the leader, they need a new
@@ -24,7 +24,7 @@ from raftstore.errors import ConfigError
 
 SHORTHAND = "timing"  # the setting whose value is the name of a timing
 # This many round trips must fit into the election timeout and into the short lease. The leader insists on five (see
-# raftstore/store/core/answer_times.py), and a lost packet costs two more.
+# raftstore/core/answer_times.py), and a lost packet costs two more.
 ROUND_TRIPS_MIN = 7
 
 

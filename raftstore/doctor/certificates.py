@@ -9,10 +9,11 @@ from datetime import UTC, datetime
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import TransportError
-from raftstore.store.transport.certs import read_revoked, revoked_path
-from raftstore.store.transport.key_modes import advice_on_mode
-from raftstore.store.transport.revocations import why_revoked
-from raftstore.store.transport.tls import (
+from raftstore.system.shell import shell_command
+from raftstore.transport.certs import read_revoked, revoked_path
+from raftstore.transport.key_modes import advice_on_mode
+from raftstore.transport.revocations import why_revoked
+from raftstore.transport.tls import (
     TlsFiles,
     certificates_in,
     check_contents,
@@ -21,7 +22,6 @@ from raftstore.store.transport.tls import (
     server_context,
     why_refused,
 )
-from raftstore.system.shell import shell_command
 
 
 def check_certificates(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:

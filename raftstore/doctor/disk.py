@@ -12,10 +12,10 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.owners import user_of
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import StorageError
-from raftstore.store.storage.failures import advice_on_read_only, is_stopped_by_error
-from raftstore.store.storage.identity import check_identity, read_identity
-from raftstore.store.storage.inodes import FREE_INODES, INODES_MIN, about_shortage
-from raftstore.store.storage.marks import check_may_start
+from raftstore.storage.failures import advice_on_read_only, is_stopped_by_error
+from raftstore.storage.identity import check_identity, read_identity
+from raftstore.storage.inodes import FREE_INODES, INODES_MIN, about_shortage
+from raftstore.storage.markers import check_may_start
 from raftstore.system.disk import OsDisk, free_inodes_in
 from raftstore.system.file_owners import FileOwner
 from raftstore.system.mounts import VOLATILE, mount_of

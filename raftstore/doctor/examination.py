@@ -28,8 +28,8 @@ from raftstore.doctor.report import AS_ROOT, Check, Report, Verdict
 from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT, Port, check_port, probing_context
 from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.members import WITNESS
-from raftstore.store.transport.own_address import is_wildcard, resolves_to_loopback
 from raftstore.system.platform import require_node_platform
+from raftstore.transport.own_address import is_wildcard, resolves_to_loopback
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.lan_interface import auto_keys, lan_interface, with_interface
 from raftstore.wireguard.server_files.model import Server

@@ -18,9 +18,9 @@ from raftstore.doctor.tcp_ports import OWN_PORT
 from raftstore.errors import ConfigError
 from raftstore.gate import BpfDeniedError, find_obstacle
 from raftstore.gate.order import describe, programs_before
-from raftstore.store.node.health_port import BODIES
-from raftstore.store.transport.key_modes import advice_on_mode
+from raftstore.node.health_port import BODIES
 from raftstore.system.programs import which
+from raftstore.transport.key_modes import advice_on_mode
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.address_conflicts import check_address_conflicts

@@ -9,9 +9,9 @@ from raftstore.config import Address, ClusterConfig, NodeConfig
 from raftstore.config.reading import BIND_KEYS
 from raftstore.doctor.jobs import run_within
 from raftstore.doctor.report import Check, Verdict
-from raftstore.store.transport import own_address
-from raftstore.store.transport.sockets import Resolved, in_words, look_up
 from raftstore.system.lookups import NAME_SERVER_WAIT_S, NO_ANSWER
+from raftstore.transport import own_address
+from raftstore.transport.sockets import Resolved, in_words, look_up
 
 NAME = "address"
 

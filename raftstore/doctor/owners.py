@@ -13,9 +13,9 @@ from pathlib import Path
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import Check, Verdict
 from raftstore.members import WITNESS
-from raftstore.store.transport.revocations import revoked_path
 from raftstore.system.file_owners import FileOwner, chown_command
 from raftstore.system.users import groups_of, user_name
+from raftstore.transport.revocations import revoked_path
 
 FILES_MAX = 10_000  # `doctor` checks the owner of this many files in a node's directory, and skips the rest.
 

@@ -21,9 +21,9 @@ from raftstore.doctor.certificates import check_certificate
 from raftstore.doctor.clock import check_offset
 from raftstore.doctor.report import Check, Verdict
 from raftstore.errors import TransportError
-from raftstore.store.transport.sockets import Resolved, in_words
-from raftstore.store.transport.tls import PeerName, TlsFiles, client_context, peer_node_id
 from raftstore.system import conntrack
+from raftstore.transport.sockets import Resolved, in_words
+from raftstore.transport.tls import PeerName, TlsFiles, client_context, peer_node_id
 
 NAME = "port"
 # What reports a port's fault in `raftstore status`. A running gateway does not probe ports, because on a busy machine a

@@ -4,7 +4,7 @@ There are two kinds. `Gateway` serves the clients of the shared table with a dat
 `Hook` serves the clients that arrive at any VPN, by calling a program. docs/internals/recipes.md says which one to
 build on.
 
-Both reach their node only through `raftstore/store/node/gateway_api.py`, and share these parts:
+Both reach their node only through `raftstore/node/gateway_api.py`, and share these parts:
 
 | file | job |
 |---|---|
@@ -36,14 +36,14 @@ Both reach their node only through `raftstore/store/node/gateway_api.py`, and sh
 
 | file | job |
 |---|---|
-| `hook.py` | Acquires and releases sessions as they come and go. **Has its own safety argument.** |
-| `hook_program.py` | Runs the program. |
-| `hook_comparison.py` | How the VPN's connections differ from the sessions, as a function of typed values. |
-| `hook_watch.py` | Collects those values, corrects the differences, and warns. |
+| `gateway.py` | Acquires and releases sessions as they come and go. **Has its own safety argument.** |
+| `program.py` | Runs the program. |
+| `comparison.py` | How the VPN's connections differ from the sessions, as a function of typed values. |
+| `watch.py` | Collects those values, corrects the differences, and warns. |
 """
 
 from raftstore.gateway.api import Gateway
 from raftstore.gateway.user_space import UserSpaceGate
-from raftstore.store.node.gateway_api import take_up
+from raftstore.node.gateway_api import take_up
 
 __all__ = ["Gateway", "UserSpaceGate", "take_up"]

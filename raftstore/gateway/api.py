@@ -11,7 +11,7 @@ from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.deadline import GateChoice
 from raftstore.gateway.engine import Engine
 from raftstore.gateway.modes.mode import Mode, ModeMaker
-from raftstore.store.node.gateway_api import Node
+from raftstore.node.gateway_api import Node
 from raftstore.types import Session
 
 

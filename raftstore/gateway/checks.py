@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
 
 from raftstore.gateway.loops import Work
-from raftstore.store.node.gateway_api import Fitness
+from raftstore.node.gateway_api import Fitness
 
 
 class Fault(NamedTuple):

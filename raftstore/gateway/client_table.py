@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import chain
 
-from raftstore.store.node.gateway_api import (
+from raftstore.node.gateway_api import (
     GATEWAYS,
     GatewayApi,
     GatewayReport,

@@ -15,8 +15,8 @@ from raftstore.gate import Gate
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import Work
 from raftstore.gateway.traffic import Traffic
+from raftstore.node.gateway_api import DataPathInfo, Fitness
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import DataPathInfo, Fitness
 from raftstore.types import Session
 
 

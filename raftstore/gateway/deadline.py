@@ -65,8 +65,8 @@ from typing import NamedTuple
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway.user_space import UserSpaceGate
+from raftstore.node.gateway_api import GatewayApi, LoggedLease
 from raftstore.status import GateClosures, GatewayStatus
-from raftstore.store.node.gateway_api import GatewayApi, LoggedLease
 from raftstore.system.bpf import ConfinedError
 from raftstore.system.clock import SystemClock
 

@@ -21,8 +21,8 @@ from raftstore.gateway.modes.mode import ModeContext, ModeMaker
 from raftstore.gateway.reconciler import CLIENTS, Reconciler
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.gateway.standby import WarmStandby
+from raftstore.node.gateway_api import GatewayApi, Node
 from raftstore.status import ClientStatus, GatewayStatus
-from raftstore.store.node.gateway_api import GatewayApi, Node
 from raftstore.system.clock import SystemClock
 
 START = "its startup"  # the task's name in the log

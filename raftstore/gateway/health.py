@@ -30,9 +30,9 @@ from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, Loops
 from raftstore.gateway.modes.mode import HealthSummary, Mode
 from raftstore.gateway.traffic import Traffic
+from raftstore.node.gateway_api import DataPathInfo, Fitness, GatewayApi
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import DataPathInfo, Fitness, GatewayApi
 from raftstore.system.clock import SystemClock
 
 # If the data path fails or hangs for this many checks (10 s) and another gateway is healthier, the gateway gives up.

@@ -16,9 +16,9 @@ from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.sessions import GatewaySessions
+from raftstore.node.gateway_api import Node
 from raftstore.protocol.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.status import ClientStatus
-from raftstore.store.node.gateway_api import Node
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 

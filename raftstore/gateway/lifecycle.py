@@ -24,7 +24,7 @@ from collections.abc import Callable
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.loops import Loops, Work
-from raftstore.store.node.gateway_api import RELEASE_MAX_S, GatewayApi
+from raftstore.node.gateway_api import RELEASE_MAX_S, GatewayApi
 from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.tasks import shielded
 

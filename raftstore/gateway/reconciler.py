@@ -44,8 +44,8 @@ from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops, log
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.sessions import GatewaySessions, refusers_of
 from raftstore.gateway.standby import WarmStandby
+from raftstore.node.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
 from raftstore.routing import Placement
-from raftstore.store.node.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
 from raftstore.system.clock import SystemClock
 from raftstore.system.tasks import shielded
 from raftstore.types import Binding, Session, SessionState, Table

@@ -6,9 +6,9 @@ import asyncio
 from weakref import WeakValueDictionary
 
 from raftstore.errors import Rejected
+from raftstore.node.gateway_api import GatewayApi
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.protocol.ops import BINDING_TEXT_CHARS_MAX, is_id
-from raftstore.store.node.gateway_api import GatewayApi
 from raftstore.types import Session
 
 REFUSED_BY = "refused-by"  # prefixes a binding that lists the gateways that could not serve the client

@@ -54,9 +54,9 @@ from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.loops import GATE, Loops
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.sessions import GatewaySessions
+from raftstore.node.gateway_api import GatewayApi
 from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import GatewayApi
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 

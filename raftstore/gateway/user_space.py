@@ -19,7 +19,7 @@ expired. It sends that one packet late. The receiver can reject it by its epoch.
 from __future__ import annotations
 
 from raftstore.gate import Gate, GateError
-from raftstore.store.node.gateway_api import Node, check_node
+from raftstore.node.gateway_api import Node, check_node
 from raftstore.system.bpf import NO_MAP
 from raftstore.system.clock import SystemClock
 

@@ -24,13 +24,13 @@ from raftstore.manage.bundles.file_format import (
     Bundle,
 )
 from raftstore.manage.wireguard.key_files import KeyFiles
-from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, lines_in, read_lines_of_list, with_lines
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.directories import ENTER_ONLY, make_directory
 from raftstore.system.foreign_links import open_file
 from raftstore.system.reprs import repr_without
 from raftstore.system.steps import PlannedStep
 from raftstore.system.text_files import read_bytes
+from raftstore.transport.revocations import REVOKED_BYTES_MAX, lines_in, read_lines_of_list, with_lines
 from raftstore.wireguard.clients.keys import read_key
 
 PUBLIC = 0o644  # The scripts of a VPN may run as another user, and need these files.

@@ -18,11 +18,11 @@ from raftstore.errors import StorageError
 from raftstore.install.machine import InstallError, Machine
 from raftstore.install.record import InstallRecord
 from raftstore.manage.bundles.file_format import AUTHORITY, CERTIFICATE, Bundle
-from raftstore.store.storage.identity import FILE_NAME, read_identity
-from raftstore.store.transport.certs import node_uri
-from raftstore.store.transport.pem import certificates_in
-from raftstore.store.transport.tls import own_certificates, uris_in
+from raftstore.storage.identity import FILE_NAME, read_identity
 from raftstore.system.disk import OsDisk
+from raftstore.transport.certs import node_uri
+from raftstore.transport.pem import certificates_in
+from raftstore.transport.tls import own_certificates, uris_in
 
 
 def check_names(

@@ -11,8 +11,8 @@ from raftstore.install.machine import InstallError, Machine
 from raftstore.install.record import record_path
 from raftstore.manage.bundles.file_format import AUTHORITY, CERTIFICATE, KEY, REVOKED, SERVER_KEY
 from raftstore.members import WITNESS
-from raftstore.store.transport.revocations import revoked_path
 from raftstore.system.shell import quoted
+from raftstore.transport.revocations import revoked_path
 
 _OURS = ("var/lib/raftstore", "var/log/raftstore", "run/raftstore")  # besides /etc/raftstore
 

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from raftstore.config.reading import NODE_ID
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook.places import GatedPlace
 from raftstore.install.machine import InstallError, Machine
 from raftstore.service.options import RunOptions
 from raftstore.system.text_files import read_file, refuse_undecodable

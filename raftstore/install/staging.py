@@ -18,10 +18,10 @@ from raftstore.install.places import file_places
 from raftstore.manage.bundles.file_format import AUTHORITY, CERTIFICATE, CONFIG, KEY, SERVER_KEY, Bundle, BundleError
 from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
-from raftstore.store.transport.certs import read_revoked
-from raftstore.store.transport.pem import certificates_in, key_block_in, pem_of
-from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.atomic_files import write_atomically
+from raftstore.transport.certs import read_revoked
+from raftstore.transport.pem import certificates_in, key_block_in, pem_of
+from raftstore.transport.tls import TlsFiles, check_files
 from raftstore.wireguard.clients.keys import read_key
 
 

@@ -13,8 +13,6 @@ from raftstore.manage.backup.recovery import restore_cluster as restore_cluster
 from raftstore.manage.backup.saving import SavedState as SavedState
 from raftstore.manage.backup.saving import load_backup as load_backup
 from raftstore.manage.backup.saving import save_backup as save_backup
-from raftstore.manage.causes import Cause as Cause
-from raftstore.manage.causes import Condition as Condition
 from raftstore.manage.certificates.revocation import NotEnforcedError as NotEnforcedError
 from raftstore.manage.certificates.revocation import Revoked as Revoked
 from raftstore.manage.certificates.revocation import forget_revocations as forget_revocations
@@ -28,8 +26,6 @@ from raftstore.manage.errors import DamagedBackupError as DamagedBackupError
 from raftstore.manage.errors import NoNodeAnswersError as NoNodeAnswersError
 from raftstore.manage.errors import ProcedureError as ProcedureError
 from raftstore.manage.errors import RefusedError as RefusedError
-from raftstore.manage.health import Health as Health
-from raftstore.manage.health import check_health as check_health
 from raftstore.manage.maintenance import drain_node as drain_node
 from raftstore.manage.maintenance import fail_over as fail_over
 from raftstore.manage.maintenance import transfer_leadership as transfer_leadership
@@ -46,9 +42,13 @@ from raftstore.manage.members.membership import promote_member as promote_member
 from raftstore.manage.members.membership import remove_member as remove_member
 from raftstore.manage.members.membership import replace_member as replace_member
 from raftstore.manage.members.membership import update_member as update_member
-from raftstore.manage.verdict import Verdict as Verdict
-from raftstore.manage.views import Row as Row
-from raftstore.manage.views import Unanswered as Unanswered
+from raftstore.manage.status.causes import Cause as Cause
+from raftstore.manage.status.causes import Condition as Condition
+from raftstore.manage.status.health import Health as Health
+from raftstore.manage.status.health import check_health as check_health
+from raftstore.manage.status.verdict import Verdict as Verdict
+from raftstore.manage.status.views import Row as Row
+from raftstore.manage.status.views import Unanswered as Unanswered
 from raftstore.manage.wireguard.changing import ChangedWireguardClient as ChangedWireguardClient
 from raftstore.manage.wireguard.changing import set_wireguard_client as set_wireguard_client
 from raftstore.manage.wireguard.client_settings import WireguardClientSettings as WireguardClientSettings

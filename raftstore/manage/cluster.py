@@ -26,9 +26,9 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import CHECK_DNS, RENEW, USE_OWN_RELEASE, NoNodeAnswersError
-from raftstore.manage.missing_addresses import about_nat
 from raftstore.manage.starting import runs_as_services, service_start
-from raftstore.manage.views import (
+from raftstore.manage.status.missing_addresses import about_nat
+from raftstore.manage.status.views import (
     NOT_IN_FILE,
     WAITS_LONGER,
     TimedOut,
@@ -192,7 +192,7 @@ class Cluster:
         api = node.api
         if api.path is not None:
             return Client(f"unix:{api.path}", timeout_s=timeout_s, node_id=node.id)
-        from raftstore.store.transport.certs import read_revoked  # a Unix socket does not need this import
+        from raftstore.transport.certs import read_revoked  # a Unix socket does not need this import
 
         revoked = read_revoked(self.config.ca_path)
         local = self._local_endpoint(node)
@@ -205,7 +205,7 @@ class Cluster:
         Many NAT routers do not let a machine reach its own public address. Nothing here proves that this is the node's
         machine, because many have the same private address. The client finds that out from the certificate.
         """
-        from raftstore.store.transport import own_address  # a Unix socket does not need this import
+        from raftstore.transport import own_address  # a Unix socket does not need this import
 
         address = node.api_bind
         if address is None or address == node.api.address:

@@ -145,7 +145,7 @@ def _has_certificate(config: ClusterConfig, node_id: str) -> bool:
     cert = config.tls_dir / f"{node_id}.pem"
     if not os.path.exists(cert):
         return False
-    from raftstore.store.transport.tls import TlsFiles, check_files  # This needs a large library.
+    from raftstore.transport.tls import TlsFiles, check_files  # This needs a large library.
 
     try:
         check_files(TlsFiles(config.ca_path, cert, cert.with_suffix(".key")), config.cluster, node_id)

@@ -24,13 +24,13 @@ from raftstore.manage.progress import Progress, silent
 from raftstore.manage.starting import has_own_machine
 from raftstore.manage.wireguard.old_server import Host, check_is_enough, table_for
 from raftstore.members import WITNESS
-from raftstore.store.storage import identity
-from raftstore.store.storage.marks import StartMark, is_unused, write_start_mark
-from raftstore.store.storage.owned_disk import OwnedDisk
-from raftstore.store.transport.certs import create_ca, revoked_path
+from raftstore.storage import identity
+from raftstore.storage.markers import StartMark, is_unused, write_start_mark
+from raftstore.storage.owned_disk import OwnedDisk
 from raftstore.system.atomic_files import WantedFile, write_together
 from raftstore.system.foreign_links import real_path, remove_file
 from raftstore.system.shell import shell_command
+from raftstore.transport.certs import create_ca, revoked_path
 from raftstore.wireguard.clients.keys import new_key, public_key, read_key
 from raftstore.wireguard.server_files.model import Server
 

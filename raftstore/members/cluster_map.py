@@ -2,7 +2,7 @@
 
 The map is stored in the log, as its own kind of entry. All nodes therefore agree on it, and it can change while the
 cluster is serving. Each entry holds the whole map, never a diff. Raft counts votes by the latest map in its log,
-committed or not (raftstore/store/raft/journal.py). The ownership machine starts using a map when it applies it.
+committed or not (raftstore/raft/journal.py). The ownership machine starts using a map when it applies it.
 
 **The seat.** A *store id* is a random number that identifies one data directory, generated when the directory is
 initialized. A member has a seat when its role votes and the map names the store id of its directory. Only seats count
@@ -16,7 +16,7 @@ changes one seat at a time, so two leaders can never both commit. All the rules 
 The id of a restored cluster identifies its predecessor (`lineage.py`).
 
 The map also holds the public addresses of the nodes (`public_addresses.py`) and the revoked certificates
-(`revoked_names.py`). `raftstore/store/transport/revocations.py` handles the `revoked` file, and
+(`revoked_names.py`). `raftstore/transport/revocations.py` handles the `revoked` file, and
 `raftstore/manage/certificates/revocation.py` implements the revocation procedure.
 """
 
@@ -38,7 +38,7 @@ ROLES: Final = (VOTER, LEARNER, WITNESS)
 
 # The protocol levels that this release supports. All nodes write messages and entries at the level of the cluster map.
 LEVEL_MIN: Final = 1
-LEVEL_SERVED: Final = 4  # Below it a node takes no lease, and raises the level (raftstore/store/core/levels.py).
+LEVEL_SERVED: Final = 4  # Below it a node takes no lease, and raises the level (raftstore/core/levels.py).
 LEVEL_MAX: Final = 5
 HOLD_VARIABLE: Final = "RAFTSTORE_LEVEL_MAX"  # the environment variable that keeps a node from announcing higher levels
 

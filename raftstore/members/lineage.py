@@ -2,7 +2,7 @@
 
 `recover` and `snapshot restore` create a *successor*. Its id consists of ten random hex digits followed by the first
 twenty of the previous id. It thus also identifies the cluster before that one, unless its suffix marks it as converted
-(raftstore/store/converted.py).
+(raftstore/storage/converted.py).
 
 The id is the one thing that every member knows, at every protocol level, and that every hello and every backup
 contains. The chance that two clusters get the same ten digits is one in 2^40.

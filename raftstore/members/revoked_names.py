@@ -2,7 +2,7 @@
 
 A certificate with such a name is refused if its `notBefore` is earlier than that time, in Unix seconds. No entry
 applies forever, and none is far in the future, so issuing a new certificate undoes any mistake, even without a
-majority. Lines in the `revoked` file (raftstore/store/transport/revocations.py) apply as well, regardless of the
+majority. Lines in the `revoked` file (raftstore/transport/revocations.py) apply as well, regardless of the
 cluster map.
 
 Entries never expire, because the cluster does not know when a certificate does. They survive `recover`, and the restore

@@ -1,7 +1,7 @@
 """Decides between two processes that have one member's id, and whether the loser's data directory is marked.
 
 The *claimant* has dialed a peer, and that peer's probes have found only a *rival* at the member's address
-(raftstore/store/transport/duplicates.py). The first row that applies decides:
+(raftstore/transport/duplicates.py). The first row that applies decides:
 
 | the peer sees that | the claimant | its directory |
 |---|---|---|

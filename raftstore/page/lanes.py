@@ -10,10 +10,10 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from raftstore.ownership.events import Kind
 from raftstore.page.history import Event, address_in, is_takeover
 from raftstore.page.leases import LeaseHistory, LeaseState
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
-from raftstore.store.ownership.events import Kind
 from raftstore.types import Session, SessionState
 
 EVENTS_MAX = 10_000  # how many recent audit events are kept

@@ -11,12 +11,12 @@ from collections import defaultdict
 from contextlib import aclosing
 from typing import NamedTuple
 
+from raftstore.audit.lines import GAP_EVENT
+from raftstore.audit.search import entries_changed_by
 from raftstore.errors import RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.page.history import Event
 from raftstore.page.lanes import CREATION_EVENTS
-from raftstore.store.audit.lines import GAP_EVENT
-from raftstore.store.audit.search import entries_changed_by
 from raftstore.system.shell import shell_command
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 

@@ -16,11 +16,11 @@ from raftstore.client import Client
 from raftstore.config.tables import FLOATING
 from raftstore.errors import RaftstoreError
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.links import ask_until_settled
-from raftstore.manage.remarks import remarks
-from raftstore.manage.takeover import takeovers
-from raftstore.manage.verdict import verdict
-from raftstore.manage.views import GONE, Views, answers, best_of, knowing, lease_of, releases, rows
+from raftstore.manage.status.links import ask_until_settled
+from raftstore.manage.status.remarks import remarks
+from raftstore.manage.status.takeover import takeovers
+from raftstore.manage.status.verdict import verdict
+from raftstore.manage.status.views import GONE, Views, answers, best_of, knowing, lease_of, releases, rows
 from raftstore.members import WITNESS
 from raftstore.page import history
 from raftstore.page.clients import ClientList, Selection

@@ -5,7 +5,7 @@ could take them. A gateway that may resign waits without a lease instead, and it
 (`raftstore/gateway/lifecycle.py`).
 
 The node's own address and DNS are not handled here, because the node can work without them while its listener waits
-(`raftstore/store/transport/listener.py`).
+(`raftstore/transport/listener.py`).
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from pathlib import Path
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
-from raftstore.store.storage import identity
-from raftstore.store.transport.tls import CertificateDatesError, TlsFiles, check_name, check_usable, server_context
+from raftstore.storage import identity
 from raftstore.system.shell import shell_command
+from raftstore.transport.tls import CertificateDatesError, TlsFiles, check_name, check_usable, server_context
 
 log = logging.getLogger("raftstore.cli.boot")  # Operators filter their logs by this name.
 

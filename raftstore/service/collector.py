@@ -15,8 +15,8 @@ import gc
 import sys
 from collections.abc import Callable
 
-from raftstore.store.node.node import Node
-from raftstore.store.node.service_api import SessionCounts, count_sessions
+from raftstore.node.node import Node
+from raftstore.node.service_api import SessionCounts, count_sessions
 from raftstore.system.gc_tuning import COLLECT_AFTER_ALLOCATIONS
 
 YOUNG_INTERVAL_S = 1.0  # how often new objects are collected. Each time visits all calls in flight.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.tables import FLOATING
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook.places import GatedPlace
 from raftstore.members import WITNESS
 
 

@@ -15,27 +15,27 @@ from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_program import HookError, HookMissingError
-from raftstore.service.boot import Boot, check_certificates
-from raftstore.service.collector import collect_garbage
-from raftstore.service.resumer import Resumer
-from raftstore.service.signals import Signals
-from raftstore.status import GatewayStatus
-from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
-from raftstore.store.node.health_port import HealthPort, ports_of_service
-from raftstore.store.node.node import Node
-from raftstore.store.node.service_api import (
+from raftstore.hook.gateway import Hook
+from raftstore.hook.program import HookError, HookMissingError
+from raftstore.node.health_port import HealthPort, ports_of_service
+from raftstore.node.http.server import DESCRIPTORS_MAX, AdminServer
+from raftstore.node.node import Node
+from raftstore.node.service_api import (
     extend_status,
     has_stopped_on_full_disk,
     resume_arrivals_with,
     set_release_timeout,
 )
-from raftstore.store.storage.failures import is_disk_full
-from raftstore.store.storage.pinned_disk import DIRECTORY_CHANGED
-from raftstore.store.transport.tls import TlsFiles
+from raftstore.service.boot import Boot, check_certificates
+from raftstore.service.collector import collect_garbage
+from raftstore.service.resumer import Resumer
+from raftstore.service.signals import Signals
+from raftstore.status import GatewayStatus
+from raftstore.storage.failures import is_disk_full
+from raftstore.storage.pinned_disk import DIRECTORY_CHANGED
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.system.programs import NotReadyYet
+from raftstore.transport.tls import TlsFiles
 
 log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from raftstore.errors import RaftstoreError
-from raftstore.store.node.gateway_api import Node, take_up
+from raftstore.node.gateway_api import Node, take_up
 from raftstore.system.tasks import TaskSet
 from raftstore.types import Session, SessionState
 

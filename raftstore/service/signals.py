@@ -7,8 +7,8 @@ import logging
 import os
 import signal
 
-from raftstore.store.node.node import Node
-from raftstore.store.node.service_api import certificates_in_use
+from raftstore.node.node import Node
+from raftstore.node.service_api import certificates_in_use
 from raftstore.system.signals import survive_routine_signals
 
 log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.

@@ -1,8 +1,8 @@
 """The interfaces through which a node uses its disk: `File` and `Disk`.
 
 A real node gets `OsDisk`, a thin wrapper around the system calls. The simulator substitutes its own, so that it can
-drop unsynced writes, fail a sync, and replay every run exactly. That works only because `raftstore/store/core`,
-`raftstore/store/raft` and `raftstore/store/storage` never open files any other way.
+drop unsynced writes, fail a sync, and replay every run exactly. That works only because `raftstore/core`,
+`raftstore/raft` and `raftstore/storage` never open files any other way.
 
 Each method documents its guarantees about threads and crashes. The argument that no acknowledged write is lost depends
 on these guarantees, so every implementation must provide them.

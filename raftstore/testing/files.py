@@ -13,8 +13,8 @@ from typing import Any
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import TransportError
-from raftstore.store.transport.certs import create_ca, issue_node
 from raftstore.system.socket_paths import UNIX_PATH_BYTES_MAX
+from raftstore.transport.certs import create_ca, issue_node
 
 CONFIG_NAME = "cluster.conf"
 SMALL_DISK = {"disk_free_min_bytes": 16 << 20, "wal_segment_bytes": 8 << 20}  # temporary directories are often small

@@ -24,7 +24,7 @@ _END_REASONS = _REASONS | {
     *("WORKER_STOPPING", "CONNECTION_LOST", "WORKER_LOST"),
 }
 _SIMILARITY = 0.8  # A string that is less like every known reason counts as a reason of the program's own.
-_HANDLE = "raftstore.store.node.host.handles.BaseHandle"
+_HANDLE = "raftstore.host.handle.BaseHandle"
 
 
 class RaftstorePlugin(Plugin):

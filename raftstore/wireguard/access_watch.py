@@ -9,7 +9,7 @@ from typing import Any
 
 from raftstore.config import WireguardTable
 from raftstore.errors import Unavailable
-from raftstore.store.node.gateway_api import Node
+from raftstore.node.gateway_api import Node
 from raftstore.system.programs import CommandError, NotReadyYet
 from raftstore.wireguard.clients.client_file import dns_servers
 from raftstore.wireguard.clients.file_settings import FILE_SETTINGS, for_files

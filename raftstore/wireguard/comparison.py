@@ -21,8 +21,8 @@ from itertools import islice
 from raftstore.config import WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.gateway.checks import Fault
+from raftstore.node.gateway_api import Fitness, GatewayApi
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import Fitness, GatewayApi
 from raftstore.system.wording import counted, listed
 from raftstore.wireguard.kernel.forwarding import ExtraLan
 from raftstore.wireguard.shared_settings import (

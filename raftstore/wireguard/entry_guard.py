@@ -27,7 +27,7 @@ from raftstore.config.tables import FLOATING
 from raftstore.errors import Unavailable
 from raftstore.gateway.installed import CARRY_MAX_S
 from raftstore.members import ClusterMap
-from raftstore.store.node.gateway_api import Node
+from raftstore.node.gateway_api import Node
 from raftstore.system.programs import CommandError, NotReadyYet
 from raftstore.wireguard.clients.entry import printable
 from raftstore.wireguard.clients.file_settings import FILE_SETTINGS

@@ -17,7 +17,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
-from raftstore.store.node.gateway_api import GatewayApi
+from raftstore.node.gateway_api import GatewayApi
 from raftstore.system.shell import shell_command
 from raftstore.system.wording import counted
 from raftstore.types import Table

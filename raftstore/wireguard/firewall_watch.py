@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 
 from raftstore.config import WireguardTable
 from raftstore.gateway.checks import HealthCheck
-from raftstore.store.node.gateway_api import Fitness
+from raftstore.node.gateway_api import Fitness
 from raftstore.system.firewall.iptables import has_legacy_tables
 from raftstore.system.firewall.listing import LISTED_CHARS_PER_S, list_firewall
 from raftstore.system.firewall.model import Packet

@@ -28,9 +28,9 @@ from raftstore.gateway.health import DATA_PATH, REPORT
 from raftstore.gateway.installed import FixedEndpoints
 from raftstore.gateway.loops import COMPARE_S, Work
 from raftstore.gateway.traffic import Traffic
+from raftstore.node.gateway_api import DataPathInfo, Fitness, Node, check_node
 from raftstore.protocol.gateway_names import CONNTRACK_FULL, NOWHERE
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import DataPathInfo, Fitness, Node, check_node
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.types import Session, Table

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from raftstore.config import Address
 from raftstore.errors import Unavailable
-from raftstore.store.node.gateway_api import GatewayApi
+from raftstore.node.gateway_api import GatewayApi
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.resolver import BackgroundResolver
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from raftstore.audit.compression import Compression
+from raftstore.audit.read import OS_DISK
+from raftstore.audit.trail import AuditTrail, Pace
 from raftstore.config.tables import AuditTable
-from raftstore.store.audit.compression import Compression
-from raftstore.store.audit.read import OS_DISK
-from raftstore.store.audit.trail import AuditTrail, Pace
-from raftstore.store.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
-from raftstore.store.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED
+from raftstore.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
+from raftstore.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED
 
 if TYPE_CHECKING:
     pass

@@ -19,10 +19,10 @@ from typing import NamedTuple
 import pytest
 
 from raftstore.members import Member
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.snapshot import FrozenState
-from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
-from raftstore.store.storage.wal_format import digest16
+from raftstore.ownership import StateMachine
+from raftstore.ownership.snapshot import FrozenState
+from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.storage.wal_format import digest16
 from tests.support.fake_cluster import WAIT_S, FakeCluster
 from tests.support.machines import encode_map
 

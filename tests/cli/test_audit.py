@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftstore.store.audit import search
-from raftstore.store.audit.lines import gap_line, parse_line
-from raftstore.store.ownership.records import ATTACHED
-from raftstore.store.storage.owned_disk import OwnedDisk
+from raftstore.audit import search
+from raftstore.audit.lines import gap_line, parse_line
+from raftstore.ownership.records import ATTACHED
+from raftstore.storage.owned_disk import OwnedDisk
 from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, event, write
 from tests.support.fake_cluster import CONFIG, cli
 

@@ -5,14 +5,14 @@ import json
 import pytest
 
 from raftstore import Binding
+from raftstore.audit.trail import AuditTrail
 from raftstore.cli.audit import line_of
 from raftstore.config.tables import AuditTable
 from raftstore.members import CLIENT_ADDRESSES, Member
+from raftstore.ownership import StateMachine
+from raftstore.ownership.events import event_as_dict
 from raftstore.protocol import ops
 from raftstore.protocol.gateway_names import ASLEEP, NOWHERE
-from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.events import event_as_dict
 from tests.support.fake_cluster import cli
 from tests.support.machines import encode_batch, encode_map, pack
 

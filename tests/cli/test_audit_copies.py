@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from raftstore.audit import search
+from raftstore.audit.archive import archive_files
+from raftstore.audit.read import list_files
+from raftstore.audit.trail import AuditTrail, Pace
 from raftstore.cli import audit
 from raftstore.config.tables import AuditTable
-from raftstore.store.audit import search
-from raftstore.store.audit.archive import archive_files
-from raftstore.store.audit.read import list_files
-from raftstore.store.audit.trail import AuditTrail, Pace
-from raftstore.store.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
-from raftstore.store.ownership.records import ATTACHED
+from raftstore.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
+from raftstore.ownership.records import ATTACHED
 from raftstore.system.times import format_timestamp
 from tests.support.fake_cluster import cli
 

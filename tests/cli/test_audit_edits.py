@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from raftstore.store.audit import search, verify
-from raftstore.store.audit.read import list_files
-from raftstore.store.ownership.records import ATTACHED
+from raftstore.audit import search, verify
+from raftstore.audit.read import list_files
+from raftstore.ownership.records import ATTACHED
 from tests.cli.audit_rig import EVENING_MS, HISTORY, event, write
 from tests.support.fake_cluster import cli
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from raftstore.store.audit import archive as archiving
-from raftstore.store.audit.lines import first_of, is_compressed
-from raftstore.store.audit.read import list_files
-from raftstore.store.audit.search import events_since
+from raftstore.audit import archive as archiving
+from raftstore.audit.lines import first_of, is_compressed
+from raftstore.audit.read import list_files
+from raftstore.audit.search import events_since
 from raftstore.system import mounts
 from tests.cli.audit_rig import EVENING_MS, compress, write
 from tests.support.fake_cluster import CONFIG, cli

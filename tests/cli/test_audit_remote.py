@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import manage
+from raftstore.audit.archive import archive_files
+from raftstore.audit.lines import is_compressed
+from raftstore.audit.read import list_files
 from raftstore.client import RequestFailed
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.manage.audit import trails as audit_trails
-from raftstore.store.admin import audit_files
-from raftstore.store.audit.archive import archive_files
-from raftstore.store.audit.lines import is_compressed
-from raftstore.store.audit.read import list_files
-from raftstore.store.ownership.records import ATTACHED
+from raftstore.node.http import audit_files
+from raftstore.ownership.records import ATTACHED
 from tests.cli.audit_rig import EVENING_MS, FORGED, HISTORY, compress, event, write
 from tests.support.fake_cluster import CONFIG, WAIT_S, cli
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from raftstore.audit.read import list_files, read_events
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode
-from raftstore.store.audit.read import list_files, read_events
 from raftstore.testing.waiting import until
 from tests.cli.audit_rig import write
 from tests.store.node.one_node import PATIENCE_S, config_in

@@ -25,11 +25,11 @@ from raftstore.client import Client
 from raftstore.errors import CorruptionError
 from raftstore.manage.backup import recovery
 from raftstore.members import Member
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.snapshot import FrozenState
-from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.wal_format import digest16
+from raftstore.ownership import StateMachine
+from raftstore.ownership.snapshot import FrozenState
+from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.storage.store import Store
+from raftstore.storage.wal_format import digest16
 from raftstore.system.disk import OsDisk
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.machines import encode_map

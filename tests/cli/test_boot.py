@@ -20,7 +20,6 @@ import pytest
 from raftstore import Binding, Node
 from raftstore.errors import TransportError
 from raftstore.service import boot
-from raftstore.store.transport.certs import BACKDATE, LEAF_LIFE, Issued, issue_node
 from raftstore.system import programs
 from raftstore.system.programs import which
 from raftstore.testing.devices import make_device, why_no_tunnel
@@ -28,6 +27,7 @@ from raftstore.testing.files import CONFIG_NAME, free_ports
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import WaitFailed, wait_until
+from raftstore.transport.certs import BACKDATE, LEAF_LIFE, Issued, issue_node
 from raftstore.wireguard.clients.keys import new_key
 
 pytestmark = pytest.mark.real_clock

@@ -15,8 +15,8 @@ from raftstore.cli.target import Target
 from raftstore.config import ClusterConfig
 from raftstore.errors import TransportError
 from raftstore.manage import ProcedureError
-from raftstore.store.transport.certs import create_ca, read_revoked
-from raftstore.store.transport.tls import TlsFiles, check_files, client_context, uris_in
+from raftstore.transport.certs import create_ca, read_revoked
+from raftstore.transport.tls import TlsFiles, check_files, client_context, uris_in
 
 
 def cli(*arguments: str) -> Result:

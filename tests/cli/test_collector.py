@@ -8,8 +8,8 @@ import weakref
 import pytest
 
 from raftstore import local_cluster
+from raftstore.node.service_api import SessionCounts
 from raftstore.service.collector import FULL_INTERVAL_MAX_S, FULL_INTERVAL_MIN_S, Collector, collect_garbage
-from raftstore.store.node.service_api import SessionCounts
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
 

@@ -7,6 +7,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from raftstore.audit.heads import read_heads, sign_head
 from raftstore.cli.target import Target
 from raftstore.config import ClusterConfig
 from raftstore.doctor.certificates import check_certificates
@@ -14,10 +15,9 @@ from raftstore.doctor.report import Verdict
 from raftstore.manage.certificates import rotation
 from raftstore.manage.members.node_files import prepare
 from raftstore.members import Member
-from raftstore.store.audit.heads import read_heads, sign_head
-from raftstore.store.transport.certs import create_ca
-from raftstore.store.transport.pem import certificates_in
-from raftstore.store.transport.tls import (
+from raftstore.transport.certs import create_ca
+from raftstore.transport.pem import certificates_in
+from raftstore.transport.tls import (
     TlsContexts,
     TlsFiles,
     check_files,

@@ -8,7 +8,7 @@ import pytest
 from raftstore.client import Client, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import TransportError
-from raftstore.store.admin.server import AdminServer
+from raftstore.node.http.server import AdminServer
 from tests.support.fake_cluster import cli
 from tests.support.fake_node import FakeNode
 

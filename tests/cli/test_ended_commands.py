@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 
 from raftstore.manage.certificates.issuing import certify
-from raftstore.store.transport.certs import Issued, create_ca
+from raftstore.transport.certs import Issued, create_ca
 from raftstore.wireguard.clients.entry import CLIENTS
 from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.cli.ending_rig import (

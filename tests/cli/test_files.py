@@ -23,11 +23,11 @@ from raftstore.client import Client, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import StorageError, TransportError
 from raftstore.service.process import LATE_POLLS, _notify_when_ready, serve
-from raftstore.store.storage.store import Store
-from raftstore.store.transport.tls import TlsFiles, check_files
+from raftstore.storage.store import Store
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
+from raftstore.transport.tls import TlsFiles, check_files
 from tests.cli.command_tree import commands
 from tests.support.effort import SMALL_LOG
 from tests.support.fake_cluster import cli

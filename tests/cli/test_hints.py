@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from raftstore.errors import OutcomeUnknown
-from raftstore.store.transport.key_modes import advice_on_mode
+from raftstore.transport.key_modes import advice_on_mode
 from raftstore.types import OpId
 from raftstore.wireguard.clients.entry import unreadable
 from tests.support.fake_cluster import CONFIG, cli

@@ -4,7 +4,7 @@ import pytest
 
 from raftstore import InvalidArgument, Reason, Rejected
 from raftstore.manage import maintenance
-from raftstore.store.transport.certs import READ, issue_client
+from raftstore.transport.certs import READ, issue_client
 from tests.support.fake_node import first_map
 from tests.support.links import Pki
 

@@ -5,8 +5,8 @@ import pytest
 
 from raftstore import BlockingNode, TransportError
 from raftstore.cli.main import main
-from raftstore.store.transport import tls
 from raftstore.testing.files import free_ports, write_cluster
+from raftstore.transport import tls
 from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.cli.command_tree import commands
 from tests.support.fake_cluster import cli

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import raftstore
-from raftstore.store.transport.certs import create_ca
+from raftstore.transport.certs import create_ca
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -14,11 +14,11 @@ from raftstore.config import ClusterConfig
 from raftstore.manage import new_cluster
 from raftstore.manage.bundles.file_format import SERVER_KEY, read_bundle
 from raftstore.service.boot import check_certificates
-from raftstore.store.storage.store import Store
-from raftstore.store.transport.tls import TlsFiles, check_files
+from raftstore.storage.store import Store
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
+from raftstore.transport.tls import TlsFiles, check_files
 from raftstore.wireguard.clients.keys import new_key
 from tests.support.effort import SMALL_LOG
 from tests.support.fake_cluster import cli

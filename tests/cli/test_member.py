@@ -23,7 +23,7 @@ from raftstore.manage.members.node_files import forget, prepare
 from raftstore.members import LEARNER, VOTER, WITNESS, ClusterMap, Member
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.service.process import _notify_when_ready
-from raftstore.store.transport.tls import TlsFiles, check_files
+from raftstore.transport.tls import TlsFiles, check_files
 from raftstore.types import Reason
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import first_map

@@ -15,10 +15,10 @@ import pytest
 
 from raftstore.client import Client, Forbidden
 from raftstore.config import Address, ApiEndpoint, ClusterConfig
-from raftstore.store.transport.certs import LEAF_LIFE, issue_node
-from raftstore.store.transport.tls import server_context
 from raftstore.system.times import format_timestamp
 from raftstore.testing.waiting import until
+from raftstore.transport.certs import LEAF_LIFE, issue_node
+from raftstore.transport.tls import server_context
 from raftstore.types import OpId
 from raftstore.version import __version__
 from tests.support.fake_cluster import CONFIG, cli

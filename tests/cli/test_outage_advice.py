@@ -4,9 +4,9 @@ import pytest
 
 from raftstore.config import ClusterConfig
 from raftstore.config.timings import BUSY
-from raftstore.manage.remarks import remarks
-from raftstore.manage.verdict import verdict
-from raftstore.manage.views import TimedOut, Unanswered
+from raftstore.manage.status.remarks import remarks
+from raftstore.manage.status.verdict import verdict
+from raftstore.manage.status.views import TimedOut, Unanswered
 from tests.support.fake_node import FakeNode, first_map
 
 OFF = TimedOut("no answer in time (--timeout waits longer)")

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from raftstore.store.admin.server import AdminServer
+from raftstore.node.http.server import AdminServer
 
 
 @pytest.fixture

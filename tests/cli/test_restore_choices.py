@@ -7,15 +7,15 @@ from raftstore.config import ClusterConfig
 from raftstore.manage.backup import recovery
 from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import CLIENT_ADDRESSES, LEVEL_MAX, Member
+from raftstore.ownership import StateMachine
+from raftstore.ownership.records import RECOVERING, TERMINATED
+from raftstore.ownership.snapshot import FrozenState
 from raftstore.protocol import ops
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.records import RECOVERING, TERMINATED
-from raftstore.store.ownership.snapshot import FrozenState
-from raftstore.store.raft.journal import NEW_MAP, REGULAR
-from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import HardState
-from raftstore.store.storage.wal_format import digest16
+from raftstore.raft.journal import NEW_MAP, REGULAR
+from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.storage.store import Store
+from raftstore.storage.values import HardState
+from raftstore.storage.wal_format import digest16
 from raftstore.system.disk import OsDisk
 from tests.support.effort import SMALL_LOG
 from tests.support.fake_cluster import CONFIG, cli

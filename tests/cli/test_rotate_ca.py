@@ -15,8 +15,8 @@ import pytest
 
 from raftstore.cli.target import Target
 from raftstore.manage.members.node_files import forget
-from raftstore.store.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
-from raftstore.store.transport.tls import TlsContexts, TlsFiles, certificates_in, short
+from raftstore.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
+from raftstore.transport.tls import TlsContexts, TlsFiles, certificates_in, short
 from tests.support.fake_node import first_map
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftstore.core.proposals import BEFORE_PROPOSAL
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.routing import Placement
-from raftstore.store.core.proposals import BEFORE_PROPOSAL
 from raftstore.types import Binding, OpId, Reason, SessionState, with_value
 
 if TYPE_CHECKING:

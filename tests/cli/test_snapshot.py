@@ -10,6 +10,9 @@ import msgpack
 import pytest
 
 from raftstore import manage
+from raftstore.audit.read import read_events
+from raftstore.audit.trail import AuditTrail
+from raftstore.audit.verify import verify_files
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import AuditTable
@@ -17,17 +20,14 @@ from raftstore.errors import Unavailable
 from raftstore.manage.backup import recovery
 from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import Member, read_map_entry
+from raftstore.ownership import StateMachine
+from raftstore.ownership.snapshot import FrozenState
 from raftstore.protocol import ops
-from raftstore.store.audit.read import read_events
-from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.audit.verify import verify_files
-from raftstore.store.formats import SNAPSHOT_FORMATS
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.snapshot import FrozenState
-from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import HardState
-from raftstore.store.storage.wal_format import digest16
+from raftstore.protocol.formats import SNAPSHOT_FORMATS
+from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.storage.store import Store
+from raftstore.storage.values import HardState
+from raftstore.storage.wal_format import digest16
 from raftstore.system.disk import OsDisk
 from raftstore.types import Reason
 from tests.support.effort import SMALL_LOG

@@ -14,11 +14,11 @@ from raftstore import manage
 from raftstore.client import Client
 from raftstore.errors import FormatError
 from raftstore.members import LEVEL_MAX, Member
-from raftstore.store.formats import SNAPSHOT_FORMATS
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.snapshot import FrozenState
-from raftstore.store.storage.snapshot_format import HEADER_BYTES, TRAILER_BYTES, SnapshotHeader, encode_file
-from raftstore.store.storage.wal_format import digest16
+from raftstore.ownership import StateMachine
+from raftstore.ownership.snapshot import FrozenState
+from raftstore.protocol.formats import SNAPSHOT_FORMATS
+from raftstore.storage.snapshot_format import HEADER_BYTES, TRAILER_BYTES, SnapshotHeader, encode_file
+from raftstore.storage.wal_format import digest16
 from tests.support.fake_cluster import CONFIG
 from tests.support.machines import encode_map
 

@@ -10,7 +10,7 @@ from raftstore import manage
 from raftstore.cli.main import COMMANDS
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument
-from raftstore.store.transport.certs import read_revoked
+from raftstore.transport.certs import read_revoked
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, clients_in
 from raftstore.wireguard.clients.expiry import expiry_of
 from raftstore.wireguard.clients.file_settings import FILE_SETTINGS

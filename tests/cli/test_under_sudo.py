@@ -20,9 +20,9 @@ from raftstore import ClusterConfig, Node
 from raftstore.cli.main import main
 from raftstore.errors import RaftstoreError
 from raftstore.manage.wireguard.key_files import KeyFiles
-from raftstore.store.transport.certs import add_revoked, create_ca
 from raftstore.system.saved_text import SavedText
 from raftstore.testing.files import SMALL_DISK, free_ports, temporary_directory, write_config
+from raftstore.transport.certs import add_revoked, create_ca
 from raftstore.wireguard.clients.keys import new_key
 from tests.support.ordinary_user import as_user
 

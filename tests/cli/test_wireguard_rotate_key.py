@@ -16,7 +16,7 @@ from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.install import read_bundle
 from raftstore.manage.wireguard.key_files import KeyFiles
 from raftstore.protocol.gateway_names import ROTATED_KEY
-from raftstore.store.transport.certs import create_ca, issue_node
+from raftstore.transport.certs import create_ca, issue_node
 from raftstore.types import OpId, Reason, Table
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, all_clients_in
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, new_preshared_key, public_key, read_key

@@ -14,9 +14,9 @@ import pytest
 
 from raftstore import BlockingNode, ClusterConfig
 from raftstore.client import Forbidden
-from raftstore.store.transport import certs
-from raftstore.store.transport.pem import certificates_in
 from raftstore.testing.waiting import wait_until
+from raftstore.transport import certs
+from raftstore.transport.pem import certificates_in
 from tests.support.fake_cluster import cli
 
 DOCS = Path(__file__).parents[2] / "docs"

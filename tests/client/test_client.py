@@ -16,7 +16,7 @@ import pytest
 from raftstore.client import Client, NoAnswer, Placed, RequestFailed, Unreachable
 from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
-from raftstore.store.admin import cluster as cluster_routes
+from raftstore.node.http import cluster as cluster_routes
 from raftstore.testing.waiting import until
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 from tests.support.fake_node import FakeNode, first_map

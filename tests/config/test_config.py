@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from raftstore.config import ClusterConfig, WireguardTable
+from raftstore.core.core import TICK_NS
 from raftstore.errors import ConfigError
 from raftstore.members import CLIENT_ADDRESSES, LATER_SETTINGS, SHORT_LEASE
-from raftstore.store.core.core import TICK_NS
 from tests.config.scenes import KeySpec, config, key_table, nodes_of, problem_of, three_nodes
 
 EXAMPLE = Path(__file__).parents[2] / "cluster.conf.example"

@@ -22,14 +22,14 @@ from raftstore import ClusterConfig, Node
 from raftstore.cli.main import main
 from raftstore.doctor import Check, Report, Verdict, clock, examine, tcp_ports
 from raftstore.doctor.certificates import check_certificate
-from raftstore.store.storage.identity import Identity, write_identity
-from raftstore.store.storage.marks import write_replaced_mark
-from raftstore.store.transport import certs
-from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
+from raftstore.storage.identity import Identity, write_identity
+from raftstore.storage.markers import write_replaced_mark
 from raftstore.system import mounts
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports, temporary_directory, write_cluster
 from raftstore.testing.waiting import until
+from raftstore.transport import certs
+from raftstore.transport.certs import LEAF_LIFE, Issued, issue_node
 from tests.doctor.rig import problems, saying
 
 

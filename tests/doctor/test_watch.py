@@ -12,7 +12,7 @@ from raftstore.doctor import Check, Verdict, examination, examine, watch
 from raftstore.doctor.host_names import ResolvedNames
 from raftstore.doctor.jobs import Job
 from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT
-from raftstore.manage.gateways import about_machines, remarks_on_machines
+from raftstore.manage.status.gateways import about_machines, remarks_on_machines
 from raftstore.testing.waiting import wait_until
 from tests.support.statuses import node_status
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from jepsen_like.tunnel.waiting import until
 from raftstore.config.timings import DISTANT
-from raftstore.gateway.hook_watch import CHECK_INTERVAL_S
-from raftstore.store.node.gateway_api import HEALTHY_FOR_MS
+from raftstore.hook.watch import CHECK_INTERVAL_S
+from raftstore.node.gateway_api import HEALTHY_FOR_MS
 from raftstore.testing.network import INSIDE, SIDES, Namespace
 from tests.examples.openvpn_rig import ONCE, UDP, Instance, OpenVpnGateways, is_served
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from jepsen_like.tunnel.waiting import until
-from raftstore.gateway.hook_denials import SharedDenials
+from raftstore.hook.denials import SharedDenials
 from raftstore.system.programs import run
 from tests.examples.openvpn_denials import (
     DENYING,

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from raftstore.gateway.hook_comparison import Connections, parse_list
+from raftstore.hook.comparison import Connections, parse_list
 from raftstore.system.programs import which
 from raftstore.testing.waiting import PATIENCE_S, wait_until
 from tests.examples.openvpn_steps import FAULTS, with_each_fault

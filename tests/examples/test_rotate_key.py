@@ -9,7 +9,7 @@ import pytest
 from examples.recipes import rotate_key
 from raftstore import Seal
 from raftstore.client import Client
-from raftstore.store.node.host import holder
+from raftstore.node.handles import holder
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import PATIENCE_MS, address, both_hosts, servers, socket_of
 

@@ -16,8 +16,8 @@ import aiohttp
 import pytest
 from gunicorn.config import Config
 
+from raftstore.host.dispatch import STOP_RELEASES_MAX_MS
 from raftstore.local import LocalProcesses
-from raftstore.store.node.serving.dispatch import STOP_RELEASES_MAX_MS
 from raftstore.testing.child import ChildProcess, python_environment
 from raftstore.testing.waiting import until
 from tests.support.ordinary_user import as_user

@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.gateway.checks import Fault, HealthCheck
-from raftstore.store.node.gateway_api import Fitness
+from raftstore.node.gateway_api import Fitness
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 from raftstore.gateway import client_table
 from raftstore.gateway.client_table import ClientTable
-from raftstore.store.node.gateway_api import GATEWAYS, GatewayReport, Lease, Leases
+from raftstore.node.gateway_api import GATEWAYS, GatewayReport, Lease, Leases
 from raftstore.types import Table
 from tests.support.node_parts import FakeClock
 

@@ -10,9 +10,9 @@ import pytest
 
 from raftstore import Binding, Reason, Session, SessionState, Unavailable, local_cluster
 from raftstore.gateway import engine, health, installed, reconciler
+from raftstore.host import dispatch
+from raftstore.node import gateway_api
 from raftstore.protocol.gateway_names import ASLEEP, NOWHERE
-from raftstore.store.node import gateway_api
-from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     TIMING,

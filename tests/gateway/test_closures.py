@@ -7,8 +7,8 @@ import pytest
 from raftstore import Gateway, local_cluster
 from raftstore.gateway import UserSpaceGate
 from raftstore.gateway.deadline import CLOSURES_MAX, CLOSURES_WINDOW_NS, ClosureLog
-from raftstore.manage.remarks import remarks
-from raftstore.store.admin.gateway_metrics import gateway_metrics
+from raftstore.manage.status.remarks import remarks
+from raftstore.node.http.gateway_metrics import gateway_metrics
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, change, now
 

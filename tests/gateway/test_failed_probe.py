@@ -4,11 +4,11 @@ import pytest
 
 from raftstore.gateway import evidence, health
 from raftstore.gateway.checks import Fault
-from raftstore.manage.causes import Condition
-from raftstore.manage.verdict import verdict
+from raftstore.manage.status.causes import Condition
+from raftstore.manage.status.verdict import verdict
+from raftstore.node import gateway_api
+from raftstore.node.gateway_api import Fitness, GatewayReport
 from raftstore.protocol.gateway_names import NOWHERE
-from raftstore.store.node import gateway_api
-from raftstore.store.node.gateway_api import Fitness, GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, cut_off, gateways, names_for, serve, until_session
 

@@ -7,10 +7,10 @@ import pytest
 from raftstore import Reason, Unavailable, local_cluster
 from raftstore.gateway import health, loops
 from raftstore.gateway.checks import Fault
-from raftstore.manage.causes import Condition
-from raftstore.manage.verdict import verdict
-from raftstore.store.node import gateway_api
-from raftstore.store.node.gateway_api import Fitness, GatewayReport
+from raftstore.manage.status.causes import Condition
+from raftstore.manage.status.verdict import verdict
+from raftstore.node import gateway_api
+from raftstore.node.gateway_api import Fitness, GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     TIMING,

@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.gateway.standby import StandbyStage
-from raftstore.store.ownership.gateway_reports import GatewayReport
+from raftstore.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
 from tests.gateway.floating_rig import NAMES
 from tests.gateway.standby_rig import site
@@ -77,7 +77,7 @@ async def test_a_holder_that_cannot_report_releases_its_clients():
 
 
 async def test_a_hook_reports_it_and_keeps_no_client_during_an_outage(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftstore.gateway.hook.KEEP_S", 3_600)
+    monkeypatch.setattr("raftstore.hook.gateway.KEEP_S", 3_600)
     async with hook_rig.gateways(tmp_path) as (first, second, third):
         await first.node.create("alice", binding=hook_rig.PHONE)
         first.wall.why_bypassed = WHY

@@ -12,9 +12,9 @@ import pytest
 from raftstore import InvalidArgument, Node, Unavailable, local_cluster
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway import lifecycle
+from raftstore.host import dispatch
+from raftstore.ownership.gateway_reports import GatewayReport
 from raftstore.protocol.gateway_names import NOWHERE
-from raftstore.store.node.serving import dispatch
-from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.system.bpf import ConfinedError
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
@@ -191,8 +191,8 @@ async def test_a_permanently_opened_gate_closes_when_a_gateway_needs_it() -> Non
 
 async def test_the_status_says_why_a_gateway_cannot_report(monkeypatch: pytest.MonkeyPatch) -> None:
     """It serves no client until the others know about it. Here the shared table is full."""
-    monkeypatch.setattr("raftstore.store.ownership.nodes.TABLE_ENTRIES_MAX", 0)
-    monkeypatch.setattr("raftstore.store.ownership.nodes.TABLE_RESERVE", 0)
+    monkeypatch.setattr("raftstore.ownership.nodes.TABLE_ENTRIES_MAX", 0)
+    monkeypatch.setattr("raftstore.ownership.nodes.TABLE_RESERVE", 0)
     async with local_cluster(1, timing=TIMING) as nodes:
         path = DataPath(nodes["vpn-1"], [])
         await path.start()

@@ -23,7 +23,7 @@ DAY_MS = 86_400_000
 
 
 async def test_a_gateway_that_first_starts_on_a_full_table_serves_its_clients(monkeypatch):
-    monkeypatch.setattr("raftstore.store.ownership.nodes.TABLE_ENTRIES_MAX", 1)
+    monkeypatch.setattr("raftstore.ownership.nodes.TABLE_ENTRIES_MAX", 1)
     async with local_cluster(1, timing=TIMING) as nodes:
         await change(nodes["vpn-1"], {"client/alice": b"alice"})
         path = DataPath(nodes["vpn-1"], [])

@@ -9,7 +9,7 @@ import pytest
 
 from raftstore.gateway import engine, reconciler
 from raftstore.gateway.reconciler import SWEEP_ROUNDS_MAX, Agenda, Repairs
-from raftstore.store.ownership import table_journal
+from raftstore.ownership import table_journal
 from raftstore.testing.waiting import until
 from tests.support.data_path import change, end, gateways, serve
 

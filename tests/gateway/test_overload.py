@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from raftstore import Reason, Unavailable, local_cluster
+from raftstore.core import proposals
+from raftstore.node import gateway_api
 from raftstore.protocol.gateway_names import NOWHERE
-from raftstore.store.core import proposals
-from raftstore.store.node import gateway_api
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     carrier,

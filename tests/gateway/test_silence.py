@@ -11,8 +11,8 @@ from raftstore.gateway.evidence import SILENT_CLIENTS, STUCK_CLIENTS
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.traffic import Traffic
+from raftstore.node import gateway_api
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE, UNANSWERED
-from raftstore.store.node import gateway_api
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.support.data_path import REFUSALS, carrier, cut_off, gateways, is_healthy, names_for, serve, until_session

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
-from raftstore.manage.verdict import verdict
-from raftstore.manage.views import Unanswered
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.manage.status.verdict import verdict
+from raftstore.manage.status.views import Unanswered
+from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.testing.waiting import until
 from tests.hook.rig import PHONE, Vpn
 from tests.support.data_path import end, gateways, order_failover, serve, write_reserved

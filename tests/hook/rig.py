@@ -11,8 +11,8 @@ from typing import Any, cast
 
 from raftstore import Binding, Node, local_cluster
 from raftstore.gate import Gate
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook.gateway import Hook
+from raftstore.hook.places import GatedPlace
 from tests.support.data_path import TIMING, FakeGate
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")

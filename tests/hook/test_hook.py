@@ -9,12 +9,13 @@ import pytest
 import uvloop
 
 from raftstore import RaftstoreError, Reason, Rejected, SessionState, Unavailable, local_cluster
-from raftstore.gateway import hook, hook_watch
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_program import HookError
-from raftstore.store.node import gateway_api
-from raftstore.store.node.serving import dispatch
-from raftstore.store.ownership.gateway_reports import GatewayReport
+from raftstore.hook import gateway as hook
+from raftstore.hook import watch as hook_watch
+from raftstore.hook.gateway import Hook
+from raftstore.hook.program import HookError
+from raftstore.host import dispatch
+from raftstore.node import gateway_api
+from raftstore.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, PHONE, SCRIPT, Vpn, gateways
 from tests.support.data_path import TIMING, end, now, remove_member, write_reserved

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import Reason, Rejected
-from raftstore.gateway import hook_admission
+from raftstore.hook import admission as hook_admission
 from raftstore.testing.waiting import until
 from tests.hook.rig import PHONE, SCRIPT, gateways
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore.gateway.hook_clients import VpnClients
+from raftstore.hook.clients import VpnClients
 
 
 @pytest.fixture

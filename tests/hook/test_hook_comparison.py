@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore.gateway.hook_comparison import LIST_LINES_MAX, NOTHING, Kind, Survey, compare, parse_list
+from raftstore.hook.comparison import LIST_LINES_MAX, NOTHING, Kind, Survey, compare, parse_list
 from tests.hook.rig import LAPTOP, PHONE
 
 

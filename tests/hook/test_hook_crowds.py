@@ -12,11 +12,12 @@ from typing import IO, Any
 import pytest
 
 from raftstore import Node, SessionState, local_cluster
-from raftstore.gateway import hook, hook_program
-from raftstore.gateway.hook import PROGRAMS_AT_ONCE, Hook
-from raftstore.gateway.hook_places import GatedPlace
-from raftstore.store.node import gateway_api
-from raftstore.store.node.serving import dispatch
+from raftstore.hook import gateway as hook
+from raftstore.hook import program as hook_program
+from raftstore.hook.gateway import PROGRAMS_AT_ONCE, Hook
+from raftstore.hook.places import GatedPlace
+from raftstore.host import dispatch
+from raftstore.node import gateway_api
 from raftstore.testing.waiting import until
 from tests.hook.rig import PHONE, TestGate
 from tests.support.data_path import cut_off, end, fill_disk, now, order_failover

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftstore.gateway import hook_instances
-from raftstore.gateway.hook_denials import Origin, SharedDenials
-from raftstore.gateway.hook_instances import Port, parse_instances, parse_login
+from raftstore.hook import instances as hook_instances
+from raftstore.hook.denials import Origin, SharedDenials
+from raftstore.hook.instances import Port, parse_instances, parse_login
 from raftstore.protocol.ops import FEW_CHANGES
 
 GATEWAYS = ("vpn-1", "vpn-2", "x" * 32)

@@ -3,7 +3,7 @@
 import pytest
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
-from raftstore.gateway.hook_forwarding import find_blocked, parse_routes
+from raftstore.hook.forwarding import find_blocked, parse_routes
 from raftstore.system.firewall.listing import list_firewall
 from raftstore.system.programs import call_in_child, which
 from raftstore.testing.namespace import Namespace

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from raftstore import RaftstoreError, Reason, Unavailable
-from raftstore.gateway import hook_forwarding, hook_watch
-from raftstore.store.node import gateway_api
+from raftstore.hook import forwarding as hook_forwarding
+from raftstore.hook import watch as hook_watch
+from raftstore.node import gateway_api
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, PHONE, SCRIPT, gateways
 from tests.support.data_path import fill_disk

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from raftstore.store.node.gateway_api import LEASE_LAPSED
+from raftstore.node.gateway_api import LEASE_LAPSED
 from raftstore.testing.waiting import until
 from tests.hook.rig import PHONE, gateways
 from tests.support.data_path import GivenLease, end

@@ -6,8 +6,8 @@ import tempfile
 
 import pytest
 
-from raftstore.gateway import hook_program
-from raftstore.gateway.hook_program import HookMissingError, HookProgram
+from raftstore.hook import program as hook_program
+from raftstore.hook.program import HookMissingError, HookProgram
 from raftstore.system import programs
 
 

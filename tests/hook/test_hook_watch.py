@@ -6,7 +6,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftstore import SessionState
-from raftstore.gateway import hook, hook_absent, hook_program, hook_watch
+from raftstore.hook import absent as hook_absent
+from raftstore.hook import gateway as hook
+from raftstore.hook import program as hook_program
+from raftstore.hook import watch as hook_watch
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, LISTING_SCRIPT, PHONE, gateways
 from tests.support.data_path import end, now

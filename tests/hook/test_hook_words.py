@@ -5,9 +5,9 @@ import tempfile
 import pytest
 
 from raftstore import Rejected, local_cluster
-from raftstore.gateway import hook_watch
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook import watch as hook_watch
+from raftstore.hook.gateway import Hook
+from raftstore.hook.places import GatedPlace
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, PHONE, SCRIPT, TestGate, gateways
 from tests.support.data_path import end, now

@@ -19,16 +19,16 @@ from raftstore import deploy
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError, TransportError
-from raftstore.gateway.hook_places import GatedPlace
+from raftstore.hook.places import GatedPlace
 from raftstore.install import BundleError, InstallError, RunOptions, installing, read_bundle, uninstalling
 from raftstore.manage.bundles.file_format import pack
 from raftstore.manage.certificates import rotation
 from raftstore.manage.certificates.issuing import read_ca
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.members.node_files import forget
-from raftstore.store.storage.identity import Identity, write_identity
-from raftstore.store.transport.certs import create_ca, issue_node
+from raftstore.storage.identity import Identity, write_identity
 from raftstore.system.disk import OsDisk
+from raftstore.transport.certs import create_ca, issue_node
 from raftstore.wireguard.clients.keys import new_key
 from tests.install.scratch_machine import Desk, Host
 from tests.support.fake_cluster import cli

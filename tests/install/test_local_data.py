@@ -9,11 +9,11 @@ from raftstore.install import lookup
 from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import Member
+from raftstore.ownership.snapshot import FrozenState
 from raftstore.protocol.ops import change_table, join
-from raftstore.store.ownership.snapshot import FrozenState
-from raftstore.store.storage import inspect
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import HardState
+from raftstore.storage import inspect
+from raftstore.storage.store import Store
+from raftstore.storage.values import HardState
 from raftstore.system.disk import OsDisk
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key

@@ -18,12 +18,12 @@ from typing import Any, Self
 
 import aiohttp
 
+from raftstore.audit.lines import parse_line
+from raftstore.audit.read import list_files
+from raftstore.audit.verify import VerifyReport, compare, verify_files
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError
-from raftstore.store.audit.lines import parse_line
-from raftstore.store.audit.read import list_files
-from raftstore.store.audit.verify import VerifyReport, compare, verify_files
 from raftstore.testing.files import loopback_nodes, write_config
 from raftstore.testing.processes import LocalProcesses
 from tests.integration.real_waiting import WAIT_S, showing, until

@@ -21,9 +21,9 @@ import pytest
 
 from raftstore import Reason, Rejected
 from raftstore.config.tables import SessionsTable, StorageTable, TimingTable
-from raftstore.store.core.replica import Replica
-from raftstore.store.node.disk.persistence import POLLS_PER_S
-from raftstore.store.transport.interfaces import LinkLimits
+from raftstore.core.replica import Replica
+from raftstore.node.disk.persistence import POLLS_PER_S
+from raftstore.transport.interfaces import LinkLimits
 from tests.store.node.host.rig import address, servers
 from tests.support.census import census
 
@@ -107,10 +107,10 @@ def scale_down(patch):
         module = import_module(module_name)
         value = getattr(module, name)
         patch.setattr(module, name, value * SCALE if path in MULTIPLIED else max(1, value // SCALE))
-    patch.setattr("raftstore.store.node.runtime.POLLS_PER_S", POLLS_PER_S / SCALE)
+    patch.setattr("raftstore.node.runtime.POLLS_PER_S", POLLS_PER_S / SCALE)
     periods = ("ping_interval_ms", "idle_timeout_ms", "check_address_ms")
     slower = {name: getattr(LinkLimits(), name) * SCALE for name in periods}
-    patch.setattr("raftstore.store.node.environment.LinkLimits", partial(LinkLimits, **slower))
+    patch.setattr("raftstore.node.environment.LinkLimits", partial(LinkLimits, **slower))
 
 
 def new_ids_rate(hour):

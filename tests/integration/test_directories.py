@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftstore.store.storage.wal_format import GROUP_HEADER_BYTES, HEADER_BYTES, Record, RecordType, encode_group
-from raftstore.store.storage.wal_reading import LogContents, list_segments, read_log
+from raftstore.storage.wal_format import GROUP_HEADER_BYTES, HEADER_BYTES, Record, RecordType, encode_group
+from raftstore.storage.wal_reading import LogContents, list_segments, read_log
 from raftstore.system.disk import OsDisk
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import binding, created

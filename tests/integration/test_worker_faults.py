@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from raftstore.local import ChildProcess, LocalProcesses, python_environment
-from raftstore.store.admin.metrics import ApiMetrics
+from raftstore.node.http.metrics import ApiMetrics
 from raftstore.testing.child import kill_all
 from raftstore.testing.waiting import until
 from tests.integration.recording_worker import now_ns

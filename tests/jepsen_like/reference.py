@@ -14,8 +14,8 @@ from itertools import groupby
 from random import Random
 from typing import Any, NamedTuple
 
-from raftstore.store.audit.layouts import LEVEL_1
-from raftstore.store.ownership.events import GENESIS_HEAD, chain_next, pack_events
+from raftstore.audit.layouts import LEVEL_1
+from raftstore.ownership.events import GENESIS_HEAD, chain_next, pack_events
 
 MS = 1_000_000
 NODES = ("n1", "n2", "n3")

@@ -12,12 +12,12 @@ from raftstore import manage
 from raftstore.client import Client, Forbidden
 from raftstore.errors import RaftstoreError
 from raftstore.page.confirmation import LeaseCheck
-from raftstore.store.codec import FrameType
-from raftstore.store.transport import open_chains
-from raftstore.store.transport.certs import CLIENT_LIFE, read_revoked
-from raftstore.store.transport.hello import RefusalReason, decode_refusal
-from raftstore.store.transport.tls import TlsFiles, client_context
+from raftstore.protocol.codec import FrameType
 from raftstore.testing.waiting import until
+from raftstore.transport import open_chains
+from raftstore.transport.certs import CLIENT_LIFE, read_revoked
+from raftstore.transport.hello import RefusalReason, decode_refusal
+from raftstore.transport.tls import TlsFiles, client_context
 from raftstore.types import Binding
 from tests.support.links import Stranger
 

@@ -11,8 +11,8 @@ from raftstore import ClusterConfig, manage
 from raftstore.errors import RaftstoreError
 from raftstore.manage.backup import recovery
 from raftstore.manage.backup.recovery import CONFIRMATION
-from raftstore.manage.verdict import verdict
-from raftstore.store.storage.identity import read_identity
+from raftstore.manage.status.verdict import verdict
+from raftstore.storage.identity import read_identity
 from raftstore.system.disk import OsDisk
 from raftstore.testing.waiting import until
 

@@ -6,10 +6,10 @@ import shutil
 import pytest
 
 from raftstore import manage
+from raftstore.audit.read import list_files
+from raftstore.audit.search import events_since
+from raftstore.audit.verify import verify_files
 from raftstore.manage.backup.recovery import CONFIRMATION
-from raftstore.store.audit.read import list_files
-from raftstore.store.audit.search import events_since
-from raftstore.store.audit.verify import verify_files
 
 pytestmark = pytest.mark.slow
 

@@ -6,12 +6,12 @@ import shutil
 import pytest
 
 from raftstore import manage
+from raftstore.core.leader import ENTRIES_IN_FLIGHT_MAX
 from raftstore.errors import StorageError
 from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import stopped_node
-from raftstore.manage.causes import Condition
-from raftstore.manage.verdict import verdict
-from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX
+from raftstore.manage.status.causes import Condition
+from raftstore.manage.status.verdict import verdict
 from raftstore.testing.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -8,10 +8,10 @@ from raftstore.local import local_cluster
 from raftstore.manage.backup import recovery
 from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import CLIENT_ADDRESSES, LEVEL_MAX, Member
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.snapshot import FrozenState
-from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
-from raftstore.store.storage.wal_format import digest16
+from raftstore.ownership import StateMachine
+from raftstore.ownership.snapshot import FrozenState
+from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.storage.wal_format import digest16
 from tests.support.fake_cluster import CONFIG, FakeCluster
 from tests.support.fake_node import first_map
 from tests.support.machines import encode_map

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftstore.manage.levels import about_levels
-from raftstore.manage.views import Unanswered
+from raftstore.manage.status.levels import about_levels
+from raftstore.manage.status.views import Unanswered
 from tests.support.statuses import node_status, peer_status
 
 IDS = ["vpn-1", "vpn-2", "vpn-3"]

@@ -7,8 +7,8 @@ import pytest
 
 from raftstore import manage
 from raftstore.manage.backup.recovery import CONFIRMATION
-from raftstore.store.transport import certs
 from raftstore.testing.waiting import until
+from raftstore.transport import certs
 
 pytestmark = pytest.mark.slow
 

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftstore.manage.causes import Condition
-from raftstore.manage.health import check_health
-from raftstore.manage.links import ask_until_settled
-from raftstore.manage.verdict import problems, verdict
-from raftstore.manage.views import Unanswered
+from raftstore.manage.status.causes import Condition
+from raftstore.manage.status.health import check_health
+from raftstore.manage.status.links import ask_until_settled
+from raftstore.manage.status.verdict import problems, verdict
+from raftstore.manage.status.views import Unanswered
 from tests.support.statuses import node_status, peer_status
 
 
@@ -87,7 +87,7 @@ async def test_a_connection_made_just_after_startup_raises_no_alarm():
 
 
 async def test_a_connection_that_stays_down_is_reported(monkeypatch):
-    monkeypatch.setattr("raftstore.manage.links.CONNECT_WAIT_S", 0.3)
+    monkeypatch.setattr("raftstore.manage.status.links.CONNECT_WAIT_S", 0.3)
     assert (await check_health(Scripted(views_of("abc", "bc")))).causes == ["link_missing"]
 
 

@@ -51,7 +51,7 @@ async def test_commands_set_show_and_remove_public_addresses(running):
 
 
 async def test_the_leader_refuses_addresses_that_no_client_can_use(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.cluster_changes.REFUSED_TIMES", 1)
+    monkeypatch.setattr("raftstore.node.cluster_changes.REFUSED_TIMES", 1)
     async with local_cluster({"a": {"public_address": FIRST}, "b": {"role": "learner"}}) as nodes:
         now = nodes["a"].cluster_map()
         assert (now.public_address("a"), now.public_address("b")) == (FIRST, None)

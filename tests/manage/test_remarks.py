@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftstore.manage.remarks import remarks
+from raftstore.manage.status.remarks import remarks
 from raftstore.wireguard.probe.blame import Probe
 from raftstore.wireguard.probe.messages import ProbeMessages
 from raftstore.wireguard.probe.notice import ProbeCheck

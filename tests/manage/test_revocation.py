@@ -14,7 +14,7 @@ from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.manage.members.node_files import forget
 from raftstore.members import REVOKED, map_as_dict, map_from_dict
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
-from raftstore.store.admin import server
+from raftstore.node.http import server
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.site import OperatedCluster

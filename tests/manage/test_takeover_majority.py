@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftstore.manage.takeover import takeovers
-from raftstore.manage.views import Unanswered
+from raftstore.manage.status.takeover import takeovers
+from raftstore.manage.status.views import Unanswered
 from tests.support.statuses import lease_status, node_status, peer_status
 
 NODES = ("holder", "standby", "witness")

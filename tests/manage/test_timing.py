@@ -5,7 +5,7 @@ import json
 import pytest
 
 from raftstore.config.timings import BUSY, DEDICATED, DISTANT
-from raftstore.manage.timing import remarks_on_timing
+from raftstore.manage.status.timing import remarks_on_timing
 from raftstore.testing.waiting import until
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_node import first_map

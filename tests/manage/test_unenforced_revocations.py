@@ -5,8 +5,8 @@ import pytest
 from raftstore import ClusterConfig, manage
 from raftstore.manage.certificates.unenforced import about_unenforced
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
-from raftstore.store.transport.revocations import read_revocations, shown_names
 from raftstore.testing.waiting import until
+from raftstore.transport.revocations import read_revocations, shown_names
 from tests.support.statuses import node_status
 
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from raftstore.members import LEVEL_MAX
-from raftstore.store.formats import SNAPSHOT_FORMATS
+from raftstore.protocol.formats import SNAPSHOT_FORMATS
 from tests.released.cluster import Cluster
 from tests.released.trees import PRESENT, plant
 

@@ -10,13 +10,13 @@ from typing import NamedTuple
 import pytest
 
 from raftstore import ClusterConfig, StorageError
+from raftstore.audit.read import list_files, read_events
+from raftstore.audit.verify import compare, verify_files
 from raftstore.errors import FormatError
 from raftstore.manage.backup.saving import stopped_node
 from raftstore.manage.upgrade import LogEnd, LogEndsMissing, upgrade
-from raftstore.store.audit.read import list_files, read_events
-from raftstore.store.audit.verify import compare, verify_files
-from raftstore.store.ownership import to_session
-from raftstore.store.storage.identity import read_identity
+from raftstore.ownership import to_session
+from raftstore.storage.identity import read_identity
 from raftstore.system.disk import OsDisk
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, binding, until

@@ -1,6 +1,6 @@
 """The severities of events. tests/test_source.py checks that each kind has one."""
 
-from raftstore.store.event_kinds import LASTS_UNTIL, SEVERITIES, Severity, severity_of
+from raftstore.protocol.event_kinds import LASTS_UNTIL, SEVERITIES, Severity, severity_of
 
 
 def test_the_end_of_a_condition_is_good_news():

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from raftstore.store import frozen_map
-from raftstore.store.frozen_map import FrozenMap
+from raftstore.ownership import frozen_map
+from raftstore.ownership.frozen_map import FrozenMap
 
 NAMES = "abcdef"
 

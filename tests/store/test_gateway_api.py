@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore import Binding, local_cluster
-from raftstore.store.node.gateway_api import Fitness, GatewayApi, GatewayReport
+from raftstore.node.gateway_api import Fitness, GatewayApi, GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, end, write_reserved
 

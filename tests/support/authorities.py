@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from raftstore.store.transport.pem import pem_of
+from raftstore.transport.pem import pem_of
 
 KINDS = {
     "rsa": lambda: rsa.generate_private_key(65_537, 2_048),

@@ -20,11 +20,11 @@ from raftstore.gateway import Gateway, data_path, decision
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes.mode import Mode, ModeMaker
+from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.protocol import ops
 from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.routing import Placement
 from raftstore.status import DrainProgress
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 

@@ -3,7 +3,7 @@
 import os
 
 from raftstore.config.tables import TimingTable
-from raftstore.store.storage.values import Limits
+from raftstore.storage.values import Limits
 
 IS_THOROUGH = bool(os.environ.get("RAFTSTORE_THOROUGH"))
 

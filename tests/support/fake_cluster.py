@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
-from raftstore.store.admin.server import AdminServer
+from raftstore.node.http.server import AdminServer
 from tests.support.fake_node import FakeNode
 
 WAIT_S = 30.0

@@ -13,15 +13,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftstore.members import Hello
-from raftstore.store.codec import FrameDecoder, FrameType, encode_frame
-from raftstore.store.transport.certs import Issued, create_ca, issue_node
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.hello import LocalIdentity, encode_hello
-from raftstore.store.transport.interfaces import Endpoint, LinkLimits
-from raftstore.store.transport.links import PeerLinks
-from raftstore.store.transport.tls import TlsFiles
+from raftstore.protocol.codec import FrameDecoder, FrameType, encode_frame
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
+from raftstore.transport.certs import Issued, create_ca, issue_node
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.hello import LocalIdentity, encode_hello
+from raftstore.transport.interfaces import Endpoint, LinkLimits
+from raftstore.transport.links import PeerLinks
+from raftstore.transport.tls import TlsFiles
 
 CLUSTER = "test"
 CLUSTER_ID = "ab" * 16

@@ -13,12 +13,12 @@ from typing import Any
 import msgpack
 
 from raftstore.members import ClusterMap, MapEntry, Member, Setting, pack_map_entry
+from raftstore.ownership import records as r
+from raftstore.ownership.batches import join_batch, pack_group, pack_op
+from raftstore.ownership.machine import StateMachine, Step, Tally
+from raftstore.ownership.records import SessionRecord
+from raftstore.ownership.snapshot import PACKED_SESSIONS, SESSIONS, FrozenState, _header
 from raftstore.protocol.ops import Flag, Operation
-from raftstore.store.ownership import records as r
-from raftstore.store.ownership.batches import join_batch, pack_group, pack_op
-from raftstore.store.ownership.machine import StateMachine, Step, Tally
-from raftstore.store.ownership.records import SessionRecord
-from raftstore.store.ownership.snapshot import PACKED_SESSIONS, SESSIONS, FrozenState, _header
 
 
 def chunks_of(machine: StateMachine) -> list[bytes]:

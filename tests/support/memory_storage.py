@@ -10,8 +10,8 @@ from typing import Any
 import msgpack
 
 from raftstore.members import ClusterMap, read_map
-from raftstore.store.raft.journal import DiskState, Entry
-from raftstore.store.storage.values import SnapshotInfo
+from raftstore.raft.journal import DiskState, Entry
+from raftstore.storage.values import SnapshotInfo
 
 MS = 1_000_000
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import msgpack
 
+from raftstore.core.agreement import Agreement
+from raftstore.core.lease import ClusterClock, Owned
+from raftstore.core.proposals import Answer, Proposals, Request, Requests, Ticket
+from raftstore.core.replica import Replica
 from raftstore.members import Member
+from raftstore.ownership import SessionRecord, StateMachine
+from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.protocol import ops
-from raftstore.store.core.agreement import Agreement
-from raftstore.store.core.lease import ClusterClock, Owned
-from raftstore.store.core.proposals import Answer, Proposals, Request, Requests, Ticket
-from raftstore.store.core.replica import Replica
-from raftstore.store.ownership import SessionRecord, StateMachine
-from raftstore.store.ownership.snapshot import FrozenState, restore
 from tests.store.core.asked import Asked
 from tests.support.machines import encode_batch, encode_map, pack
 from tests.support.virtual_cluster import make_config

@@ -1,6 +1,6 @@
 """A whole Raft cluster in memory, with virtual time, seeded randomness, and disks and links that the test controls.
 
-It uses only the ports of `raftstore.store.raft` and the names that a node exposes. Each message has the bytes that
+It uses only the ports of `raftstore.raft` and the names that a node exposes. Each message has the bytes that
 production sends and passes the same outbox. A crash loses everything that was not durable.
 """
 
@@ -22,11 +22,11 @@ from raftstore.members import (
     why_not_change,
 )
 from raftstore.members import Member as MapMember
-from raftstore.store.raft.hardened import HardenedSyncObj
-from raftstore.store.raft.journal import HardenedJournal
-from raftstore.store.raft.messages import Outbox, decode
-from raftstore.store.raft.seams import LEADER, RaftTiming
-from raftstore.store.storage.values import HardState, SnapshotInfo
+from raftstore.raft.journal import HardenedJournal
+from raftstore.raft.messages import Outbox, decode
+from raftstore.raft.node import HardenedSyncObj
+from raftstore.raft.pysyncobj_adapter import LEADER, RaftTiming
+from raftstore.storage.values import HardState, SnapshotInfo
 from tests.support.memory_storage import MS, MemoryStorage, VirtualClock
 
 TIMING = RaftTiming(

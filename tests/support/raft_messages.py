@@ -9,9 +9,9 @@ from typing import Any
 import msgpack
 
 from raftstore.members import ClusterMap, MapEntry, pack_map_entry
-from raftstore.store.raft.journal import NEW_MAP, Entry
-from raftstore.store.raft.messages import decode, encode
-from raftstore.store.raft.seams import LEADER, RaftTiming
+from raftstore.raft.journal import NEW_MAP, Entry
+from raftstore.raft.messages import decode, encode
+from raftstore.raft.pysyncobj_adapter import LEADER, RaftTiming
 from tests.support.memory_storage import MemoryStorage
 from tests.support.raft_cluster import TIMING, Cluster, Member, first_map
 

@@ -13,8 +13,8 @@ from random import Random
 from typing import Any
 
 from raftstore.members import LEARNER, VOTER
-from raftstore.store.raft.hardened import HardenedSyncObj
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.node import HardenedSyncObj
+from raftstore.raft.pysyncobj_adapter import LEADER
 from tests.support.memory_storage import MemoryStorage
 from tests.support.raft_cluster import ELECTION_MS, LEASED, MS, TIMING, Cluster, MapMember, Member
 

@@ -15,9 +15,9 @@ import pytest
 import uvloop
 
 from raftstore.config import ApiEndpoint, ClusterConfig
-from raftstore.store.admin.server import AdminServer
-from raftstore.store.transport.certs import GATEWAY, METRICS, OPERATOR, READ, create_ca, issue_client, issue_node
-from raftstore.store.transport.tls import TlsContexts, TlsFiles
+from raftstore.node.http.server import AdminServer
+from raftstore.transport.certs import GATEWAY, METRICS, OPERATOR, READ, create_ca, issue_client, issue_node
+from raftstore.transport.tls import TlsContexts, TlsFiles
 from tests.support.fake_node import FakeNode
 
 WAIT_S = 30.0  # Upper bound on any wait. It is generous, because machines are shared.

@@ -10,10 +10,10 @@ from raftstore import Node, manage
 from raftstore.cli.main import main
 from raftstore.client import Forbidden
 from raftstore.config import ClusterConfig
-from raftstore.store.node.environment import Environment
-from raftstore.store.transport.certs import Issued, issue_client
+from raftstore.node.environment import Environment
 from raftstore.testing.files import free_ports, write_cluster
 from raftstore.testing.waiting import until
+from raftstore.transport.certs import Issued, issue_client
 
 HOLDERS = {"operator": ("operator",), "alice": ("operator",), "radius": ("gateway", "vpn-1")}
 

@@ -14,13 +14,13 @@ from random import Random
 from typing import Any
 
 from raftstore.config import Address, ClusterConfig
+from raftstore.core.core import Core
+from raftstore.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.errors import Unavailable
 from raftstore.members import ClusterMap, Hello
-from raftstore.store.core.core import Core
-from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
-from raftstore.store.node.environment import local_identity
-from raftstore.store.ownership import SessionRecord
-from raftstore.store.transport.hello import judge
+from raftstore.node.environment import local_identity
+from raftstore.ownership import SessionRecord
+from raftstore.transport.hello import judge
 from raftstore.types import Binding
 from tests.store.core.asked import Asked
 from tests.support.machines import state_digest

@@ -1,6 +1,6 @@
 """The storage of one node in the virtual cluster. After a crash only the durable parts of it are left.
 
-It holds a log, a hard state and a snapshot, and replaces `raftstore.store.storage` and the node's own code for
+It holds a log, a hard state and a snapshot, and replaces `raftstore.storage` and the node's own code for
 snapshots (`SnapshotStore`). Jobs become durable in order, about `sync_ms` after the last one.
 """
 
@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 import msgpack
 
+from raftstore.core.core import Core
 from raftstore.members import ClusterMap
-from raftstore.store.core.core import Core
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.snapshot import FrozenState, restore
-from raftstore.store.raft.journal import DiskState, Entry, HardenedJournal
-from raftstore.store.storage.values import HardState, SnapshotInfo
+from raftstore.ownership import StateMachine
+from raftstore.ownership.snapshot import FrozenState, restore
+from raftstore.raft.journal import DiskState, Entry, HardenedJournal
+from raftstore.storage.values import HardState, SnapshotInfo
 
 if TYPE_CHECKING:
     from tests.support.virtual_cluster import VirtualNode

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from raftstore.audit.heads import read_heads
 from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError
 from raftstore.manage.bundles.file_format import armoured, read_bundle
-from raftstore.store.audit.heads import read_heads
-from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
-from raftstore.store.storage.wal_format import SEGMENT_MAGIC
-from raftstore.store.transport.pem import certificates_in, key_block_in
+from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.storage.wal_format import SEGMENT_MAGIC
 from raftstore.system.text_files import decode
+from raftstore.transport.pem import certificates_in, key_block_in
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.server_files.of_client import read_client_file
 from raftstore.wireguard.server_files.reading import read_server_file

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftstore.ownership.events import time_of
 from raftstore.service.logs import TextFormatter
-from raftstore.store.ownership.events import time_of
 from raftstore.system.times import ABBREVIATIONS, format_time, format_timestamp, parse_coming_time, parse_time
 from tests.support.constants import draw_constants_from
 from tests.support.zones import local_zone

@@ -11,7 +11,7 @@ import pytest
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.config import Address
 from raftstore.manage.backup.recovery import _probe_others
-from raftstore.manage.missing_addresses import about_missing_addresses
+from raftstore.manage.status.missing_addresses import about_missing_addresses
 from raftstore.manage.wireguard.hosts import hosts_in_use
 from raftstore.manage.wireguard.probing import probe_gateway
 from raftstore.page.clients import Selection

@@ -9,12 +9,12 @@ import pytest
 
 from raftstore import Binding, Node, OutcomeUnknown, Rejected, Unavailable, local_cluster
 from raftstore.errors import ChangeUnknown
-from raftstore.store.codec import FrameType
-from raftstore.store.transport import counters
-from raftstore.store.transport.connection import Connection
-from raftstore.store.transport.interfaces import Endpoint, LinkLimits
+from raftstore.protocol.codec import FrameType
 from raftstore.testing.files import free_ports, node_tables, write_cluster
 from raftstore.testing.waiting import until
+from raftstore.transport import counters
+from raftstore.transport.connection import Connection
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 from raftstore.wireguard.resolver import BackgroundResolver
 from tests.support.links import Pki, Stranger, hung_process, linked, make, running
 from tests.waits.outages import NameServer

@@ -7,11 +7,11 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from raftstore.config import Address, ApiEndpoint
 from raftstore.manage import Cluster
-from raftstore.store.transport.certs import OPERATOR, Issued, issue_client
-from raftstore.store.transport.tls import TlsContexts, TlsFiles
 from raftstore.system.lookups import host_name
 from raftstore.system.threads import in_thread
 from raftstore.testing.files import free_ports, write_cluster
+from raftstore.transport.certs import OPERATOR, Issued, issue_client
+from raftstore.transport.tls import TlsContexts, TlsFiles
 from tests.support.fake_cluster import cli
 from tests.support.fake_node import FakeNode
 from tests.support.serving import Api

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from raftstore.client import Client, NoAnswer
-from raftstore.store.admin import audit_stream, cluster
+from raftstore.node.http import audit_stream, cluster
 from raftstore.testing.files import write_config
 from raftstore.testing.waiting import until
 from tests.support.serving import serving

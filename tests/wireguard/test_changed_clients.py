@@ -7,7 +7,7 @@ import pytest
 
 from jepsen_like.tunnel.user import why_no_laboratory
 from raftstore import RaftstoreError, manage
-from raftstore.manage.remarks import remarks
+from raftstore.manage.status.remarks import remarks
 from raftstore.manage.wireguard.clients import change_table
 from raftstore.system.programs import run
 from raftstore.testing.network import Site

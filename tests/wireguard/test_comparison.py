@@ -9,7 +9,7 @@ import pytest
 from raftstore.config import WireguardTable
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.wireguard.server_key import check_server_key
-from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
+from raftstore.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
 from raftstore.types import Table
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.comparison import Comparison

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Rejected, local_cluster
+from raftstore.node.gateway_api import GatewayApi
 from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
-from raftstore.store.node.gateway_api import GatewayApi
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.clients.expiry import EXPIRES, Expiry, expiring, expiry_of, storing
 from raftstore.wireguard.expirer import Expirer

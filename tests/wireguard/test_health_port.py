@@ -11,8 +11,8 @@ from jepsen_like.tunnel.user import ARRIVES_S
 from raftstore.doctor import Verdict
 from raftstore.doctor.gateway import check_health_port
 from raftstore.errors import TransportError
-from raftstore.store.node import health_port
-from raftstore.store.node.health_port import PROBE_BYTES_MAX, PROBES_AT_ONCE_MAX, HealthPort, ports_of_service
+from raftstore.node import health_port
+from raftstore.node.health_port import PROBE_BYTES_MAX, PROBES_AT_ONCE_MAX, HealthPort, ports_of_service
 from raftstore.testing.files import loopback_nodes, write_config
 from raftstore.testing.namespace import Namespace
 from tests.wireguard.rig import Loop

@@ -25,21 +25,21 @@
    "one-voter"      A change adds or removes at most one voter.
                       why_not_change
    "newest-map"     A server uses the newest map in its log, even if it has installed a snapshot with an older one.
-                      HardenedJournal.map in raftstore/store/raft/journal.py
+                      HardenedJournal.map in raftstore/raft/journal.py
    "has-map"        For a leader's read lease only responses from servers with the leader's newest map count.
-                      Reads._renew_read_lease in raftstore/store/raft/reads.py
+                      Reads._renew_read_lease in raftstore/raft/reads.py
    "has-term"       These servers must also have an entry of the leader's own term.
                       Reads._renew_read_lease
    "new-lease"      A leader that changes the map gives up its read lease until a majority has the new map.
                       Reads._use_map
    "sticky"         A server that has heard from a leader within the election timeout grants no votes.
-                      Elections._hears_leader in raftstore/store/raft/election.py
+                      Elections._hears_leader in raftstore/raft/election.py
    "restart"        A server that restarts waits for a whole election timeout before it votes.
                       Elections._may_have_heard_leader
    "removed-waits"  A removed owner keeps its sessions until its lease has expired.
-                      removable in raftstore/store/ownership/nodes.py; is_lost in raftstore/store/ownership/records.py
+                      removable in raftstore/ownership/nodes.py; is_lost in raftstore/ownership/records.py
    "same-length"    The owner and the cluster measure a lease by the same map.
-                      Replica.holder_lease_ns in raftstore/store/core/replica.py *)
+                      Replica.holder_lease_ns in raftstore/core/replica.py *)
 EXTENDS Integers, Sequences, FiniteSets, TLC
 
 CONSTANTS Servers,

@@ -21,39 +21,39 @@
 (* The rules, each with the code that implements it. The run ownership-without-x leaves out the rule "x".
 
    "send"           The leaseholder counts its lease from before it sent the renewal.
-                      LeaseKeeper.tick in raftstore/store/core/lease.py
+                      LeaseKeeper.tick in raftstore/core/lease.py
    "match"          A response counts only for its own renewal.
-                      LeaseKeeper.tick; Proposals.settle in raftstore/store/core/proposals.py
+                      LeaseKeeper.tick; Proposals.settle in raftstore/core/proposals.py
    "shorten"        The leaseholder subtracts the clock drift from its lease.
-                      Replica.holder_lease_ns in raftstore/store/core/replica.py
+                      Replica.holder_lease_ns in raftstore/core/replica.py
    "lengthen"       The machine adds the clock drift to the lease.
-                      lease_length_ms in raftstore/store/ownership/records.py
+                      lease_length_ms in raftstore/ownership/records.py
    "lapse"          No node takes over a session before the owner's lease has expired.
-                      _successor in raftstore/store/ownership/transitions.py
+                      _successor in raftstore/ownership/transitions.py
    "former"         The leases of the owner's older processes must have ended, too.
-                      is_lost in raftstore/store/ownership/records.py
+                      is_lost in raftstore/ownership/records.py
    "fence"          A new process of the owner must also wait for them.
-                      join in raftstore/store/ownership/nodes.py; succession in raftstore/store/ownership/transitions.py
+                      join in raftstore/ownership/nodes.py; succession in raftstore/ownership/transitions.py
    "newest"         When a newer process has joined, the machine refuses the older one, and the older one stops when it
                     learns of this.
-                      StateMachine._newcomer in raftstore/store/ownership/machine.py; Replica._note_nodes
+                      StateMachine._newcomer in raftstore/ownership/machine.py; Replica._note_nodes
    "stop"           The owner stops acting before it asks for a freeze or a transfer.
-                      Core.submit in raftstore/store/core/core.py
+                      Core.submit in raftstore/core/core.py
    "grant"          A session stays off the list until the outcome of such a request is known.
-                      Owned.grant in raftstore/store/core/lease.py
+                      Owned.grant in raftstore/core/lease.py
    "strike"         A process that applies an entry removes the session that the entry takes away from it.
                       Replica._note_change
    "version"        A request that was answered never takes effect again.
-                      StateMachine._apply_op; _owner in raftstore/store/ownership/transitions.py
+                      StateMachine._apply_op; _owner in raftstore/ownership/transitions.py
    "commit"         A process learns of an entry only when the entry is committed.
-                      Replica.apply; Outbox in raftstore/store/raft/messages.py
+                      Replica.apply; Outbox in raftstore/raft/messages.py
    "leave"          A process stops acting before it announces that it is leaving.
                       Owned.give_up_all
    "anchor"         A follower corrects its estimate of cluster time with every entry.
                       Replica._take_anchor
    "rearm"          When cluster time resumes after a full cluster restart, every lease that had not ended starts again
                     in full.
-                      rearm in raftstore/store/ownership/nodes.py *)
+                      rearm in raftstore/ownership/nodes.py *)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS Nodes,      \* The first process of each node has joined the cluster.

@@ -17,7 +17,7 @@
    must find two owners. *)
 
 (* The rules, each with the code that implements it. The run pulses-without-x leaves out the rule "x".
-   The code is in raftstore/store/core/short_lease.py, unless a rule names another file.
+   The code is in raftstore/core/short_lease.py, unless a rule names another file.
 
    "promises"       The leaseholder acts only while a majority has promised.
                       Pulses.until_ns
@@ -44,12 +44,12 @@
    "durable"        A voter withdraws only from a lease that is on its disk.
                       Voter._has_stored
    "compare"        The machine does not end a lease that was renewed meanwhile.
-                      end_lease in raftstore/store/ownership/nodes.py
+                      end_lease in raftstore/ownership/nodes.py
    "firm"           After a change of the seats or of the short lease, no lease ends early until those from before have
                     expired.
-                      keep_leases_firm in raftstore/store/ownership/nodes.py
+                      keep_leases_firm in raftstore/ownership/nodes.py
    "drop"           A leaseholder that applies an early end forgets its logged leases.
-                      Replica.apply in raftstore/store/core/replica.py
+                      Replica.apply in raftstore/core/replica.py
    "snapshot"       A leaseholder also forgets them if it installs a snapshot while its lease could end early.
                       Replica._doubt_lease *)
 EXTENDS Integers, Sequences, FiniteSets, TLC

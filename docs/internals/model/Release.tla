@@ -15,34 +15,34 @@
    Without one of these there are two owners:
 
    "stop"           The owner stops acting before it responds.
-                      Releases.give_up in raftstore/store/node/serving/releases.py
+                      Releases.give_up in raftstore/node/serving/releases.py
    "close"          A release is open until the owner's replica shows a later version. No timer and no withdrawal closes
                     it. They only make the owner propose `keep`, which raises the version.
-                      OpenReleases._look in raftstore/store/node/serving/open_releases.py
+                      OpenReleases._look in raftstore/node/serving/open_releases.py
    "version"        The machine accepts a release only for its version.
-                      _taker in raftstore/store/ownership/transitions.py
+                      _taker in raftstore/ownership/transitions.py
    "incarnation"    The machine accepts a release only from the owner's current process. Any process may respond here,
                     so the machine's check must suffice.
                       _taker
    "fence"          The leases of the owner's older processes must have ended.
-                      succession in raftstore/store/ownership/transitions.py
+                      succession in raftstore/ownership/transitions.py
 
    Without one of these a client is harmed:
 
    "hold"           The owner proposes no binding while its release is open.
                       OpenReleases.why_refused
    "wait"           A process leaves only when its release is closed.
-                      Runtime._give_up_all in raftstore/store/node/runtime.py
+                      Runtime._give_up_all in raftstore/node/runtime.py
    "in-hand"        A taker sends the last value that it has got with any later `take` of that version.
-                      Fetch.of_lost_owner in raftstore/store/node/moves/fetch.py
+                      Fetch.of_lost_owner in raftstore/node/moves/hand_over/requester.py
    "save"           `keep` saves the last value.
                       OpenReleases._keep
    "purpose"        A release for an `end` goes only to another `end`.
-                      _why_not_shared in raftstore/store/node/moves/hand_over.py
+                      _why_not_shared in raftstore/node/moves/hand_over/owner.py
    "seen"           A reconnect loses if a proof was spent since its `get`.
-                      Reconnect._check_race in raftstore/store/node/host/binders.py
+                      Reconnect._check_race in raftstore/node/handles/binder.py
    "epoch"          Each binding for a new handle raises the epoch.
-                      _reconnect in raftstore/store/ownership/transitions.py *)
+                      _reconnect in raftstore/ownership/transitions.py *)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS Nodes,      \* The first process of each node has joined the cluster.

@@ -19,9 +19,9 @@ from jepsen_like.bench.targets.raftstore_embedded import Embedded
 from raftstore.config import ClusterConfig
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
-from raftstore.store.node.environment import Environment
-from raftstore.store.storage.values import SnapshotInfo
-from raftstore.store.storage.worker import StorageWorker
+from raftstore.node.environment import Environment
+from raftstore.storage.values import SnapshotInfo
+from raftstore.storage.writer import StorageWorker
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.types import Binding
 

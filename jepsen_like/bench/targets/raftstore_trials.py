@@ -17,7 +17,7 @@ from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.targets.lease_watch import LeaseWatch
 from jepsen_like.bench.targets.raftstore_embedded import BINDING, Embedded
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.store.node.node import Node
+from raftstore.node.node import Node
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 

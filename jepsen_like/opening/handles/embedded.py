@@ -12,8 +12,8 @@ from functools import partial
 
 from jepsen_like.opening.handles.puppet import Puppet, obey
 from raftstore import ClusterConfig, Node, SessionHost, Unavailable
+from raftstore.node.http.server import AdminServer
 from raftstore.service import configure_logging
-from raftstore.store.admin.server import AdminServer
 
 
 async def main(config: str, node_id: str, *options: str) -> None:

@@ -12,8 +12,8 @@ from jepsen_like.opening.store.calls import Calls
 from jepsen_like.opening.store.stage import Stage
 from jepsen_like.rules import store as rules
 from raftstore import Session
-from raftstore.store.storage import hard_state
-from raftstore.store.storage.wal_reading import SEGMENT_SUFFIX, UNFINISHED_SUFFIX
+from raftstore.storage import hard_state
+from raftstore.storage.wal_reading import SEGMENT_SUFFIX, UNFINISHED_SUFFIX
 
 COUNTED_CHANGES = 5  # at each node
 SLOW_CHANGES = 2  # for each choice of slow disks

@@ -16,7 +16,7 @@ from jepsen_like.opening.scenes import Missed, Take
 from jepsen_like.rules.rule import Rule
 from raftstore import Binding, RaftstoreError, Session
 from raftstore.client import Client
-from raftstore.store.storage.snapshot_format import parse_name
+from raftstore.storage.snapshot_format import parse_name
 from raftstore.testing.waiting import until
 
 CALL_WAIT_S = 10.0

@@ -11,11 +11,11 @@ from jepsen_like.sim.callers.load import SimLoad, kind_of
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.node.node import Node
+from raftstore.ownership import to_session
+from raftstore.ownership.events import EVENT_CODES, FIELDS, Event, event_as_dict
+from raftstore.ownership.transitions import standing
 from raftstore.protocol import ops
-from raftstore.store.node.node import Node
-from raftstore.store.ownership import to_session
-from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event, event_as_dict
-from raftstore.store.ownership.transitions import standing
 from raftstore.types import Reason, Session
 
 KIND_AT = FIELDS.index("event")

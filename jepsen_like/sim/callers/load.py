@@ -20,8 +20,8 @@ from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.node.node import Node
 from raftstore.protocol import ops
-from raftstore.store.node.node import Node
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
 TIMEOUTS_MS = (None, None, None, 20, 100, 400)

@@ -21,7 +21,7 @@ from jepsen_like.sim.cluster.process import FENCE_MAX_NS, Process
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.errors import RaftstoreError
-from raftstore.store.ownership import to_session
+from raftstore.ownership import to_session
 from raftstore.types import Session, Table
 
 CHANGES_S = (0, 0.001, 0.03)  # how long it takes to add or remove a peer

@@ -14,7 +14,7 @@ from random import Random
 from jepsen_like.sim.callers.load import Known, SimLoad
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.machine.virtual_time import MS
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.pysyncobj_adapter import LEADER
 from raftstore.types import SessionState
 
 TRIES_MAX = 90  # attempts to take over one session

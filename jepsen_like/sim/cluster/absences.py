@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftstore.store.ownership import StateMachine
+from raftstore.ownership import StateMachine
 
 
 class Absences:

@@ -22,11 +22,11 @@ from jepsen_like.sim.machine.virtual_time import Life, SimClock, SimLoop
 from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError
 from raftstore.members import LEVEL_MIN, Hello
-from raftstore.store.node.environment import Environment, local_identity
-from raftstore.store.node.node import Node
-from raftstore.store.raft.seams import LEADER
-from raftstore.store.transport.hello import Refusal, RefusalReason
-from raftstore.store.transport.interfaces import LinkLimits
+from raftstore.node.environment import Environment, local_identity
+from raftstore.node.node import Node
+from raftstore.raft.pysyncobj_adapter import LEADER
+from raftstore.transport.hello import Refusal, RefusalReason
+from raftstore.transport.interfaces import LinkLimits
 
 
 def copy_of(disk: SimDisk, now: int, rng: Random) -> SimDisk:

@@ -14,10 +14,10 @@ from jepsen_like.checkers.lost_owners import RECOVERED_LOSS
 from jepsen_like.checkers.trail import is_transition
 from jepsen_like.sim.patching import patched
 from raftstore.manage.backup import saving
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.events import Event, event_as_dict
-from raftstore.store.ownership.records import TERMINATED
-from raftstore.store.storage.values import Entry
+from raftstore.ownership import StateMachine
+from raftstore.ownership.events import Event, event_as_dict
+from raftstore.ownership.records import TERMINATED
+from raftstore.storage.values import Entry
 
 ENDS_A_LEASE = ("NodeLeft", "LeaseEndedEarly")
 

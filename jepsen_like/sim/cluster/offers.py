@@ -12,9 +12,9 @@ from __future__ import annotations
 from typing import Any
 
 from raftstore import IS_COMPILED
+from raftstore.core.proposals import Ticket
+from raftstore.node.serving.open_releases import OpenRelease
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Ticket
-from raftstore.store.node.serving.open_releases import OpenRelease
 
 OPEN_MAX_NS = 10_000_000_000  # No schedule keeps an owner from its leader for this long.
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from jepsen_like.sim.machine.virtual_time import MILLION, MS, Scheduler
 from jepsen_like.sim.plans.plan import Plan
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.pysyncobj_adapter import LEADER
 
 ROUNDED_MS = 2  # Clocks are rounded down to milliseconds.
 

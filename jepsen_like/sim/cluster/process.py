@@ -34,15 +34,15 @@ from jepsen_like.sim.machine.virtual_time import MS, Life, Scheduler, SimClock, 
 from jepsen_like.sim.plans.plan import Plan
 from jepsen_like.sim.releases import NEW, OLD
 from raftstore.config import ClusterConfig
+from raftstore.core.proposals import Answer
 from raftstore.errors import CorruptionError, RaftstoreError
 from raftstore.gateway.api import engine_of
 from raftstore.members import LEVEL_MIN, ClusterMap
-from raftstore.store.core.proposals import Answer
-from raftstore.store.node.environment import Environment, Watchdog, local_identity
-from raftstore.store.node.node import Node
-from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
-from raftstore.store.raft.seams import LEADER
-from raftstore.store.transport.interfaces import LinkLimits
+from raftstore.node.environment import Environment, Watchdog, local_identity
+from raftstore.node.node import Node
+from raftstore.ownership.events import EVENT_CODES, FIELDS, Event
+from raftstore.raft.pysyncobj_adapter import LEADER
+from raftstore.transport.interfaces import LinkLimits
 from raftstore.types import OpId, Session
 
 BOOT_MAX_NS = 5_000 * MS  # the highest monotonic clock reading right after boot

@@ -14,7 +14,7 @@ from typing import Any
 from jepsen_like.sim.cluster.news import News
 from jepsen_like.sim.machine.virtual_time import Scheduler, SimClock
 from raftstore import IS_COMPILED
-from raftstore.store.core.lease import EPOCH_BITS, EPOCH_MASK
+from raftstore.core.lease import EPOCH_BITS, EPOCH_MASK
 
 READS = 4  # per `owns()` call: the lease, the session list, the clock, and the lease again
 SPANNED_CHANGES = 4  # how many changes may happen during one such call

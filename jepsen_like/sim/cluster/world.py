@@ -31,8 +31,8 @@ from jepsen_like.sim.releases import OLD, PREVIOUS
 from raftstore import IS_COMPILED
 from raftstore.errors import RaftstoreError
 from raftstore.members import ClusterMap
-from raftstore.store.ownership.events import Event
-from raftstore.store.raft.seams import LEADER
+from raftstore.ownership.events import Event
+from raftstore.raft.pysyncobj_adapter import LEADER
 from raftstore.types import OpId, Session
 
 VIOLATIONS_MAX = 20

@@ -98,7 +98,7 @@ def busy_racers(seed: int) -> Plan:
 
 def busy_workers(seed: int) -> Plan:
     """As `busy_servers`, but the servers are workers that send only one login or reconnect at a time."""
-    bounds = {"raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": 1}
+    bounds = {"raftstore.host.worker.calls.WORKER_BINDS_SENT_MAX": 1}
     return replace(busy_servers(seed), host=HostSettings(keep_alive=True, workers=1), bounds=bounds)
 
 

@@ -23,8 +23,8 @@ from jepsen_like.sim.faults.network import FaultBase
 from jepsen_like.sim.machine.disk import SimDisk
 from jepsen_like.sim.machine.probes import PROBE_TRIPS
 from jepsen_like.sim.machine.virtual_time import MS
-from raftstore.store.raft.seams import LEADER
-from raftstore.store.transport.hello import PROBE_GENERATION
+from raftstore.raft.pysyncobj_adapter import LEADER
+from raftstore.transport.hello import PROBE_GENERATION
 
 CURRENT, EARLIER, EMPTY = DISKS = ("current", "earlier", "empty")
 AGE_MAX_MS = 10_000  # how long an earlier copy waits before it first tries to start

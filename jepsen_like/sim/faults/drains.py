@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
+from raftstore.ownership.events import Event, event_as_dict
+from raftstore.ownership.gateway_reports import Fitness, GatewayReport
 from raftstore.status import DrainProgress
-from raftstore.store.ownership.events import Event, event_as_dict
-from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 
 
 class Drains:

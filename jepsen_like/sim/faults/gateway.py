@@ -15,7 +15,7 @@ from jepsen_like.sim.gateways.modes import ModeWatch
 from jepsen_like.sim.gateways.visitors import Visitors
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.members import ClusterMap
-from raftstore.store.ownership.events import Event, event_as_dict
+from raftstore.ownership.events import Event, event_as_dict
 from raftstore.types import Reason
 
 NEWCOMERS = 12

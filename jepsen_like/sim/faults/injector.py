@@ -22,7 +22,7 @@ from jepsen_like.sim.faults.stalls import StallFaults
 from jepsen_like.sim.faults.upgrades import UpgradeFaults
 from jepsen_like.sim.faults.workers import WorkerFaults
 from jepsen_like.sim.machine.virtual_time import MS
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.pysyncobj_adapter import LEADER
 
 CATCHES_WRITES = ("power", "power_all", "kill_all", "flap", "amnesia")  # these strike with operations in flight
 BURST_OPS = 5

@@ -11,8 +11,8 @@ from random import Random
 from jepsen_like.sim.cluster.process import Process, SimMachine
 from jepsen_like.sim.faults.network import FaultBase
 from jepsen_like.sim.machine.virtual_time import MS
+from raftstore.core.proposals import Request, Ticket
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Request, Ticket
 
 KEEPS = (0.0, 0.3, 0.7, 1.0)  # the share of unsynced changes that survive a power loss
 DAY_MS = 86_400_000

@@ -25,13 +25,13 @@ from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.faults.members import COMES_BACK_MS, MemberFaults
 from jepsen_like.sim.machine.disk import SimDisk
 from jepsen_like.sim.machine.virtual_time import MS
+from raftstore.audit.trail import AuditTrail
 from raftstore.errors import StorageError
 from raftstore.manage.backup.recovery import make_directory
 from raftstore.manage.backup.saving import SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap
-from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.ownership.records import lease_length_ms, params_of
+from raftstore.ownership.records import lease_length_ms, params_of
 
 BACKUP = Path("/backup.snap")
 BACK_UPS_MAX = 20  # how many times an operator retries a backup

@@ -28,8 +28,8 @@ from jepsen_like.sim.gateways.attaches import Attaches
 from jepsen_like.sim.gateways.modes import ModeWatch
 from jepsen_like.sim.gateways.tunnels import Habit
 from jepsen_like.sim.machine.virtual_time import MS
-from raftstore.store.ownership.events import Event, event_as_dict
-from raftstore.store.ownership.records import is_lost
+from raftstore.ownership.events import Event, event_as_dict
+from raftstore.ownership.records import is_lost
 
 POLL_NS = 50 * MS
 STEADY_NS = 400 * MS  # Once a node has held its lease this long, the others have had time to renew theirs.

@@ -23,8 +23,8 @@ from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.config.tables import BALANCED
 from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
-from raftstore.store.node.gateway_api import Fitness
-from raftstore.store.ownership.events import Event, event_as_dict
+from raftstore.node.gateway_api import Fitness
+from raftstore.ownership.events import Event, event_as_dict
 
 POLL_NS = 250 * MS
 SILENT_CLIENTS = 10

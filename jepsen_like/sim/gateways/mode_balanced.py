@@ -22,7 +22,7 @@ from jepsen_like.sim.gateways.tunnels import Habit
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.modes.balanced import Balanced, Heard
-from raftstore.store.node.status import ready
+from raftstore.node.status import ready
 from raftstore.types import Session
 
 PROOF_NS = 10_000 * MS  # or two leases, if that is longer

@@ -24,7 +24,7 @@ from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
-from raftstore.store.ownership.events import Event, event_as_dict
+from raftstore.ownership.events import Event, event_as_dict
 
 POLL_NS = 500 * MS
 # A check may take 5 s, a gateway must keep its fitness for 10 s, and a lease must expire. If the network chooses the

@@ -9,9 +9,9 @@ from typing import Any
 
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.patching import patched
-from raftstore.store.core.hand_over_messages import HandOverRequest
-from raftstore.store.node.host.ending import End
-from raftstore.store.ownership import TERMINATED, SessionRecord
+from raftstore.core.hand_over_messages import HandOverRequest
+from raftstore.node.handles.ending import End
+from raftstore.ownership import TERMINATED, SessionRecord
 
 
 def ends_recorded(world: World) -> AbstractContextManager[None]:

@@ -14,7 +14,7 @@ from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.health import HostWatch
 from jepsen_like.sim.hosts.steps import record_event
 from jepsen_like.sim.machine.virtual_time import MS
-from raftstore.store.node.host.entries import HandleEntry
+from raftstore.node.handles.entries import HandleEntry
 
 
 class ExpiryWatch:

@@ -21,7 +21,7 @@ from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from jepsen_like.sim.plans.hosts import draw_keep_alive
 from jepsen_like.sim.plans.plan import Plan
 from raftstore import SessionHandle, SessionHost, WorkerHost
-from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
+from raftstore.host.dispatch import RELEASE_MAX_S
 
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
 POLL_MS = 1_000  # the interval between checks for false handles that have not ended

@@ -12,11 +12,11 @@ from jepsen_like.sim.hosts.program import text_of
 from jepsen_like.sim.hosts.steps import record_event
 from jepsen_like.sim.hosts.writes import outcome_of, reason_of
 from raftstore import RaftstoreError
+from raftstore.core.hand_over_messages import HandOverRequest, Released
+from raftstore.core.proposals import Request
+from raftstore.node.handles.binder import Binder, Reconnect
+from raftstore.ownership import SessionRecord
 from raftstore.protocol import ops
-from raftstore.store.core.hand_over_messages import HandOverRequest, Released
-from raftstore.store.core.proposals import Request
-from raftstore.store.node.host.binders import Binder, Reconnect
-from raftstore.store.ownership import SessionRecord
 
 
 def record_races(process: Process) -> None:

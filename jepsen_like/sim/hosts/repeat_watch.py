@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.machine.virtual_time import MS
-from raftstore.store.node.host.entries import HandleEntry
+from raftstore.node.handles.entries import HandleEntry
 
 GAPS_MIN_MS = (10_000, 20_000, 40_000, 60_000)  # between the repeats for one handle, by the node's clock
 

@@ -1,4 +1,4 @@
-"""Checks during the run that each handle follows the table in raftstore/store/node/host/states.py.
+"""Checks during the run that each handle follows the table in raftstore/node/handles/states.py.
 
 It also checks that no handle begins while a `promise` for its session is valid.
 """
@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.cluster.process import Process
-from raftstore.store.node.host.entries import HandleEntry
-from raftstore.store.node.host.states import TRANSITIONS, Event, State
-from raftstore.store.ownership import SessionRecord
+from raftstore.node.handles.entries import HandleEntry
+from raftstore.node.handles.states import TRANSITIONS, Event, State
+from raftstore.ownership import SessionRecord
 
 
 class StateWatch:

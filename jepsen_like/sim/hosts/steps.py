@@ -17,14 +17,14 @@ from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.program import text_of
 from raftstore import Node, RaftstoreError, Rejected
+from raftstore.core.proposals import Answer, Request
+from raftstore.node.handles.entries import HandleEntry
+from raftstore.node.handles.writes import may_succeed_later
+from raftstore.node.serving.open_releases import OpenRelease
+from raftstore.node.workers.worker import RemoteHandle
+from raftstore.ownership import SessionRecord, to_session
+from raftstore.ownership.events import Event, event_as_dict
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Answer, Request
-from raftstore.store.node.host.entries import HandleEntry
-from raftstore.store.node.host.writes import may_succeed_later
-from raftstore.store.node.serving.open_releases import OpenRelease
-from raftstore.store.node.workers.worker import RemoteHandle
-from raftstore.store.ownership import SessionRecord, to_session
-from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.types import Session
 
 RECORDED = {"create", *EFFECTS} - {"freeze", "transfer", "thaw", "failover"}  # The model lets nodes move sessions.

@@ -24,8 +24,8 @@ from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.health import HostWatch
 from jepsen_like.sim.hosts.program import Server, Watched
 from jepsen_like.sim.machine.virtual_time import MS, Life, SimLoop
+from raftstore.ownership.transitions import standing
 from raftstore.status import DrainProgress
-from raftstore.store.ownership.transitions import standing
 
 RELEASES_COMPARED = "release of a stop or drain compared"
 VALUES_COMPARED = "last value of a stop or drain compared"

@@ -15,7 +15,7 @@ from random import Random
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.program import Server
 from raftstore import OutcomeUnknown, RaftstoreError, Reason, SessionHandle
-from raftstore.store.ownership.transitions import standing
+from raftstore.ownership.transitions import standing
 
 SAVES = (1, 2, 3, 5)  # in one burst
 APART_S = (0, 0, 0.002, 0.02, 0.06)  # between two saves of a burst

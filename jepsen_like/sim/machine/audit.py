@@ -12,8 +12,8 @@ from typing import Any
 
 from jepsen_like.sim.machine.disk import WAKE_NS, SimDisk
 from jepsen_like.sim.machine.virtual_time import Scheduler, SimLoop
-from raftstore.store.audit.trail import AuditTrail, Pace
-from raftstore.store.ownership.events import Event
+from raftstore.audit.trail import AuditTrail, Pace
+from raftstore.ownership.events import Event
 
 
 class SimAudit(AuditTrail):

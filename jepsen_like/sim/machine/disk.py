@@ -27,7 +27,7 @@ from jepsen_like.sim.machine.memory_disk import (
     apply_torn,
 )
 from jepsen_like.sim.machine.virtual_time import Scheduler, SimLoop
-from raftstore.store.storage.worker import MARK_AFTER_S, BaseStorageWorker, Job, Post
+from raftstore.storage.writer import MARK_AFTER_S, BaseStorageWorker, Job, Post
 
 WAKE_NS = 15_000  # how long a sleeping thread takes to wake up
 PAUSE_NS = 500_000  # between two steps of a snapshot

@@ -21,10 +21,10 @@ from typing import IO, Any
 from jepsen_like.sim.machine.kernel import Kernel, SimGate
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.patching import patched
-from raftstore.gateway import hook_program
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_places import GatedPlace
-from raftstore.store.node.node import Node
+from raftstore.hook import program as hook_program
+from raftstore.hook.gateway import Hook
+from raftstore.hook.places import GatedPlace
+from raftstore.node.node import Node
 
 QUICK_S = 0.005
 FAILS = 0.03  # probability that a program fails

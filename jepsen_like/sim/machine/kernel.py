@@ -27,7 +27,7 @@ from raftstore.gateway.checks import Fault
 from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.loops import Work
 from raftstore.gateway.modes.mode import Mode, ModeMaker
-from raftstore.store.node.node import Node
+from raftstore.node.node import Node
 from raftstore.types import Session
 
 FAILS = 0.02  # probability that a kernel rejects a change

@@ -21,8 +21,8 @@ from jepsen_like.sim.machine.probes import Probe
 from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from jepsen_like.sim.releases import as_read_by
 from raftstore.members import Hello
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.hello import (
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.hello import (
     PROBE_GENERATION,
     Answer,
     Answers,
@@ -37,8 +37,8 @@ from raftstore.store.transport.hello import (
     says_replaced,
     why_duplicate,
 )
-from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkInfo, LinkLimits
-from raftstore.store.transport.tls import PeerName
+from raftstore.transport.interfaces import Endpoint, LinkHandler, LinkInfo, LinkLimits
+from raftstore.transport.tls import PeerName
 
 ELSEWHERE = "another machine"  # where a refused process has connected from
 

@@ -12,8 +12,8 @@ from typing import Protocol
 
 from jepsen_like.sim.machine.virtual_time import MS, Scheduler, SimLoop
 from raftstore.members import Hello
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.hello import Refusal
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.hello import Refusal
 
 Pair = tuple[str, str]
 REPEAT_MAX_NS = 400 * MS  # TCP retransmits a lost segment within this time

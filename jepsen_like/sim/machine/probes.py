@@ -8,8 +8,8 @@ from typing import Protocol
 from jepsen_like.sim.machine.network import SimNetwork
 from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from raftstore.members import Hello
-from raftstore.store.transport.hello import PROBE_GENERATION, Answer, Answers, LocalIdentity, Refusal
-from raftstore.store.transport.interfaces import LinkLimits
+from raftstore.transport.hello import PROBE_GENERATION, Answer, Answers, LocalIdentity, Refusal
+from raftstore.transport.interfaces import LinkLimits
 
 PROBE_TRIPS = 4  # TCP and TLS take three trips, and the answer takes one
 

@@ -6,12 +6,12 @@ from typing import Any
 
 from jepsen_like.sim.patching import Defect, Mutant, attribute, several
 from raftstore.errors import OutcomeUnknown
-from raftstore.store.node import node
-from raftstore.store.node.intake.session_turns import SessionTurns
-from raftstore.store.node.moves import attach
-from raftstore.store.node.moves.attach import Attachment
-from raftstore.store.node.runtime import Runtime
-from raftstore.store.ownership import transitions
+from raftstore.node import node
+from raftstore.node.moves import attach
+from raftstore.node.moves.attach import Attachment
+from raftstore.node.requests.session_locks import SessionTurns
+from raftstore.node.runtime import Runtime
+from raftstore.ownership import transitions
 from raftstore.types import Reason
 
 OF_A_RACE = {Reason.OWNERSHIP_CONFLICT, Reason.VERSION_MISMATCH, Reason.SESSION_FROZEN}

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from jepsen_like.sim.patching import Defect, attribute, edit
-from raftstore.store.core.core import Core
-from raftstore.store.transport.hello import why_duplicate
+from raftstore.core.core import Core
+from raftstore.transport.hello import why_duplicate
 
 CLONE_MUTANTS: dict[str, Defect] = {
     "copy-admitted": Defect(

@@ -12,7 +12,7 @@ from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.engine import Engine
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.sessions import GatewaySessions
-from raftstore.store.node.moves.takeover import Takeovers
+from raftstore.node.moves.takeover import Takeovers
 
 
 def _opens_always(original: Any) -> Any:

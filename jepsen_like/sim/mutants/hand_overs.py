@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
-from raftstore.store.core.hand_over_messages import Released
-from raftstore.store.node.host.binders import Reconnect
-from raftstore.store.node.host.review import Review
-from raftstore.store.node.moves import hand_over
-from raftstore.store.node.moves.claim import Claim
-from raftstore.store.node.moves.fetch import Fetch
-from raftstore.store.node.moves.hand_over import HandOvers
-from raftstore.store.node.serving.open_releases import OpenReleases
-from raftstore.store.node.serving.releases import Releases
-from raftstore.store.ownership import transitions
+from raftstore.core.hand_over_messages import Released
+from raftstore.node.handles.binder import Reconnect
+from raftstore.node.handles.reconciler import Review
+from raftstore.node.moves.claim import Claim
+from raftstore.node.moves.hand_over import owner as hand_over
+from raftstore.node.moves.hand_over.owner import HandOvers
+from raftstore.node.moves.hand_over.requester import Fetch
+from raftstore.node.serving.open_releases import OpenReleases
+from raftstore.node.serving.releases import Releases
+from raftstore.ownership import transitions
 
 _RAISES_EPOCH = "op[NUMBER_AT] == ops.take.number or ops.has_flag(op, ops.NEW_EPOCH)"
 

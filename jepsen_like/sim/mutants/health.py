@@ -15,7 +15,7 @@ from raftstore.gateway.modes.announcement import Announcement
 from raftstore.gateway.modes.balanced import Balanced
 from raftstore.gateway.modes.chooser import Chooser
 from raftstore.gateway.reconciler import Reconciler
-from raftstore.store.node.gateway_api import Fitness
+from raftstore.node.gateway_api import Fitness
 
 
 async def _answers_unchecked(self: Any) -> bool:

@@ -5,24 +5,25 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
+from raftstore.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.errors import Rejected
-from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
-from raftstore.store.node.host import arguments, binders
-from raftstore.store.node.host.arrivals import Arrivals
-from raftstore.store.node.host.binders import Binder, FirstLogin, Login, Reconnect
-from raftstore.store.node.host.bindings import Bindings
-from raftstore.store.node.host.ending import End
-from raftstore.store.node.host.entries import HandleIndex
-from raftstore.store.node.host.handles import REPLACED, BaseHandle
-from raftstore.store.node.host.holder import HandleHolder
-from raftstore.store.node.host.new_login import NewLogin
-from raftstore.store.node.host.patient_call import PatientCall
-from raftstore.store.node.host.review import Review
-from raftstore.store.node.host.unreleased import Unreleased
-from raftstore.store.node.intake import listing
-from raftstore.store.node.moves import hand_over
-from raftstore.store.ownership import transitions
-from raftstore.store.ownership.records import spent_proofs
+from raftstore.host import arguments
+from raftstore.host.handle import REPLACED, BaseHandle
+from raftstore.node.handles import binder as binders
+from raftstore.node.handles.arrivals import Arrivals
+from raftstore.node.handles.binder import Binder, FirstLogin, Login, Reconnect
+from raftstore.node.handles.ending import End
+from raftstore.node.handles.entries import HandleIndex
+from raftstore.node.handles.holder import HandleHolder
+from raftstore.node.handles.new_login import NewLogin
+from raftstore.node.handles.reconciler import Review
+from raftstore.node.handles.registry import Bindings
+from raftstore.node.handles.release import Unreleased
+from raftstore.node.handles.retry import PatientCall
+from raftstore.node.moves.hand_over import owner as hand_over
+from raftstore.node.requests import listing
+from raftstore.ownership import transitions
+from raftstore.ownership.records import spent_proofs
 
 _COMPARES_PROOFS = "asked.spent_proofs not in (None, spent_proofs(record))"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from jepsen_like.sim.patching import Defect, attribute
-from raftstore.store.core.leadership import Leadership
+from raftstore.core.leadership import Leadership
 
 LEADERSHIP_MUTANTS: dict[str, Defect] = {
     "leader-abandons-the-holder": Defect(

@@ -1,14 +1,14 @@
-"""Defects in the rise of the protocol level. Each removes one rule of `raftstore/store/core/levels.py`."""
+"""Defects in the rise of the protocol level. Each removes one rule of `raftstore/core/levels.py`."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several
+from raftstore.core import levels
+from raftstore.core.core import Core
+from raftstore.core.levels import LevelRise
 from raftstore.members import changes
-from raftstore.store.core import levels
-from raftstore.store.core.core import Core
-from raftstore.store.core.levels import LevelRise
 
 
 def _highest_release(original: Any) -> Any:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from jepsen_like.sim.patching import Defect, attribute, edit
-from raftstore.store.node.host.binders import FirstLogin, Reconnect
-from raftstore.store.node.host.holder import HandleHolder
-from raftstore.store.ownership import sweep, transitions
+from raftstore.node.handles.binder import FirstLogin, Reconnect
+from raftstore.node.handles.holder import HandleHolder
+from raftstore.ownership import sweep, transitions
 
 LIFETIME_MUTANTS: dict[str, Defect] = {
     "connected-client-expires": Defect(

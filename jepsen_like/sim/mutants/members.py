@@ -5,14 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
+from raftstore.core import membership, replica
+from raftstore.core.core import Core
+from raftstore.core.membership import Membership
 from raftstore.members import ClusterMap, LeaderView, MapEntry
-from raftstore.store.core import membership, replica
-from raftstore.store.core.core import Core
-from raftstore.store.core.membership import Membership
-from raftstore.store.node import cluster_changes
-from raftstore.store.ownership.machine import StateMachine
-from raftstore.store.raft import election, reads, seams
-from raftstore.store.raft.journal import NEW_MAP
+from raftstore.node import cluster_changes
+from raftstore.ownership.machine import StateMachine
+from raftstore.raft import election, reads
+from raftstore.raft import pysyncobj_adapter as seams
+from raftstore.raft.journal import NEW_MAP
 
 
 def _all_seats(original: Any) -> Any:

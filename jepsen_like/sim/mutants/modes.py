@@ -18,11 +18,11 @@ from raftstore.gateway.modes.balanced import Balanced
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.gateway.standby import WarmStandby
+from raftstore.node import gateway_api
+from raftstore.node.moves import takeover
+from raftstore.node.moves.drain import Drain
+from raftstore.node.moves.takeover import Takeovers
 from raftstore.protocol.gateway_names import ADDRESS
-from raftstore.store.node import gateway_api
-from raftstore.store.node.moves import takeover
-from raftstore.store.node.moves.drain import Drain
-from raftstore.store.node.moves.takeover import Takeovers
 
 FOREVER = 10**18
 

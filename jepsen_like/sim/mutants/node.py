@@ -6,25 +6,25 @@ from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
 from raftstore.config.tables import with_fitting_stall_limit
+from raftstore.core import lease, peer_exchange, replica
+from raftstore.core.agreement import Agreement
+from raftstore.core.core import Core
+from raftstore.core.lease import ClusterClock
 from raftstore.errors import StorageError
-from raftstore.store.core import lease, peer_exchange, replica
-from raftstore.store.core.agreement import Agreement
-from raftstore.store.core.core import Core
-from raftstore.store.core.lease import ClusterClock
-from raftstore.store.node import runtime
-from raftstore.store.node.disk.persistence import DiskWatch, Persistence
-from raftstore.store.node.environment import Watchdog
-from raftstore.store.node.moves.attach import Attachment
-from raftstore.store.node.node import Node
-from raftstore.store.node.runtime import Runtime
-from raftstore.store.node.serving import dispatch
-from raftstore.store.node.serving.comeback import Comeback
-from raftstore.store.node.serving.promises import Promises
-from raftstore.store.node.serving.releases import Releases
-from raftstore.store.ownership import nodes, to_session
-from raftstore.store.raft.election import Elections
-from raftstore.store.raft.hardened import HardenedSyncObj
-from raftstore.store.raft.journal import DiskState, HardenedJournal
+from raftstore.host import dispatch
+from raftstore.node import runtime
+from raftstore.node.disk.persistence import DiskWatch, Persistence
+from raftstore.node.environment import Watchdog
+from raftstore.node.moves.attach import Attachment
+from raftstore.node.node import Node
+from raftstore.node.runtime import Runtime
+from raftstore.node.serving.lease_regained import Comeback
+from raftstore.node.serving.promises import Promises
+from raftstore.node.serving.releases import Releases
+from raftstore.ownership import nodes, to_session
+from raftstore.raft.election import Elections
+from raftstore.raft.journal import DiskState, HardenedJournal
+from raftstore.raft.node import HardenedSyncObj
 from raftstore.types import SessionState
 
 

@@ -7,15 +7,15 @@ from typing import Any
 
 from jepsen_like.sim.mutants.node import NODE_MUTANTS
 from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, patched, replaced, several
+from raftstore.core import leader
+from raftstore.core import replica as replicas
+from raftstore.node.requests import scans as session_lists
+from raftstore.ownership import batches, nodes, transitions
+from raftstore.ownership import machine as machines
+from raftstore.ownership import sweep as sweeps
+from raftstore.ownership.machine import StateMachine
+from raftstore.ownership.records import FROZEN, is_lost
 from raftstore.protocol import ops
-from raftstore.store.core import leader
-from raftstore.store.core import replica as replicas
-from raftstore.store.node.intake import session_lists
-from raftstore.store.ownership import batches, nodes, transitions
-from raftstore.store.ownership import machine as machines
-from raftstore.store.ownership import sweep as sweeps
-from raftstore.store.ownership.machine import StateMachine
-from raftstore.store.ownership.records import FROZEN, is_lost
 
 LATER_MS = 1_000
 

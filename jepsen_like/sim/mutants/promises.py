@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from jepsen_like.sim.patching import Defect, attribute, edit
-from raftstore.store.node.serving.promises import Promises
+from raftstore.node.serving.promises import Promises
 
 PROMISE_MUTANTS: dict[str, Defect] = {
     "handle-ignores-a-promise": Defect(

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from jepsen_like.sim.patching import Defect, edit, several
-from raftstore.store.raft.hardened import HardenedSyncObj as Raft
-from raftstore.store.raft.messages import Outbox
+from raftstore.raft.messages import Outbox
+from raftstore.raft.node import HardenedSyncObj as Raft
 
 _SEND_SNAPSHOT = "progress.state = 'snapshot' if self._snapshots.latest() else progress.state"
 _COMMIT_ALL = "self._SyncObj__raftCommitIndex = journal.last_index"

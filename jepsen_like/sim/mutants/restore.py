@@ -6,14 +6,14 @@ from typing import Any
 
 from jepsen_like.sim.faults import restore as faults_restore
 from jepsen_like.sim.patching import Defect, attribute, several
+from raftstore.core import core
+from raftstore.core.core import Core
 from raftstore.manage.backup import recovery
-from raftstore.store.core import core
-from raftstore.store.core.core import Core
-from raftstore.store.ownership import nodes
-from raftstore.store.ownership.machine import StateMachine
-from raftstore.store.raft.hardened import HardenedSyncObj
-from raftstore.store.storage.store import Store
-from raftstore.store.transport import hello
+from raftstore.ownership import nodes
+from raftstore.ownership.machine import StateMachine
+from raftstore.raft.node import HardenedSyncObj
+from raftstore.storage.store import Store
+from raftstore.transport import hello
 
 
 def _no_previous_leases(original: Any) -> Any:

@@ -7,21 +7,21 @@ from inspect import unwrap
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, patched, several
+from raftstore.core import membership
+from raftstore.core.peer_exchange import PeerExchange
 from raftstore.gateway.deadline import GateDeadline
-from raftstore.gateway.hook import Hook
-from raftstore.gateway.hook_clients import VpnClients
-from raftstore.store.core import membership
-from raftstore.store.core.peer_exchange import PeerExchange
-from raftstore.store.node import node
-from raftstore.store.node.gateway_api import GatewayApi
-from raftstore.store.node.intake.session_lists import usable
-from raftstore.store.node.moves.attach import Attachment
-from raftstore.store.node.moves.drain import Drain
-from raftstore.store.node.moves.outages import Outages
-from raftstore.store.node.serving.releases import Releases
-from raftstore.store.ownership import gateway_reports, sweep, ungated
-from raftstore.store.ownership.records import TERMINATED
-from raftstore.store.raft.election import Elections
+from raftstore.hook.clients import VpnClients
+from raftstore.hook.gateway import Hook
+from raftstore.node import node
+from raftstore.node.gateway_api import GatewayApi
+from raftstore.node.moves.attach import Attachment
+from raftstore.node.moves.drain import Drain
+from raftstore.node.moves.outages import Outages
+from raftstore.node.requests.scans import usable
+from raftstore.node.serving.releases import Releases
+from raftstore.ownership import gateway_reports, sweep, ungated
+from raftstore.ownership.records import TERMINATED
+from raftstore.raft.election import Elections
 
 
 def _waits_for_every_client(original: Any) -> Any:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, replaced
+from raftstore.core import short_lease
+from raftstore.core.replica import Replica
+from raftstore.core.short_lease import EarlyEnds, Pulses, Voter
+from raftstore.ownership import machine, nodes
 from raftstore.protocol import ops
-from raftstore.store.core import short_lease
-from raftstore.store.core.replica import Replica
-from raftstore.store.core.short_lease import EarlyEnds, Pulses, Voter
-from raftstore.store.ownership import machine, nodes
 
 LONG_AGO_NS = -(1 << 62)
 

@@ -8,16 +8,16 @@ from inspect import unwrap
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several
-from raftstore.client.worker.held import HeldHandles
-from raftstore.store.node.host.ttl import KeepAlive
-from raftstore.store.node.host.unreleased import Unreleased
-from raftstore.store.node.host.writes import HandleWrites
-from raftstore.store.node.runtime import Runtime
-from raftstore.store.node.serving.dispatch import _TimedRelease
-from raftstore.store.node.serving.kept_values import KeptValues
-from raftstore.store.node.serving.last_releases import LastReleases
-from raftstore.store.node.serving.window import ReleaseWindow
-from raftstore.store.storage import last_values
+from raftstore.host.dispatch import _TimedRelease
+from raftstore.host.release_window import ReleaseWindow
+from raftstore.host.worker.held import HeldHandles
+from raftstore.node.handles.release import Unreleased
+from raftstore.node.handles.ttl import KeepAlive
+from raftstore.node.handles.writes import HandleWrites
+from raftstore.node.runtime import Runtime
+from raftstore.node.serving.kept_values import KeptValues
+from raftstore.node.shutdown import LastReleases
+from raftstore.storage import last_values
 from raftstore.system.disk import Disk
 
 

@@ -6,16 +6,16 @@ import os
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
+from raftstore.audit import ending
+from raftstore.audit.files import AuditFileWriter
 from raftstore.errors import CorruptionError
-from raftstore.store.audit import ending
-from raftstore.store.audit.files import AuditFileWriter
-from raftstore.store.node.disk.persistence import Persistence
-from raftstore.store.ownership import StateMachine
-from raftstore.store.storage import wal
-from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotWriter
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import SnapshotInfo
-from raftstore.store.storage.wal_format import decode_records
+from raftstore.node.disk.persistence import Persistence
+from raftstore.ownership import StateMachine
+from raftstore.storage import wal
+from raftstore.storage.snapshot import SnapshotDirectory, SnapshotWriter
+from raftstore.storage.store import Store
+from raftstore.storage.values import SnapshotInfo
+from raftstore.storage.wal_format import decode_records
 
 
 def _name_is_enough(original: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Defects in the rules for workers. The rules are numbered as in raftstore/store/node/workers/deadline.py.
+"""Defects in the rules for workers. The rules are numbered as in raftstore/node/workers/deadline.py.
 
 The defects without a number concern handles too. They are here because a schedule for workers finds them.
 """
@@ -10,21 +10,21 @@ from typing import Any
 
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.patching import Defect, attribute, edit, several
-from raftstore.client.worker.connection import Connection
-from raftstore.client.worker.link import NodeLink
-from raftstore.store.core.lease import GIVEN_UP, LEASE_LAPSED
-from raftstore.store.node.host import review
-from raftstore.store.node.host.bindings import Bindings
-from raftstore.store.node.host.callbacks import HostCallbacks
-from raftstore.store.node.host.handles import WORKER_LOST
-from raftstore.store.node.host.review import Review
-from raftstore.store.node.host.undecided import UndecidedWrites
-from raftstore.store.node.host.unreleased import Unreleased
-from raftstore.store.node.host.write_queue import WriteQueue
-from raftstore.store.node.serving.last_releases import LastReleases
-from raftstore.store.node.workers import deadline, worker
-from raftstore.store.node.workers.deadline import Deadline
-from raftstore.store.node.workers.worker import RemoteWorker
+from raftstore.core.lease import GIVEN_UP, LEASE_LAPSED
+from raftstore.host.callbacks import HostCallbacks
+from raftstore.host.handle import WORKER_LOST
+from raftstore.host.worker.connection import Connection
+from raftstore.host.worker.link import NodeLink
+from raftstore.node.handles import reconciler as review
+from raftstore.node.handles.pending_writes import UndecidedWrites
+from raftstore.node.handles.reconciler import Review
+from raftstore.node.handles.registry import Bindings
+from raftstore.node.handles.release import Unreleased
+from raftstore.node.handles.write_queue import WriteQueue
+from raftstore.node.shutdown import LastReleases
+from raftstore.node.workers import deadline, worker
+from raftstore.node.workers.deadline import Deadline
+from raftstore.node.workers.worker import RemoteWorker
 
 LATE_S = 5
 

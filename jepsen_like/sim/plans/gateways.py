@@ -95,7 +95,7 @@ AS_IF_MANY = 0.5  # the share of seeds in which `Gateway` treats its few clients
 BOUNDS = {
     "raftstore.gateway.reconciler.SWEEP_CLIENTS_MIN": (1,),
     "raftstore.gateway.reconciler.REPAIRS_PER_TURN": (1, 3),
-    "raftstore.store.ownership.table_journal.JOURNAL_CHANGES_MAX": (1, 1_024),
+    "raftstore.ownership.table_journal.JOURNAL_CHANGES_MAX": (1, 1_024),
 }
 SCENES_AT_MS = (7_000, 15_000, 23_000)
 CALM_MS = 32_000

@@ -47,17 +47,17 @@ CALL_MS = (1, 3)
 CALLBACK_MS = (10, 150, 200)  # With the higher ones, all callbacks in a row exceed WORKER_STUCK_MS.
 SCALED_BOUNDS = {
     BACKLOG_WORKERS: (1, 2),
-    "raftstore.store.node.host.backlog.SLICE_HANDLES_MAX": (1, 2),
-    "raftstore.store.node.serving.pacing.CALLBACKS_AT_ONCE_MAX": (1,),
-    "raftstore.store.node.host.slots.CALL_SLOTS_MAX": (1, 2),
-    "raftstore.store.node.host.slots.CALL_WAKES_MAX": (1,),
-    "raftstore.store.node.workers.queues.WORKER_STARTS_MAX": (1,),
-    "raftstore.store.node.workers.worker.WORKER_EVENTS_MAX": (4, 16),
-    "raftstore.store.core.peer_exchange.HAND_OVERS_MAX": (4,),
-    "raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX": (4, 8),
-    "raftstore.client.worker.calls.WORKER_READS_SENT_MAX": (1, 2),
-    "raftstore.client.worker.calls.WORKER_WAITING_MAX": (16, 32),  # A wave exceeds both.
-    "raftstore.store.node.host.slots.HAND_OVER_SLOTS_MAX": (1, 2),
+    "raftstore.system.backlog.SLICE_HANDLES_MAX": (1, 2),
+    "raftstore.host.pacing.CALLBACKS_AT_ONCE_MAX": (1,),
+    "raftstore.host.slots.CALL_SLOTS_MAX": (1, 2),
+    "raftstore.host.slots.CALL_WAKES_MAX": (1,),
+    "raftstore.node.workers.queues.WORKER_STARTS_MAX": (1,),
+    "raftstore.node.workers.worker.WORKER_EVENTS_MAX": (4, 16),
+    "raftstore.core.peer_exchange.HAND_OVERS_MAX": (4,),
+    "raftstore.host.worker.calls.WORKER_BINDS_SENT_MAX": (4, 8),
+    "raftstore.host.worker.calls.WORKER_READS_SENT_MAX": (1, 2),
+    "raftstore.host.worker.calls.WORKER_WAITING_MAX": (16, 32),  # A wave exceeds both.
+    "raftstore.host.slots.HAND_OVER_SLOTS_MAX": (1, 2),
 }
 
 

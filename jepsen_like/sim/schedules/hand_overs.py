@@ -12,7 +12,7 @@ from jepsen_like.sim.hosts.end_traffic import END
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import HostSettings
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
-from raftstore.store.node.serving.open_releases import OFFER_MS
+from raftstore.node.serving.open_releases import OFFER_MS
 
 LONG_LEASE_MS = 9_000  # A node that cannot reach its leader for a few seconds keeps its lease.
 SHORT_LEASE_MS = 3_000

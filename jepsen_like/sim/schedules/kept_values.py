@@ -6,8 +6,8 @@ from jepsen_like.sim.hosts.clients import HostLoad
 from jepsen_like.sim.hosts.program import Server, text_of
 from jepsen_like.sim.schedules.script import RETRY_MS, WAIT_MAX_MS, Schedule, ScriptedRun, Usual, before_the_rise
 from jepsen_like.sim.schedules.stops import CLIENTS, SHORT_TURN_MS, STOP_MAX_MS, busy_server, queueing
-from raftstore.store.storage.last_values import FILE_NAME
-from raftstore.store.storage.wal_reading import read_file
+from raftstore.storage.last_values import FILE_NAME
+from raftstore.storage.wal_reading import read_file
 from raftstore.system.disk import replace_file
 
 KEPT_COMPARED = "value after a stop without a majority compared"

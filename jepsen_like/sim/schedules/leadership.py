@@ -12,9 +12,9 @@ from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
 from jepsen_like.sim.schedules.short_lease import LOGGED_MS, SHORT
 from raftstore.config.tables import FLOATING
+from raftstore.core.leadership import REST_NS, SETTLE_NS
 from raftstore.members import WITNESS
 from raftstore.protocol.gateway_names import ADDRESS
-from raftstore.store.core.leadership import REST_NS, SETTLE_NS
 
 
 def _begin(run: ScriptedRun) -> tuple[Process, Process]:

@@ -11,7 +11,7 @@ from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import address_of
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, Setting
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.pysyncobj_adapter import LEADER
 
 FAST: dict[str, Setting] = {"timing.election_timeout_min_ms": 300, "timing.election_timeout_max_ms": 600}
 SLOW_MS = 3_000

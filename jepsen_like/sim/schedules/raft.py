@@ -5,7 +5,7 @@ from __future__ import annotations
 from jepsen_like.sim.cluster.process import Process, SimMachine
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.schedules.script import TIMING, Schedule, ScriptedRun, quiet_plan
-from raftstore.store.raft.seams import CANDIDATE, LEADER
+from raftstore.raft.pysyncobj_adapter import CANDIDATE, LEADER
 
 ROUND_TRIP_MS = 20  # ample for a message, a sync and the response
 HANG_MS = 1_000  # longer than a schedule needs a disk to hang

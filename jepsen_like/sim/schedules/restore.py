@@ -12,7 +12,7 @@ from jepsen_like.sim.cluster.process import Process, SimMachine
 from jepsen_like.sim.faults.restore import Source, begin_again, read_backup, read_survivor
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
-from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX
+from raftstore.core.leader import ENTRIES_IN_FLIGHT_MAX
 
 WAITS_MS = 8_000  # longer than an old lease plus an election
 TRIES_MAX = 500

@@ -14,9 +14,9 @@ from typing import NamedTuple
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
+from raftstore.core.proposals import Request, Ticket
 from raftstore.members import LEARNER, SHORT_LEASE
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Request, Ticket
 
 SHORT_MS = 500
 LOGGED_MS = 6_000

@@ -28,7 +28,7 @@ from jepsen_like.sim.hosts.clients import HostClient
 from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from jepsen_like.sim.workers.clients import WorkerLoad
 from jepsen_like.sim.workers.program import WorkerProgram
-from raftstore.store.ownership.sweep import OWNER_LOST
+from raftstore.ownership.sweep import OWNER_LOST
 
 WAYS = ("kill", "kill", "stop", "pause", "stalled node", "paused node", "killed node")
 BYSTANDERS = 6  # how many clients go to other workers

@@ -20,12 +20,12 @@ from jepsen_like.sim.plans.bounds import UNSENT_BYTES
 from jepsen_like.sim.plans.plan import Plan
 from jepsen_like.sim.workers.socket import SocketEnd, join
 from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
-from raftstore.client.worker.calls import Call, WaitingCalls
-from raftstore.client.worker.worker import WorkerClient
-from raftstore.store.node.host.callbacks import Options
-from raftstore.store.node.intake.bridge import Bridge
-from raftstore.store.node.workers.link import WorkerLink
-from raftstore.store.node.workers.wire import Message
+from raftstore.host.callbacks import Options
+from raftstore.host.worker.calls import Call, WaitingCalls
+from raftstore.host.worker.worker import WorkerClient
+from raftstore.node.workers.link import WorkerLink
+from raftstore.protocol.worker_wire import Message
+from raftstore.system.bridge import Bridge
 
 # A worker polls a node that has no lease 50 times per second, which would dominate a run's events. After this many
 # consecutive refusals, further ones are therefore delayed.

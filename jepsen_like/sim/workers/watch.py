@@ -20,9 +20,9 @@ from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.arrival_watch import is_behind_full_backlog
 from jepsen_like.sim.hosts.health import HostWatch
 from jepsen_like.sim.workers.program import WorkerProgram
-from raftstore.store.node.host.entries import HandleEntry
-from raftstore.store.node.host.handles import WORKER_LOST
-from raftstore.store.node.host.writes import is_same_binding
+from raftstore.host.handle import WORKER_LOST
+from raftstore.node.handles.entries import HandleEntry
+from raftstore.node.handles.writes import is_same_binding
 
 
 class WorkerWatch:

@@ -22,8 +22,8 @@ from raftstore.config.tables import FITTING_STALL_LIMIT_MIN_MS, FLOATING
 from raftstore.config.timings import DEDICATED
 from raftstore.errors import RaftstoreError
 from raftstore.members import WITNESS
+from raftstore.ownership.gateway_reports import GATEWAYS
 from raftstore.protocol.gateway_names import ADDRESS
-from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.testing.devices import UserspaceDevice, make_device
 from raftstore.testing.network import PEER_PORT, PORT, SERVER_KEY
 from raftstore.testing.processes import LocalProcesses

@@ -22,7 +22,7 @@ from typing import Any
 from raftstore.cli.demo.verdicts import ACCEPTED, Call, Promise, Trail
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
-from raftstore.store.node.moves.drain import NO_SUCCESSOR
+from raftstore.node.moves.drain import NO_SUCCESSOR
 from raftstore.system.programs import CommandError, run
 from raftstore.testing.processes import POLL_S, LocalProcesses
 from raftstore.testing.waiting import until

@@ -30,8 +30,8 @@ from typing import NamedTuple, Protocol
 
 from raftstore.config.tables import BALANCED
 from raftstore.gateway.modes.mode import NETWORK_LEAVES_S, FetchingMode, ModeContext
+from raftstore.node.gateway_api import Steering
 from raftstore.protocol.gateway_names import NOWHERE
-from raftstore.store.node.gateway_api import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 

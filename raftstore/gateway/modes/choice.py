@@ -14,7 +14,7 @@ A holder with a fault of its own gives the address to a healthier gateway, as in
 conntrack table is full keeps it, because the same clients would fill the next table too.
 
 A silent client counts as unanswered here, although it may simply have left, because a needless move costs nothing while
-no client is served. An alarm needs more evidence (`raftstore/manage/traffic.py`).
+no client is served. An alarm needs more evidence (`raftstore/manage/status/traffic.py`).
 
 A choice is only a request. The address moves by an ordinary handover, so a wrong choice cannot result in two holders.
 """

@@ -36,10 +36,10 @@ from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, Announce, Annou
 from raftstore.gateway.modes.chooser import Chooser
 from raftstore.gateway.modes.mode import NETWORK_LEAVES_S, FetchingMode, ModeContext
 from raftstore.gateway.sessions import refusers_of
+from raftstore.node.gateway_api import Steering
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 

@@ -24,9 +24,9 @@ from typing import ClassVar, NamedTuple
 from raftstore.config.tables import SHARED
 from raftstore.gateway.loops import Work
 from raftstore.gateway.traffic import Traffic
+from raftstore.node.gateway_api import Steering
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import Steering
 from raftstore.types import Binding, Session
 
 # How long a drain waits for clients to be fetched. In `balanced` it then hands the rest over. In `floating` it fails,

@@ -12,15 +12,15 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstore.audit.agreement import agreement_of
+from raftstore.audit.lines import GAP_EVENT, Line
+from raftstore.audit.read import Trail
+from raftstore.audit.search import OwnerFound, events_since, owner_at, relied_on, why_unproven
+from raftstore.audit.verify import VerifyReport, verify_trail
 from raftstore.manage.audit.trails import Trails, open_trails
 from raftstore.manage.audit.verification import is_sticky
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
-from raftstore.store.audit.agreement import agreement_of
-from raftstore.store.audit.lines import GAP_EVENT, Line
-from raftstore.store.audit.read import Trail
-from raftstore.store.audit.search import OwnerFound, events_since, owner_at, relied_on, why_unproven
-from raftstore.store.audit.verify import VerifyReport, verify_trail
 
 STICKY_SAMPLE_EVENTS = 1_000  # Without a cluster.conf, this many events per trail show whether nodes are sticky.
 

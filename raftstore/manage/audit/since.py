@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Self
 
+from raftstore.audit.lines import first_of
+from raftstore.audit.search import begins_ms
 from raftstore.client import Client
 from raftstore.errors import RaftstoreError
 from raftstore.manage.audit.trails import listed_trail
 from raftstore.status import Status
-from raftstore.store.audit.lines import first_of
-from raftstore.store.audit.search import begins_ms
 
 
 async def number_before(client: Client, status: Status, since_ms: int) -> int:

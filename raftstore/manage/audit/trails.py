@@ -16,16 +16,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
+from raftstore.audit.compression import COMPRESSION_LEVEL
+from raftstore.audit.gzip_blocks import DamagedFileError
+from raftstore.audit.lines import first_of, is_compressed
+from raftstore.audit.read import PIECE_BYTES, Trail, by_first_event, list_files, with_archived
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import NoNodeAnswersError, ProcedureError
-from raftstore.manage.views import Unanswered
+from raftstore.manage.status.views import Unanswered
 from raftstore.status import Status
-from raftstore.store.audit.compression import COMPRESSION_LEVEL
-from raftstore.store.audit.gzip_blocks import DamagedFileError
-from raftstore.store.audit.lines import first_of, is_compressed
-from raftstore.store.audit.read import PIECE_BYTES, Trail, by_first_event, list_files, with_archived
 
 if TYPE_CHECKING:
     from raftstore.client import Client

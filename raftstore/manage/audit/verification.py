@@ -11,13 +11,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstore.audit.agreement import TrailAgreement, agreement_of
+from raftstore.audit.lines import first_of
+from raftstore.audit.read import Trail
+from raftstore.audit.verify import VerifyReport, unfilled, verify_files, verify_trail
 from raftstore.errors import ConfigError
 from raftstore.manage.audit.trails import Trails, open_trails
 from raftstore.manage.cluster import Cluster
-from raftstore.store.audit.agreement import TrailAgreement, agreement_of
-from raftstore.store.audit.lines import first_of
-from raftstore.store.audit.read import Trail
-from raftstore.store.audit.verify import VerifyReport, unfilled, verify_files, verify_trail
 
 
 class AuditCheck(NamedTuple):
@@ -72,7 +72,7 @@ def verify_audit(
     """
     heads = []
     if against is not None:
-        from raftstore.store.audit.heads import read_heads  # a slow import that is rarely needed
+        from raftstore.audit.heads import read_heads  # a slow import that is rarely needed
 
         heads = read_heads(against, *_authority_files(cluster, ca))
     with open_trails(cluster, files, through_api) as trails:
@@ -84,7 +84,7 @@ def verify_audit(
             else:
                 report.problems.extend(missing)
         if heads:
-            from raftstore.store.audit.heads import contradictions
+            from raftstore.audit.heads import contradictions
 
             check.differences.extend(contradictions(heads, check.trails, check.are_separate))
     return check
@@ -96,8 +96,8 @@ def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) ->
     `through_api` is as for `verify_audit`. A node that is asked signs its own head. The signature is verified, the head
     is recomputed, and every other node that has reached that event must have the same head there.
     """
-    from raftstore.store.audit.heads import VerifiedHead, contradictions, signed_head  # The import is slow.
-    from raftstore.store.transport.pem import certificates_in
+    from raftstore.audit.heads import VerifiedHead, contradictions, signed_head  # The import is slow.
+    from raftstore.transport.pem import certificates_in
 
     with open_trails(cluster, (), through_api, with_heads=True) as trails:
         if not trails.through_api:
@@ -129,7 +129,7 @@ def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) ->
 
 def _sign_here(cluster: Cluster, trails: Sequence[Trail]) -> AuditHeads:
     """Sign the heads of trails on this machine. One that has none is reported, and the others are still signed."""
-    from raftstore.store.audit.heads import NO_HEAD, sign_head
+    from raftstore.audit.heads import NO_HEAD, sign_head
 
     lines = []
     headless = []

@@ -18,8 +18,8 @@ from typing import IO
 
 from raftstore.errors import CorruptionError
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
-from raftstore.store.storage.snapshot_format import MAGIC, TRAILER_BYTES, TRAILER_MAGIC, TRAILER_MAGIC_AT, has_trailer
-from raftstore.store.storage.values import without_remedy
+from raftstore.storage.snapshot_format import MAGIC, TRAILER_BYTES, TRAILER_MAGIC, TRAILER_MAGIC_AT, has_trailer
+from raftstore.storage.values import without_remedy
 from raftstore.system.disk import Disk, ReadOnlyFile, SequentialReader
 from raftstore.system.file_kinds import BACKUP, GZIP, HEAD_BYTES, TEXT, kind_of, mismatch
 from raftstore.system.platform import sync_file

@@ -6,7 +6,7 @@ their votes one by one.
 
 There must never be two restored clusters that both have owners. So after `restore`, the node leads only once all the
 others have connected with empty directories and stored the new cluster id, as at bootstrap
-(raftstore/store/raft/election.py). After `recover` it leads immediately, because the operator has confirmed that the
+(raftstore/raft/election.py). After `recover` it leads immediately, because the operator has confirmed that the
 others are gone.
 
 If the old nodes come back anyway, they stop when they contact the new cluster, whose id refers to theirs
@@ -26,25 +26,25 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstore.audit.read import read_events
+from raftstore.audit.trail import AuditTrail
 from raftstore.config import Address, ClusterConfig, NodeConfig
 from raftstore.doctor.tcp_ports import probing_context
 from raftstore.errors import CorruptionError
 from raftstore.manage.backup.files import BackupFile
 from raftstore.manage.backup.saving import DATA_DISK, SavedState, load_backup, stopped_node
+from raftstore.manage.data_directory import write_founder
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unspecified, settings_in_force
 from raftstore.members.lineage import successor_id
+from raftstore.ownership import StateMachine
+from raftstore.ownership.recovery import begin_again
 from raftstore.protocol.ops import NUMBER_MAX
-from raftstore.store.audit.read import read_events
-from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.converted import as_converted, is_converted
-from raftstore.store.founding import write_founder
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.recovery import begin_again
-from raftstore.store.storage import identity as identities
-from raftstore.store.storage.marks import has_replaced_mark, is_unused, remove_start_mark
-from raftstore.store.storage.owned_disk import owner_of_data
+from raftstore.storage import identity as identities
+from raftstore.storage.converted import as_converted, is_converted
+from raftstore.storage.markers import has_replaced_mark, is_unused, remove_start_mark
+from raftstore.storage.owned_disk import owner_of_data
 from raftstore.system.disk import Disk
 from raftstore.system.file_owners import FileOwner, make_owned_directory
 from raftstore.system.foreign_links import real_path, remove_tree

@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple
 
+from raftstore.audit.trail import AuditTrail
 from raftstore.config import NodeConfig
 from raftstore.errors import CorruptionError, FormatError
 from raftstore.manage.backup.files import BackupFile, MemoryFile, name_of, open_backup, reporting_damage
@@ -15,20 +16,19 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import LEVEL_MAX, ClusterMap
-from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.converted import read_conversion
-from raftstore.store.formats import check_level
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.snapshot import restore
-from raftstore.store.raft.entries import check_entries
-from raftstore.store.raft.journal import NO_OP
-from raftstore.store.storage import identity as identities
-from raftstore.store.storage.inspect import read_copy
-from raftstore.store.storage.owned_disk import OwnedDisk
-from raftstore.store.storage.snapshot_format import check_file, check_format, read_chunks
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import Entry, Limits, without_remedy
-from raftstore.store.storage.wal_format import digest16
+from raftstore.ownership import StateMachine
+from raftstore.ownership.snapshot import restore
+from raftstore.protocol.formats import check_level
+from raftstore.raft.entries import check_entries
+from raftstore.raft.journal import NO_OP
+from raftstore.storage import identity as identities
+from raftstore.storage.converted import read_conversion
+from raftstore.storage.inspect import read_copy
+from raftstore.storage.owned_disk import OwnedDisk
+from raftstore.storage.snapshot_format import check_file, check_format, read_chunks
+from raftstore.storage.store import Store
+from raftstore.storage.values import Entry, Limits, without_remedy
+from raftstore.storage.wal_format import digest16
 from raftstore.system.atomic_files import private_file
 from raftstore.system.disk import Disk, OsDisk, OsFile, ReadOnlyFile
 

@@ -25,15 +25,15 @@ from raftstore.manage.bundles.file_format import (
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.starting import has_own_machine
 from raftstore.members import WITNESS
-from raftstore.store.transport.certs import node_uri
-from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
-from raftstore.store.transport.revocations import read_lines_of_list
-from raftstore.store.transport.signatures import belongs_to
-from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.foreign_links import copying, remove_file
 from raftstore.system.shell import quoted, shell_command
 from raftstore.system.text_files import as_bytes, expanded
+from raftstore.transport.certs import node_uri
+from raftstore.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
+from raftstore.transport.revocations import read_lines_of_list
+from raftstore.transport.signatures import belongs_to
+from raftstore.transport.tls import own_certificates, uris_in
 from raftstore.wireguard.clients.keys import read_key
 
 ENDING = ".bundle"

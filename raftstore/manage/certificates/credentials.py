@@ -9,8 +9,8 @@ from pathlib import Path
 
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import ProcedureError
-from raftstore.store.transport import tls
-from raftstore.store.transport.certs import OPERATOR
+from raftstore.transport import tls
+from raftstore.transport.certs import OPERATOR
 
 
 class Credentials:

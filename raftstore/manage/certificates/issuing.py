@@ -17,11 +17,11 @@ from raftstore.errors import RaftstoreError, TransportError
 from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
-from raftstore.manage.views import Views, answers
+from raftstore.manage.status.views import Views, answers
 from raftstore.members.revoked_names import beyond
-from raftstore.store.transport import certs
-from raftstore.store.transport.certs import Issued, issue_client, issue_node
-from raftstore.store.transport.tls import certificates_in, own_certificates, renewal_time
+from raftstore.transport import certs
+from raftstore.transport.certs import Issued, issue_client, issue_node
+from raftstore.transport.tls import certificates_in, own_certificates, renewal_time
 
 
 def read_ca(config: ClusterConfig, *, progress: Progress = silent) -> Issued:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from raftstore.manage.certificates.issuing import starts_at_or_after
 from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.progress import Progress, silent
-from raftstore.manage.views import NOT_IN_FILE
-from raftstore.store.transport.certs import read_revoked
+from raftstore.manage.status.views import NOT_IN_FILE
 from raftstore.system.shell import shell_command
+from raftstore.transport.certs import read_revoked
 
 
 async def names_to_renew(cluster: Cluster, *, progress: Progress = silent) -> list[str]:

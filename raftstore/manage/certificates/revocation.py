@@ -24,10 +24,10 @@ from raftstore.manage.progress import Progress, silent
 from raftstore.members import ClusterMap
 from raftstore.members.revoked_names import REVOKED_AHEAD_MAX_S, REVOKED_NAMES_MAX, beyond
 from raftstore.status import Status
-from raftstore.store.transport import certs
-from raftstore.store.transport.revocations import read_revocations
-from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.polling import Polling
+from raftstore.transport import certs
+from raftstore.transport.revocations import read_revocations
+from raftstore.transport.tls import own_certificates, uris_in
 from raftstore.types import Reason
 
 # How long a revocation is retried while there is no leader or the map changes. After that, the command fails.

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import TransportError
-from raftstore.manage.views import Views, answers, is_sticky
+from raftstore.manage.status.views import Views, answers, is_sticky
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.status import Status
 
@@ -27,7 +27,7 @@ def about_unenforced(views: Views, config: ClusterConfig) -> Unenforced | None:
     path = config.ca_path.with_name("revoked")
     if not os.path.exists(path):
         return None
-    from raftstore.store.transport.revocations import read_revocations, shown_names  # Most commands do without it.
+    from raftstore.transport.revocations import read_revocations, shown_names  # Most commands do without it.
 
     try:
         in_file = read_revocations(config.ca_path).before

@@ -70,7 +70,7 @@ def prepare(
     # These import a large library that other procedures do not need.
     from raftstore.manage.bundles.writing import offer_bundle, refresh_bundles
     from raftstore.manage.certificates.issuing import after_revocations, certify, read_ca, starts_at_or_after
-    from raftstore.store.transport.certs import revoked_path
+    from raftstore.transport.certs import revoked_path
 
     node_id = wanted.node_id
     peer = Address.parse(wanted.address)
@@ -131,7 +131,7 @@ def note_revocation(cluster: Cluster, node_id: str, revoked: Mapping[str, int]) 
 
     The nodes enforce it even if that fails, and `raftstore config check` then names the missing line.
     """
-    from raftstore.store.transport.certs import add_revoked, read_revoked  # This needs a large library.
+    from raftstore.transport.certs import add_revoked, read_revoked  # This needs a large library.
 
     ca_path = cluster.config.ca_path
     with suppress(RaftstoreError, OSError):

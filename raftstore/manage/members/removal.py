@@ -13,7 +13,7 @@ from raftstore.manage.cluster_map import change_map, current_map, member_in, was
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.maintenance import drain_node
 from raftstore.manage.progress import Progress
-from raftstore.manage.views import Unanswered, lease_of
+from raftstore.manage.status.views import Unanswered, lease_of
 from raftstore.members import ClusterMap, Member
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.status import Status

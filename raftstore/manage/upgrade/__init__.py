@@ -3,7 +3,7 @@
 `convert.py` has the steps, and the argument for why nothing is lost and no session gets a second owner. It reads an old
 directory with `old_directory.py`, and its snapshot with `old_state.py`. `replay.py` applies the rest of the log, and
 `log_ends.py` chooses the authoritative log. `trails.py` completes the audit files, `new_directory.py` creates the new
-files, and `exchange.py` swaps them in. `raftstore/store/converted.py` is what a node knows about all this afterwards.
+files, and `exchange.py` swaps them in. `raftstore/storage/converted.py` is what a node knows about all this afterwards.
 """
 
 from raftstore.manage.upgrade.convert import UpgradeOutcome, upgrade

@@ -29,11 +29,11 @@ from raftstore.manage.upgrade.old_directory import OldDirectory, check_identity,
 from raftstore.manage.upgrade.old_state import OldState
 from raftstore.manage.upgrade.replay import InexactError, Replayed, replay
 from raftstore.manage.upgrade.trails import complete_audit
-from raftstore.store.converted import Conversion, LegacyMapping, read_conversion, write_conversion
-from raftstore.store.formats import FIRST_DATA_FORMAT
-from raftstore.store.ownership.records import TERMINATED
-from raftstore.store.storage.identity import check_format, format_version
-from raftstore.store.storage.owned_disk import OwnedDisk
+from raftstore.ownership.records import TERMINATED
+from raftstore.protocol.formats import FIRST_DATA_FORMAT
+from raftstore.storage.converted import Conversion, LegacyMapping, read_conversion, write_conversion
+from raftstore.storage.identity import check_format, format_version
+from raftstore.storage.owned_disk import OwnedDisk
 from raftstore.system.disk import Disk
 from raftstore.system.users import user_and_host
 

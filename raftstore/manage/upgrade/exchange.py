@@ -13,8 +13,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftstore.errors import StorageError
-from raftstore.store import converted
-from raftstore.store.storage.wal_reading import read_file
+from raftstore.storage import converted
+from raftstore.storage.wal_reading import read_file
 from raftstore.system.disk import Disk, replace_file
 from raftstore.system.foreign_links import remove_tree
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.manage.data_directory import open_new_store, write_founder
 from raftstore.manage.upgrade.old_directory import OldDirectory
 from raftstore.members import LEVEL_MIN
-from raftstore.store.converted import as_converted
-from raftstore.store.founding import open_new_store, write_founder
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.nodes import rearm
-from raftstore.store.ownership.records import TERMINATED, Remembered, acts_until_ms, lease_length_ms, params_of
-from raftstore.store.ownership.sweep import MOVE_REFUSED
-from raftstore.store.storage.values import HardState
+from raftstore.ownership import StateMachine
+from raftstore.ownership.nodes import rearm
+from raftstore.ownership.records import TERMINATED, Remembered, acts_until_ms, lease_length_ms, params_of
+from raftstore.ownership.sweep import MOVE_REFUSED
+from raftstore.storage.converted import as_converted
+from raftstore.storage.values import HardState
 from raftstore.system.disk import Disk
 
 

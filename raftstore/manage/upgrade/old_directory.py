@@ -17,10 +17,10 @@ import msgpack
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.manage.upgrade.log_ends import LogEnd
-from raftstore.store.storage.snapshot_format import check_file, parse_name, read_chunks, snapshot_name
-from raftstore.store.storage.values import Entry, Limits, without_remedy
-from raftstore.store.storage.wal_format import digest16
-from raftstore.store.storage.wal_reading import Owner, read_file, read_log
+from raftstore.storage.snapshot_format import check_file, parse_name, read_chunks, snapshot_name
+from raftstore.storage.values import Entry, Limits, without_remedy
+from raftstore.storage.wal_format import digest16
+from raftstore.storage.wal_reading import Owner, read_file, read_log
 from raftstore.system.disk import Disk
 
 CHUNK_BYTES_MAX = Limits().snapshot_chunk_bytes_max

@@ -9,10 +9,10 @@ from typing import Any
 import msgpack
 
 from raftstore.errors import FormatError
-from raftstore.store.formats import FIRST_DATA_FORMAT
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.records import NodeRecord, Remembered, SessionRecord
-from raftstore.store.ownership.snapshot import REASONS
+from raftstore.ownership import StateMachine
+from raftstore.ownership.records import NodeRecord, Remembered, SessionRecord
+from raftstore.ownership.snapshot import REASONS
+from raftstore.protocol.formats import FIRST_DATA_FORMAT
 
 HEADER, SESSIONS, RESULTS, TRAILER, PLACEMENT, DEPARTED = range(6)  # the kinds of pieces in a snapshot
 

@@ -19,18 +19,18 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from raftstore.audit.layouts import DATA_FORMAT_1
+from raftstore.audit.lines import GAP_EVENT, Line, Stretch
+from raftstore.audit.read import read_events
 from raftstore.errors import StorageError
 from raftstore.manage.upgrade.old_directory import OldDirectory
 from raftstore.manage.upgrade.old_state import OldState, load_state
+from raftstore.ownership.batches import BATCH_FORMAT, decode_batch
+from raftstore.ownership.events import Event, chain_next, pack_events
+from raftstore.ownership.records import Op
 from raftstore.protocol import ops
 from raftstore.protocol.ops import FIELDS_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT
-from raftstore.store.audit.layouts import DATA_FORMAT_1
-from raftstore.store.audit.lines import GAP_EVENT, Line, Stretch
-from raftstore.store.audit.read import read_events
-from raftstore.store.ownership.batches import BATCH_FORMAT, decode_batch
-from raftstore.store.ownership.events import Event, chain_next, pack_events
-from raftstore.store.ownership.records import Op
-from raftstore.store.raft.journal import REGULAR
+from raftstore.raft.journal import REGULAR
 from raftstore.system.disk import Disk
 
 CONFIGURE = 1

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from raftstore.audit.files import AuditFileWriter
+from raftstore.audit.layouts import DATA_FORMAT_1
+from raftstore.audit.lines import GAP_EVENT, Stretch, event_line, gap_line
+from raftstore.audit.read import read_events
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.store.audit.files import AuditFileWriter
-from raftstore.store.audit.layouts import DATA_FORMAT_1
-from raftstore.store.audit.lines import GAP_EVENT, Stretch, event_line, gap_line
-from raftstore.store.audit.read import read_events
-from raftstore.store.ownership.events import Event, chain_next, pack_events
+from raftstore.ownership.events import Event, chain_next, pack_events
 from raftstore.system.disk import Disk
 
 COPIED_EVENTS_MAX = 100_000  # A node that is further behind keeps a gap for the rest.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftstore.config import ClusterConfig
 from raftstore.members import ClusterMap
 from raftstore.protocol.ops import FEW_CHANGES, TableChanges
-from raftstore.store.table_limits import greatest_change
+from raftstore.protocol.table_limits import greatest_change
 
 
 def batch_bounds(config: ClusterConfig, cluster_map: ClusterMap | None) -> TableChanges:

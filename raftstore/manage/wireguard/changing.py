@@ -34,7 +34,7 @@ from raftstore.manage.wireguard.clients import (
 )
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
-from raftstore.store.ownership.table_room import room_left
+from raftstore.ownership.table_room import room_left
 from raftstore.system.reprs import repr_without
 from raftstore.system.shell import shell_command
 from raftstore.wireguard.clients import keys

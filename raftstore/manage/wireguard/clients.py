@@ -21,7 +21,7 @@ from raftstore.manage.wireguard.access import check_can_restrict, check_within_r
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.members import SHORT_LEASE
-from raftstore.store.ownership.table_room import room_left, room_needed
+from raftstore.ownership.table_room import room_left, room_needed
 from raftstore.system.reprs import repr_without
 from raftstore.system.shell import shell_command
 from raftstore.system.times import format_time

@@ -24,9 +24,9 @@ from raftstore.manage.wireguard.batches import batch_bounds
 from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_expiry, about_full_table, gateways_of
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
+from raftstore.ownership.gateway_reports import GATEWAYS
+from raftstore.ownership.table_room import room_left
 from raftstore.protocol.ops import TABLE_ENTRIES_MAX, TableChanges
-from raftstore.store.ownership.gateway_reports import GATEWAYS
-from raftstore.store.ownership.table_room import room_left
 from raftstore.system.programs import CommandError
 from raftstore.system.shell import shell_command
 from raftstore.types import Reason

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from raftstore.config import WireguardTable
 from raftstore.manage.errors import RefusedError
+from raftstore.ownership.gateway_reports import GatewayReport
 from raftstore.protocol.gateway_names import ROTATED_KEY
 from raftstore.status import Status
-from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.types import Table
 from raftstore.wireguard.clients.entry import CLIENTS
 from raftstore.wireguard.shared_settings import PUBLIC_KEY, ExpectedKeys, digest, unpack

@@ -20,7 +20,7 @@ from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, AnnounceSchedul
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode, ModeContext
-from raftstore.store.node.gateway_api import Fitness
+from raftstore.node.gateway_api import Fitness
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.data_path import KernelPath, OuterAddress
 from raftstore.wireguard.kernel.device import Batches

@@ -18,8 +18,8 @@ from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import COMPARE_S
+from raftstore.node.gateway_api import GatewayApi, GatewayReport
 from raftstore.status import GatewayStatus
-from raftstore.store.node.gateway_api import GatewayApi, GatewayReport
 from raftstore.system.firewall.model import Packet
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.data_path import KernelPath

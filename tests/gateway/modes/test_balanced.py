@@ -159,7 +159,7 @@ async def test_a_client_that_completes_a_handshake_before_it_has_a_session_ends_
 @pytest.mark.real_clock
 async def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_that_was_never_heard(monkeypatch):
     """The drain polls constantly, so it also sees the client in mid-move, frozen and unbound."""
-    monkeypatch.setattr("raftstore.store.node.moves.drain.FETCH_POLL_S", 0)
+    monkeypatch.setattr("raftstore.node.moves.drain.FETCH_POLL_S", 0)
     async with site() as paths:
         first, second, _ = paths
         [idle] = names_for(paths, first.node.node_id)

@@ -14,8 +14,8 @@ from raftstore.gateway.checks import Fault
 from raftstore.gateway.health import Trouble
 from raftstore.gateway.modes import choice
 from raftstore.gateway.modes.choice import Memory, MoveBackoff, Situation, choose
+from raftstore.node.gateway_api import Fitness
 from raftstore.protocol.ops import ID_CHARS_MAX, SESSION_VALUE_BYTES_MAX
-from raftstore.store.node.gateway_api import Fitness
 
 FAULT_AT, PAUSE_AT, END = 10, 40, 300
 NOTICED_S = 8  # by a check, a probe, or the counters

@@ -7,8 +7,8 @@ import pytest
 from raftstore.gateway.modes import announcement, choice, chooser, floating
 from raftstore.gateway.modes.choice import Memory
 from raftstore.gateway.traffic import Traffic
+from raftstore.node.gateway_api import DataPathInfo
 from raftstore.protocol.gateway_names import ADDRESS, CONNTRACK_FULL
-from raftstore.store.node.gateway_api import DataPathInfo
 from raftstore.testing.waiting import until
 from tests.gateway.floating_rig import NAMES, Cloud, holder, move_address
 from tests.support.data_path import cut_off, drain, gateways, now, serve, until_session
@@ -16,7 +16,7 @@ from tests.support.data_path import cut_off, drain, gateways, now, serve, until_
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.gateway_api.HEALTHY_FOR_MS", 0)
+    monkeypatch.setattr("raftstore.node.gateway_api.HEALTHY_FOR_MS", 0)
     monkeypatch.setattr("raftstore.gateway.modes.announcement.RETRY_PAUSES_S", (0.05,))
     monkeypatch.setattr(announcement, "RETRY_PAUSE_MAX_S", 0.05)
     monkeypatch.setattr(floating, "CHOOSE_EVERY_NS", 0)

@@ -12,9 +12,9 @@ import pytest
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes import announcement, floating
 from raftstore.gateway.modes.choice import Memory
-from raftstore.manage.causes import Condition
-from raftstore.manage.remarks import remarks
-from raftstore.manage.verdict import verdict
+from raftstore.manage.status.causes import Condition
+from raftstore.manage.status.remarks import remarks
+from raftstore.manage.status.verdict import verdict
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.waiting import until
 from tests.gateway.floating_rig import NAMES, Cloud, holder, move_address
@@ -31,7 +31,7 @@ from tests.support.data_path import (
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.gateway_api.HEALTHY_FOR_MS", 0)
+    monkeypatch.setattr("raftstore.node.gateway_api.HEALTHY_FOR_MS", 0)
     monkeypatch.setattr(announcement, "RETRY_PAUSES_S", (0.05,))
     monkeypatch.setattr(announcement, "RETRY_PAUSE_MAX_S", 0.05)
 

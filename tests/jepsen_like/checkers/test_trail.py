@@ -10,9 +10,9 @@ import pytest
 
 from jepsen_like.checkers import acknowledged, audit_chain, trail, versions
 from jepsen_like.history import HistoryError
+from raftstore.audit.layouts import LEVEL_1, LEVEL_2
+from raftstore.ownership import events, records
 from raftstore.protocol import ops
-from raftstore.store.audit.layouts import LEVEL_1, LEVEL_2
-from raftstore.store.ownership import events, records
 from tests.jepsen_like import reference
 from tests.jepsen_like.checkers.damage import answers, copied, everywhere, gapped, is_change, place_of
 from tests.jepsen_like.reference import TEST, Run

@@ -14,7 +14,7 @@ from jepsen_like.cluster.hosts import Hosts, LoopbackHosts
 from jepsen_like.cluster.programs import DATA
 from jepsen_like.nemeses.disk import back, judged_its_files, rebuild_refusing
 from jepsen_like.nemeses.schedule import Nemeses
-from raftstore.store.storage.values import REMEDY
+from raftstore.storage.values import REMEDY
 
 NODES = ["n1", "n2", "n3"]
 NODE = """

@@ -15,9 +15,9 @@ from jepsen_like.sim.schedules.hosts import TAKEOVERS, takeover_without_a_client
 from jepsen_like.sim.schedules.script import Schedule, Usual
 from jepsen_like.sim.schedules.workers import LEASE_MS, LONG_LEASE, WORKERS, Stage, reload_without_a_quorum
 from raftstore import Reason, Unavailable
+from raftstore.core.proposals import Answer
+from raftstore.node.handles import reconciler as review
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Answer
-from raftstore.store.node.host import review
 
 pytestmark = pytest.mark.plain
 

@@ -12,10 +12,10 @@ import pytest
 from jepsen_like.sim.plans import gateways as plan_gateways
 from jepsen_like.sim.plans.bounds import CONSTANTS, HOST_BOUNDS, LIMITS, RAFT_BOUNDS, small_bounds
 from raftstore.config.tables import LimitsTable
-from raftstore.store.raft.seams import RaftTiming
+from raftstore.raft.pysyncobj_adapter import RaftTiming
 
 ROOT = Path(__file__).resolve().parents[3]
-PACKAGES = ("raftstore/store", "raftstore/client/worker")
+PACKAGES = ("raftstore/store", "raftstore/host/worker")
 LISTED = {*CONSTANTS, *RAFT_BOUNDS, *HOST_BOUNDS, *plan_gateways.BOUNDS}
 
 EXEMPT = {  # patterns for the end of a name, by reason
@@ -108,8 +108,8 @@ def test_no_entry_is_stale():
 
 @pytest.mark.plain
 def test_a_small_bound_reaches_the_modules_that_import_it():
-    name = "raftstore.store.core.peer_exchange.HAND_OVERS_MAX"
-    user = import_module("raftstore.store.node.moves.hand_over")
+    name = "raftstore.core.peer_exchange.HAND_OVERS_MAX"
+    user = import_module("raftstore.node.moves.hand_over.owner")
     usual = user.HAND_OVERS_MAX
     with small_bounds({name: 3}):
         assert user.HAND_OVERS_MAX == 3

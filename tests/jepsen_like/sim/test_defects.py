@@ -13,7 +13,7 @@ from jepsen_like.sim.mutants import MUTANTS, SUBJECTS
 from jepsen_like.sim.patching import attribute, edit, several
 from jepsen_like.sim.schedules import SCHEDULES
 from jepsen_like.sim.schedules.script import Schedule, quiet_plan
-from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.host.dispatch import Dispatcher
 
 
 class Base:

@@ -71,7 +71,7 @@ def test_an_event_that_never_ends_is_noticed(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_node_stops_when_an_untouched_session_has_changed_in_memory() -> None:
     """It detects this itself, at its next snapshot."""
-    small = {"raftstore.store.ownership.sessions.UNPACKED_KEPT": 0, "raftstore.store.ownership.sessions.PACK_MIN": 1}
+    small = {"raftstore.ownership.sessions.UNPACKED_KEPT": 0, "raftstore.ownership.sessions.PACK_MIN": 1}
     plan = replace(quiet_plan(), snapshot_every_entries=20, bounds=small)
     failures: list[str] = []
 

@@ -11,9 +11,9 @@ from jepsen_like.sim.machine.links import SimLinks
 from jepsen_like.sim.machine.network import SimNetwork
 from jepsen_like.sim.machine.virtual_time import MS, Life, Scheduler, SimLoop
 from raftstore.members import KnownMap
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.hello import LocalIdentity
-from raftstore.store.transport.interfaces import Endpoint, LinkLimits
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.hello import LocalIdentity
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 from tests.support.links import Recorder
 
 CLUSTER_ID = "ab" * 16

@@ -18,7 +18,7 @@ from jepsen_like.sim.machine.disk import SimDisk
 from jepsen_like.sim.machine.network import SimNetwork
 from jepsen_like.sim.machine.virtual_time import MS, Life, Scheduler, SimClock, SimLoop, Spinning
 from jepsen_like.sim.plans.plan import FAULT_KINDS, FOUNDING, RARE_FAULTS, RESTORE, REVOKE, UPGRADE, draw, shrink
-from raftstore.store.core.lease import Owned
+from raftstore.core.lease import Owned
 
 
 def make_loop() -> tuple[Scheduler, SimLoop, list[str]]:

@@ -9,7 +9,7 @@ from jepsen_like.sim.run import Options, plan_of, run_plan
 from jepsen_like.sim.schedules.pauses import LEASE_MS, long_stall, short_pauses, with_default_limit
 from jepsen_like.sim.schedules.script import Schedule
 from jepsen_like.sim.schedules.workers import Stage
-from raftstore.store.node.workers.deadline import WORKER_DEADLINE_MAX_MS
+from raftstore.node.workers.deadline import WORKER_DEADLINE_MAX_MS
 
 
 @pytest.mark.parametrize(("direct", "workers"), [(short_pauses, 0), (short_pauses, 2), (long_stall, 0)])

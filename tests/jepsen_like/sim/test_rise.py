@@ -10,7 +10,7 @@ from jepsen_like.sim.releases import OLD, PREVIOUS
 from jepsen_like.sim.run import Options, run_plan
 from jepsen_like.sim.schedules.hand_overs import LONG_LEASE_MS, Stage
 from jepsen_like.sim.schedules.script import Schedule, quiet_plan
-from raftstore.store.core.peer_exchange import PeerExchange
+from raftstore.core.peer_exchange import PeerExchange
 
 pytestmark = pytest.mark.plain
 

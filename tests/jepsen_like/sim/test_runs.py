@@ -15,9 +15,9 @@ import pytest
 from jepsen_like.sim.plans.bounds import CONSTANTS, RAFT_BOUNDS, small_bounds
 from jepsen_like.sim.plans.plan import draw
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed
-from raftstore.store.ownership import sessions
-from raftstore.store.ownership.machine import StateMachine, Step
-from raftstore.store.ownership.sessions import Sessions
+from raftstore.ownership import sessions
+from raftstore.ownership.machine import StateMachine, Step
+from raftstore.ownership.sessions import Sessions
 from tests.support.effort import some_of
 
 pytestmark = pytest.mark.slow

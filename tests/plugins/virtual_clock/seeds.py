@@ -19,8 +19,8 @@ import pytest
 @contextmanager
 def seeded_nodes(test_id: str) -> Iterator[None]:
     # not at the top, because tests/conftest.py must prepare these imports
-    from raftstore.store.node.environment import PRODUCTION
-    from raftstore.store.node.runtime import Runtime
+    from raftstore.node.environment import PRODUCTION
+    from raftstore.node.runtime import Runtime
 
     starts = defaultdict(itertools.count)
     initialize = Runtime.__init__

@@ -29,11 +29,11 @@ from raftstore import calm_collector
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
 from raftstore.members import map_as_dict
-from raftstore.store.admin.server import AdminServer
-from raftstore.store.node import cluster_changes
-from raftstore.store.node.environment import Environment
-from raftstore.store.transport.certs import OPERATOR, Issued, issue_client
+from raftstore.node import cluster_changes
+from raftstore.node.environment import Environment
+from raftstore.node.http.server import AdminServer
 from raftstore.testing.files import free_ports, loopback_nodes, temporary_directory, write_cluster
+from raftstore.transport.certs import OPERATOR, Issued, issue_client
 from raftstore.types import Binding
 from tests.store.node.one_node import DiskThatFails
 

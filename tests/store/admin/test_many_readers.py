@@ -11,9 +11,9 @@ import pytest
 from raftstore.client import Client
 from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import Unavailable
-from raftstore.store.admin.sessions import LISTINGS_PER_CLIENT_MAX, WRITTEN_AT_ONCE
-from raftstore.store.transport.tls import client_context
+from raftstore.node.http.sessions import LISTINGS_PER_CLIENT_MAX, WRITTEN_AT_ONCE
 from raftstore.testing.waiting import until
+from raftstore.transport.tls import client_context
 from raftstore.types import Reason
 from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, Api, Pki, run_on, serving

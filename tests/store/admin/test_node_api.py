@@ -13,7 +13,7 @@ import pytest
 
 from raftstore.client import Client, NoAnswer
 from raftstore.errors import Unavailable
-from raftstore.store.admin import audit_stream
+from raftstore.node.http import audit_stream
 from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason
 from tests.support.fake_node import FakeNode
@@ -52,7 +52,7 @@ async def test_drain_failover_and_leader_transfer(tmp_path: Path) -> None:
 
 async def test_one_caller_at_a_time_reads_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Reading a snapshot costs the node memory. A second reader is refused before the first byte."""
-    monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("raftstore.node.http.server.SHUTDOWN_TIMEOUT_S", 0.01)
     async with serving(tmp_path) as served:
         served.node.failure = Unavailable(Reason.NO_QUORUM)
         assert (await served.call("GET", "/v1/snapshot"))[0] == 503

@@ -12,17 +12,17 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 
+from raftstore.audit.layouts import LEVEL_2
 from raftstore.cli.main import main as command
 from raftstore.errors import ChangeUnknown, OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
 from raftstore.members import ClusterMap, Member, map_as_dict
-from raftstore.store.admin import components, openapi
-from raftstore.store.admin.routes import read_object
-from raftstore.store.admin.server import REQUEST_HEAD_BYTES_MAX
-from raftstore.store.audit.layouts import LEVEL_2
-from raftstore.store.node.node import Node
-from raftstore.store.transport.certs import ROLES
+from raftstore.node.http import components, openapi
+from raftstore.node.http.routes import read_object
+from raftstore.node.http.server import REQUEST_HEAD_BYTES_MAX
+from raftstore.node.node import Node
 from raftstore.testing.waiting import until
+from raftstore.transport.certs import ROLES
 from raftstore.types import OpId, Reason
 from tests.store.node.one_node import config_in
 from tests.support.serving import WAIT_S, Served, serving
@@ -251,9 +251,9 @@ def test_schemathesis_finds_no_response_that_the_document_does_not_allow():
 
 
 PLANTED = """
-from raftstore.store.admin import cluster
-from raftstore.store.admin.sessions import SessionHandlers
-from raftstore.store.node.node import Node
+from raftstore.node.http import cluster
+from raftstore.node.http.sessions import SessionHandlers
+from raftstore.node.node import Node
 from tests.store.admin.fuzz_api import main
 
 Node.explain = lambda node, session_id: {"session": None, "owner": 7}

@@ -19,15 +19,15 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from raftstore.client import Client, Forbidden, NoAnswer
 from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import Rejected, Unavailable
+from raftstore.node.http import audit_stream, openapi, server
+from raftstore.node.http.callers import ApiConnection, ConnectionSlots
+from raftstore.node.http.roles import check_role
 from raftstore.protocol.ops import Operation
 from raftstore.session_ops import SESSION_OPS
-from raftstore.store.admin import audit_stream, openapi, server
-from raftstore.store.admin.callers import ApiConnection, ConnectionSlots
-from raftstore.store.admin.roles import check_role
-from raftstore.store.transport import certs
-from raftstore.store.transport.certs import READ, issue_node
-from raftstore.store.transport.tls import ApiUser, NoAccess, client_context
 from raftstore.testing.waiting import until
+from raftstore.transport import certs
+from raftstore.transport.certs import READ, issue_node
+from raftstore.transport.tls import ApiUser, NoAccess, client_context
 from raftstore.types import Binding
 from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, WAIT_S, Api, Pki, run_on, serving

@@ -18,10 +18,10 @@ import pytest
 from raftstore.client import Client, NoAnswer, Unreachable
 from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import TransportError
-from raftstore.store.admin import callers, server
-from raftstore.store.transport import counters
-from raftstore.store.transport.tls import client_context
+from raftstore.node.http import callers, server
 from raftstore.testing.waiting import until
+from raftstore.transport import counters
+from raftstore.transport.tls import client_context
 from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, WAIT_S, Api, Pki, Served, run_on, serving
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
-from raftstore.store.admin import routes
+from raftstore.node.http import routes
 from raftstore.testing.waiting import until
 from raftstore.types import Binding, OpId, Reason
 from tests.support.fake_node import FakeNode
@@ -255,7 +255,7 @@ async def test_the_body_is_bounded_with_or_without_a_content_length(tmp_path: Pa
 
 async def test_a_body_announced_as_too_long_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The refusal comes before the first byte of the body."""
-    monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("raftstore.node.http.server.SHUTDOWN_TIMEOUT_S", 0.01)
     async with serving(tmp_path) as served:
         head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
         assert b" 413 " in await served.raw(head)
@@ -264,7 +264,7 @@ async def test_a_body_announced_as_too_long_is_not_read(tmp_path: Path, monkeypa
 async def test_a_body_that_does_not_arrive_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A caller that sends only half of its body gets 408."""
     monkeypatch.setattr(routes, "BODY_TIMEOUT_S", 0.01)
-    monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("raftstore.node.http.server.SHUTDOWN_TIMEOUT_S", 0.01)
     async with serving(tmp_path) as served:
         head = b"POST /v1/sessions/s/create HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{"
         assert b" 408 " in await served.raw(head)

@@ -18,7 +18,7 @@ import pytest
 from raftstore import Binding, InvalidArgument, Unavailable, WorkerHost
 from raftstore.client import Client, Forbidden
 from raftstore.local import LocalNode
-from raftstore.store.admin import callers, openapi, server, workers
+from raftstore.node.http import callers, openapi, server, workers
 from raftstore.testing.files import free_ports, node_tables, temporary_directory, write_cluster
 from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli

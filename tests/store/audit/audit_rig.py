@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from jepsen_like.sim.machine.disk import SimDisk
+from raftstore.audit.lines import parse_line
+from raftstore.audit.read import list_files, open_lines
+from raftstore.audit.trail import AuditTrail, Pace
+from raftstore.audit.verify import VerifyReport, verify_files
 from raftstore.config.tables import AuditTable
-from raftstore.store.audit.lines import parse_line
-from raftstore.store.audit.read import list_files, open_lines
-from raftstore.store.audit.trail import AuditTrail, Pace
-from raftstore.store.audit.verify import VerifyReport, verify_files
-from raftstore.store.ownership.events import EVENT_CODES, GENESIS_HEAD, chain_next, pack_events
+from raftstore.ownership.events import EVENT_CODES, GENESIS_HEAD, chain_next, pack_events
 from raftstore.system.disk import Disk
 
 NO_PAUSE = Pace(slice_s=0.0, retry_first_s=0.0, retry_last_s=0.0, tidy_s=0.0)

@@ -7,12 +7,12 @@ from itertools import count
 
 import pytest
 
-from raftstore.store.audit import read
-from raftstore.store.audit.compression import LOOK_AGAIN_S, TEMPORARY_NAME
-from raftstore.store.audit.gzip_blocks import compress_block
-from raftstore.store.audit.lines import compressed, first_of, is_compressed
-from raftstore.store.audit.read import open_lines
-from raftstore.store.audit.verify import verify_files
+from raftstore.audit import read
+from raftstore.audit.compression import LOOK_AGAIN_S, TEMPORARY_NAME
+from raftstore.audit.gzip_blocks import compress_block
+from raftstore.audit.lines import compressed, first_of, is_compressed
+from raftstore.audit.read import open_lines
+from raftstore.audit.verify import verify_files
 from tests.store.audit.audit_rig import FaultyDisk, Rig, history, tidy
 
 LOG = history(24)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from raftstore.store.audit.trail import Pace
+from raftstore.audit.trail import Pace
 from tests.store.audit.audit_rig import FaultyDisk, Rig, history
 
 

@@ -5,13 +5,13 @@ import zlib
 
 import pytest
 
+from raftstore.audit.layouts import DATA_FORMAT_1, LEVEL_1
+from raftstore.audit.lines import event_line, header_line
+from raftstore.audit.read import read_events
+from raftstore.audit.trail import AuditTrail
 from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError
-from raftstore.store.audit.layouts import DATA_FORMAT_1, LEVEL_1
-from raftstore.store.audit.lines import event_line, header_line
-from raftstore.store.audit.read import read_events
-from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.ownership.events import GENESIS_HEAD, chain_next, pack_events
+from raftstore.ownership.events import GENESIS_HEAD, chain_next, pack_events
 from tests.store.audit.audit_rig import Rig, history
 
 

@@ -10,10 +10,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
+from raftstore.audit import heads
+from raftstore.audit.heads import read_heads, sign_head, signed_head
 from raftstore.errors import StorageError, TransportError
-from raftstore.store.audit import heads
-from raftstore.store.audit.heads import read_heads, sign_head, signed_head
-from raftstore.store.transport.pem import pem_of
+from raftstore.transport.pem import pem_of
 from tests.support.authorities import Made, authority, holder
 from tests.support.editors import ENCODINGS, as_edited, with_comments
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftstore.store.audit.archive import archive_files
-from raftstore.store.storage.pinned_disk import PinnedDisk
+from raftstore.audit.archive import archive_files
+from raftstore.storage.pinned_disk import PinnedDisk
 from raftstore.system.disk import OsDisk, OsFile
 from tests.store.audit.audit_rig import Rig, history, tidy
 

@@ -4,8 +4,8 @@ import gzip
 
 import pytest
 
-from raftstore.store.audit.lines import compressed, first_of
-from raftstore.store.audit.retention import FILES_KEPT, MARK_NAME, SETTLE_S
+from raftstore.audit.lines import compressed, first_of
+from raftstore.audit.retention import FILES_KEPT, MARK_NAME, SETTLE_S
 from tests.store.audit.audit_rig import Rig, history, tidy
 
 LOG = history(40)

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from raftstore.audit.layouts import LEVEL_1, LEVEL_2, Layout
+from raftstore.audit.lines import batch_lines, event_line
+from raftstore.audit.verify import verify_files
 from raftstore.errors import StorageError
-from raftstore.store.audit.layouts import LEVEL_1, LEVEL_2, Layout
-from raftstore.store.audit.lines import batch_lines, event_line
-from raftstore.store.audit.verify import verify_files
-from raftstore.store.ownership.events import EVENT_NAMES, GENESIS_HEAD
+from raftstore.ownership.events import EVENT_NAMES, GENESIS_HEAD
 from raftstore.system.disk import OsDisk
 from tests.store.audit.audit_rig import Rig, history
 

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from raftstore.audit import verify
+from raftstore.audit.lines import first_of, gap_line, parse_line
+from raftstore.audit.read import list_files
+from raftstore.audit.trail import AuditTrail, Pace
+from raftstore.audit.verify import compare, unfilled, verify_files
 from raftstore.config.tables import AuditTable
-from raftstore.store.audit import verify
-from raftstore.store.audit.lines import first_of, gap_line, parse_line
-from raftstore.store.audit.read import list_files
-from raftstore.store.audit.trail import AuditTrail, Pace
-from raftstore.store.audit.verify import compare, unfilled, verify_files
-from raftstore.store.ownership.events import EVENT_CODES, GENESIS_HEAD, chain_next, pack_events
+from raftstore.ownership.events import EVENT_CODES, GENESIS_HEAD, chain_next, pack_events
 from tests.store.audit.audit_rig import tidy
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftstore.store.codec import (
+from raftstore.protocol.codec import (
     HEADER_BYTES,
     Frame,
     FrameDecoder,
@@ -20,7 +20,7 @@ from raftstore.store.codec import (
 )
 from tests.support.constants import draw_constants_from
 
-draw_constants_from("raftstore/store/codec.py")
+draw_constants_from("raftstore/protocol/codec.py")
 
 FRAMES = st.lists(st.tuples(st.sampled_from([int(t) for t in FrameType]), st.binary(max_size=60)), max_size=12)
 CUTS = st.lists(st.integers(1, 40), max_size=80)

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from raftstore.core.proposals import Request, Requests
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Request, Requests
 
 
 class Asked:

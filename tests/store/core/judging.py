@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
-from raftstore.store.core.proposals import Request
-from raftstore.store.ownership.events import EVENT_NAMES, FIELDS
+from raftstore.core.proposals import Request
+from raftstore.ownership.events import EVENT_NAMES, FIELDS
 from tests.support.virtual_cluster import Caller, World
 
 

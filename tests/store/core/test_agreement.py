@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from raftstore.core import agreement as module
+from raftstore.core.agreement import Agreement, StateSum
+from raftstore.core.proposals import Request, Ticket
+from raftstore.ownership import StateMachine
+from raftstore.ownership.sessions import ReplicaDiverged
+from raftstore.ownership.snapshot import state_sum
 from raftstore.protocol import ops
-from raftstore.store.core import agreement as module
-from raftstore.store.core.agreement import Agreement, StateSum
-from raftstore.store.core.proposals import Request, Ticket
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.sessions import ReplicaDiverged
-from raftstore.store.ownership.snapshot import state_sum
 from raftstore.types import Reason
 from tests.support.virtual_cluster import BINDING, VirtualNode, World, ready_world, requests_of
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from raftstore.core.lease import ClusterClock
 from raftstore.protocol import ops
-from raftstore.store.core.lease import ClusterClock
 from tests.support.node_parts import FakeClock, ReplicaRig
 from tests.support.virtual_cluster import MS, ready_world
 

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from raftstore.store.core.proposals import Request
+from raftstore.core.proposals import Request
 from tests.store.core.judging import Submission, judge
 from tests.support.effort import some_of
 from tests.support.virtual_cluster import BINDING, VirtualNode, World, requests_of

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
+from raftstore.core import peer_exchange as node_messages
+from raftstore.core.core import Core
+from raftstore.core.peer_exchange import is_node_message
+from raftstore.core.timers import StepTimer
 from raftstore.errors import Unavailable
+from raftstore.ownership import StateMachine
+from raftstore.ownership.batches import pack_group, pack_op
 from raftstore.protocol import ops
-from raftstore.store.core import peer_exchange as node_messages
-from raftstore.store.core.core import Core
-from raftstore.store.core.peer_exchange import is_node_message
-from raftstore.store.core.timers import StepTimer
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.batches import pack_group, pack_op
-from raftstore.store.raft.messages import decode
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.messages import decode
+from raftstore.raft.pysyncobj_adapter import LEADER
 from raftstore.types import Reason, SessionState
 from tests.support.virtual_cluster import BINDING, VirtualNode, World, make_config, ready_world, requests_of
 

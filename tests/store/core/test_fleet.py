@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from raftstore.config import ClusterConfig
-from raftstore.store.core.peer_exchange import is_node_message
-from raftstore.store.raft.messages import decode
+from raftstore.core.peer_exchange import is_node_message
+from raftstore.raft.messages import decode
 from tests.support.virtual_cluster import BINDING, MS, ready_world, requests_of
 
 VOTERS = 3

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftstore.config.tables import LimitsTable
+from raftstore.core.leader import LeaderDuties
+from raftstore.core.proposals import Answer
+from raftstore.ownership import sweep
 from raftstore.protocol import ops
-from raftstore.store.core.leader import LeaderDuties
-from raftstore.store.core.proposals import Answer
-from raftstore.store.ownership import sweep
 from tests.support.machines import pack
 from tests.support.node_parts import OTHERS, ReplicaRig
 

@@ -4,12 +4,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftstore.config.tables import LimitsTable, TimingTable
+from raftstore.core.leader import ENTRIES_IN_FLIGHT_MAX, FORWARDED_GROUPS_MAX, LeaderDuties
+from raftstore.core.proposals import Answer, Request
+from raftstore.ownership import batches
+from raftstore.ownership.batches import pack_op
 from raftstore.protocol import ops
-from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX, FORWARDED_GROUPS_MAX, LeaderDuties
-from raftstore.store.core.proposals import Answer, Request
-from raftstore.store.ownership import batches
-from raftstore.store.ownership.batches import pack_op
-from raftstore.store.raft.seams import FOLLOWER, LEADER
+from raftstore.raft.pysyncobj_adapter import FOLLOWER, LEADER
 from tests.support.machines import pack
 from tests.support.node_parts import ReplicaRig
 from tests.support.virtual_cluster import BINDING, asked, ready_world, requests_of

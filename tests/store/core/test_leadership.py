@@ -6,9 +6,7 @@ from typing import NamedTuple
 import pytest
 
 from raftstore.config.tables import GATEWAY_TIMING, SHORT_LEASE_TIMING
-from raftstore.protocol import ops
-from raftstore.protocol.gateway_names import ADDRESS
-from raftstore.store.core.leadership import (
+from raftstore.core.leadership import (
     BACKOFF_MAX_NS,
     BACKOFF_MIN_NS,
     REST_NS,
@@ -16,9 +14,11 @@ from raftstore.store.core.leadership import (
     Leadership,
     TransferBackoff,
 )
-from raftstore.store.core.proposals import Request
-from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
-from raftstore.store.raft.journal import DiskState
+from raftstore.core.proposals import Request
+from raftstore.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
+from raftstore.protocol import ops
+from raftstore.protocol.gateway_names import ADDRESS
+from raftstore.raft.journal import DiskState
 from tests.support.virtual_cluster import BINDING, MS, VirtualNode, World, asked, make_config, ready_world, requests_of
 
 SETTLE_MS = SETTLE_NS // MS

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftstore.config.tables import TimingTable
+from raftstore.core.lease import AFTER_ALL_NS, LEASE_LAPSED, REFUSED_MAX, LeaseKeeper, Owned
+from raftstore.core.proposals import Answer, Callback
 from raftstore.members import LEVEL_SERVED
-from raftstore.store.core.lease import AFTER_ALL_NS, LEASE_LAPSED, REFUSED_MAX, LeaseKeeper, Owned
-from raftstore.store.core.proposals import Answer, Callback
 from raftstore.types import Reason
 from tests.support.node_parts import MS, FakeClock
 

@@ -12,10 +12,10 @@ from random import Random
 
 import pytest
 
-from raftstore.store.core.core import Core
-from raftstore.store.core.proposals import Answer, Request, Ticket
-from raftstore.store.ownership.events import EVENT_NAMES, FIELDS
-from raftstore.store.ownership.records import FROZEN
+from raftstore.core.core import Core
+from raftstore.core.proposals import Answer, Request, Ticket
+from raftstore.ownership.events import EVENT_NAMES, FIELDS
+from raftstore.ownership.records import FROZEN
 from tests.support.virtual_cluster import BINDING, MS, Caller, VirtualNode, World, requests_of
 
 DRIFT_PPM = 10_000

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 import pytest
 
 from jepsen_like.sim.releases import NEW, OLD, as_read_by, is_new_heartbeat, two_releases
+from raftstore.core.levels import read_hold
+from raftstore.core.membership import BUSY
+from raftstore.core.proposals import error_of
 from raftstore.errors import ConfigError, Unavailable
 from raftstore.members import HOLD_VARIABLE, LEVEL_MIN, ClusterMap
 from raftstore.protocol import ops
-from raftstore.store.core.levels import read_hold
-from raftstore.store.core.membership import BUSY
-from raftstore.store.core.proposals import error_of
-from raftstore.store.raft.journal import REGULAR
+from raftstore.raft.journal import REGULAR
 from raftstore.types import OpId
 from tests.support.virtual_cluster import MS, Caller, VirtualNode, World, asked, requests_of
 

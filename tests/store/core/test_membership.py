@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftstore.config import ClusterConfig
+from raftstore.core.membership import BUSY, REQUESTS_MAX
 from raftstore.members import WITNESS, ClusterMap, KnownMap, Member
-from raftstore.store.core.membership import BUSY, REQUESTS_MAX
 from tests.support.virtual_cluster import World, asked, make_config, ready_world, requests_of
 
 NOBODYS = 1 << 40  # the number of a data directory that does not exist

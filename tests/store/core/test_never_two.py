@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore.store.core.proposals import Ticket
+from raftstore.core.proposals import Ticket
 from raftstore.types import Reason, SessionState
 from tests.support.virtual_cluster import BINDING, World, make_config, ready_world, requests_of
 

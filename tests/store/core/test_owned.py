@@ -3,7 +3,7 @@
 import gc
 from collections.abc import Callable
 
-from raftstore.store.core.lease import Owned
+from raftstore.core.lease import Owned
 from tests.support.node_parts import MS, FakeClock
 
 FAR_NS = 2**60

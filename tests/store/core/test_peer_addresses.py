@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.config import Address
-from raftstore.store.core.core import addresses_of
+from raftstore.core.core import addresses_of
 
 
 def test_an_address_is_tried_once_and_an_invalid_one_is_skipped(caplog: pytest.LogCaptureFixture) -> None:

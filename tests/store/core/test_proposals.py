@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftstore.core import proposals as module
+from raftstore.core.proposals import Answer, Proposals, Request, Ticket
+from raftstore.ownership.batches import unpack
 from raftstore.protocol import ops
-from raftstore.store.core import proposals as module
-from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket
-from raftstore.store.ownership.batches import unpack
 from raftstore.types import Reason
 from tests.support.node_parts import MS, FakeClock
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftstore.store.core import peer_exchange
-from raftstore.store.core.peer_exchange import ReadRequests
+from raftstore.core import peer_exchange
+from raftstore.core.peer_exchange import ReadRequests
 
 
 class Readers:

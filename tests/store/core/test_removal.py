@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftstore.core.membership import REMOVED_WAIT_NS, Membership
 from raftstore.members import ClusterMap, Member
-from raftstore.store.core.membership import REMOVED_WAIT_NS, Membership
-from raftstore.store.raft.seams import FOLLOWER
+from raftstore.raft.pysyncobj_adapter import FOLLOWER
 from tests.support.node_parts import MS, FakeClock
 
 VERSION = 4  # of the newest map in the log of vpn-1

@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.config import GATEWAY_TIMING
-from raftstore.store.core.renewals import RESERVE_MS, are_frequent, renewal_interval_ms
+from raftstore.core.renewals import RESERVE_MS, are_frequent, renewal_interval_ms
 from tests.support.virtual_cluster import MS, make_config, ready_world
 
 LEASE_MS = GATEWAY_TIMING["lease_ttl_ms"]

@@ -2,8 +2,8 @@
 
 import pytest
 
+from raftstore.core.proposals import Answer, Request
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Answer, Request
 from raftstore.types import Reason, SessionState
 from tests.support.machines import pack
 from tests.support.node_parts import INCARNATION, ME, MEMBERS, MS, REQUESTS, ReplicaRig

@@ -1,7 +1,7 @@
 """A snapshot replaces entries that this replica never saw. What does the node still own, and who gets which answer?"""
 
+from raftstore.core.proposals import Request
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Request
 from raftstore.types import Reason
 from tests.support.machines import pack
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig

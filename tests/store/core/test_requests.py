@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from raftstore.core.proposals import Request, Requests
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, Member
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Request, Requests
 from raftstore.types import Binding
 from tests.support.node_parts import REQUESTS
 from tests.support.virtual_cluster import BINDING, make_config

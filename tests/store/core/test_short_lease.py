@@ -5,8 +5,8 @@ import pytest
 from raftstore.config.tables import GATEWAY_TIMING, SHORT_LEASE_TIMING
 from raftstore.errors import ConfigError
 from raftstore.members import SHORT_LEASE
-from raftstore.store.ownership.events import event_as_dict
-from raftstore.store.ownership.records import is_lost
+from raftstore.ownership.events import event_as_dict
+from raftstore.ownership.records import is_lost
 from tests.support.virtual_cluster import MS, asked, make_config, ready_world
 
 SHORT_MS = SHORT_LEASE_TIMING["short_lease_ms"]

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgpack
 
-from raftstore.store.raft.hardened import HardenedSyncObj
-from raftstore.store.raft.messages import decode, encode
-from raftstore.store.raft.seams import CANDIDATE, LEADER, RaftTiming
+from raftstore.raft.messages import decode, encode
+from raftstore.raft.node import HardenedSyncObj
+from raftstore.raft.pysyncobj_adapter import CANDIDATE, LEADER, RaftTiming
 from tests.store.hazards.hazard_links import OK, Answers, Links
 from tests.support.raft_cluster import MS, Member, MemoryStorage, first_map
 

@@ -12,10 +12,10 @@ import msgpack
 import pytest
 from pysyncobj import syncobj as stock_module
 
-from raftstore.store.codec import MalformedMessage
-from raftstore.store.ownership import StateMachine
-from raftstore.store.raft.messages import decode, encode
-from raftstore.store.raft.seams import InvariantViolation
+from raftstore.ownership import StateMachine
+from raftstore.protocol.codec import MalformedMessage
+from raftstore.raft.messages import decode, encode
+from raftstore.raft.pysyncobj_adapter import InvariantViolation
 from tests.store.hazards.harness import Driver
 from tests.support.machines import outcome
 from tests.support.raft_messages import Alone, append, entry

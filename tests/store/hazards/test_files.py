@@ -12,9 +12,9 @@ from pysyncobj import journal as stock_journal
 
 import raftstore
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.store.raft.journal import HardenedJournal
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import HardState, Limits
+from raftstore.raft.journal import HardenedJournal
+from raftstore.storage.store import Store
+from raftstore.storage.values import HardState, Limits
 from raftstore.system.disk import OsDisk
 from tests.store.hazards.harness import Answers, Ours, Stock, two_owners
 from tests.support.raft_cluster import MemoryStorage

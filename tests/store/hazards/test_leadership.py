@@ -11,9 +11,9 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj import syncobj as stock_module
 from pysyncobj.node import Node
 
-from raftstore.store.codec import MalformedMessage
-from raftstore.store.raft.messages import decode, encode
-from raftstore.store.raft.seams import InvariantViolation
+from raftstore.protocol.codec import MalformedMessage
+from raftstore.raft.messages import decode, encode
+from raftstore.raft.pysyncobj_adapter import InvariantViolation
 from tests.store.hazards.harness import Answers, Driver, StockTransport
 
 

@@ -3,7 +3,7 @@
 import pytest
 from pysyncobj.node import Node
 
-from raftstore.store.raft.seams import CANDIDATE, InvariantViolation
+from raftstore.raft.pysyncobj_adapter import CANDIDATE, InvariantViolation
 from tests.store.hazards.harness import Answers, Driver, two_owners
 
 

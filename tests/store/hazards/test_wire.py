@@ -15,12 +15,12 @@ from pysyncobj.tcp_connection import TcpConnection
 from pysyncobj.tcp_server import TcpServer
 from pysyncobj.transport import TCPTransport
 
-from raftstore.store.codec import FrameDecoder, FrameFault, FrameType, encode_frame
-from raftstore.store.raft.seams import RaftTiming
-from raftstore.store.transport.hello import LocalIdentity, encode_hello
-from raftstore.store.transport.interfaces import Endpoint, LinkLimits
-from raftstore.store.transport.links import PeerLinks
+from raftstore.protocol.codec import FrameDecoder, FrameFault, FrameType, encode_frame
+from raftstore.raft.pysyncobj_adapter import RaftTiming
 from raftstore.system.clock import SystemClock
+from raftstore.transport.hello import LocalIdentity, encode_hello
+from raftstore.transport.interfaces import Endpoint, LinkLimits
+from raftstore.transport.links import PeerLinks
 
 
 class Poller:

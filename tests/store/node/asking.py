@@ -1,6 +1,6 @@
 """Sends an owner one request for a hand-over, as a node does that dies afterwards."""
 
-from raftstore.store.core.hand_over_messages import HandOverRequest
+from raftstore.core.hand_over_messages import HandOverRequest
 from raftstore.testing.waiting import until
 
 

@@ -17,8 +17,8 @@ from typing import Any
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
-from raftstore.store.node import node as node_module
-from raftstore.store.node.blocking import BlockingNode
+from raftstore.node import node as node_module
+from raftstore.node.blocking import BlockingNode
 from raftstore.types import Binding
 
 PATIENCE_S = 30

@@ -10,9 +10,9 @@ import pytest
 
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode
-from raftstore.store.node import blocking
-from raftstore.store.node.blocking import BlockingNode
-from raftstore.store.node.node import Node
+from raftstore.node import blocking
+from raftstore.node.blocking import BlockingNode
+from raftstore.node.node import Node
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
 from tests.support.effort import SMALL_STORAGE

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 from raftstore.config.tables import LimitsTable
+from raftstore.core.proposals import Answer, Request, error_of
+from raftstore.host.dispatch import Dispatcher
 from raftstore.members import LEVEL_SERVED
-from raftstore.store.core.proposals import Answer, Request, error_of
-from raftstore.store.node.intake.session_turns import SessionTurns
-from raftstore.store.node.serving.attached_gateway import AttachedGateway
-from raftstore.store.node.serving.dispatch import Dispatcher
-from raftstore.store.ownership import StateMachine
+from raftstore.node.requests.session_locks import SessionTurns
+from raftstore.node.serving.attached_gateway import AttachedGateway
+from raftstore.ownership import StateMachine
 from raftstore.types import OpId
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
 from tests.support.virtual_cluster import BINDING

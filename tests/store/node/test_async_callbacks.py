@@ -8,9 +8,9 @@ import threading
 import pytest
 
 from raftstore import Binding, InvalidArgument, blocking_local_cluster, local_cluster
-from raftstore.store.node import runtime
-from raftstore.store.node.serving import dispatch
-from raftstore.store.node.serving.dispatch import Dispatcher
+from raftstore.host import dispatch
+from raftstore.host.dispatch import Dispatcher
+from raftstore.node import runtime
 from raftstore.types import Table
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")

@@ -10,10 +10,10 @@ import pytest
 
 from raftstore import Binding, Node, OpId, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster
 from raftstore.client.reading import raise_outcome
+from raftstore.core import core
 from raftstore.members import HOLD_VARIABLE
 from raftstore.protocol import ops
 from raftstore.service.resumer import Resumer
-from raftstore.store.core import core
 from raftstore.testing.waiting import until
 from tests.hook import rig as hook_rig
 from tests.store.node.asking import ask_owner

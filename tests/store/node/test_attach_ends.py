@@ -6,7 +6,7 @@ import pytest
 
 from raftstore import Binding, InvalidArgument, Reason, Rejected, SessionState, local_cluster
 from raftstore.members import HOLD_VARIABLE
-from raftstore.store.ownership.sweep import DueIndex
+from raftstore.ownership.sweep import DueIndex
 from raftstore.testing.waiting import until
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")

@@ -3,13 +3,13 @@
 import asyncio
 
 from raftstore import local_cluster
-from raftstore.manage.causes import Cause
-from raftstore.manage.verdict import problems
+from raftstore.audit import retention
+from raftstore.audit.lines import is_compressed
+from raftstore.audit.read import list_files
+from raftstore.audit.verify import verify_files
+from raftstore.manage.status.causes import Cause
+from raftstore.manage.status.verdict import problems
 from raftstore.members import HOLD_VARIABLE
-from raftstore.store.audit import retention
-from raftstore.store.audit.lines import is_compressed
-from raftstore.store.audit.read import list_files
-from raftstore.store.audit.verify import verify_files
 from raftstore.testing.waiting import until
 
 SMALL_FILES = {"file_bytes_max": 65_536}
@@ -41,7 +41,7 @@ async def test_a_node_at_level_4_leaves_files_that_the_last_release_reads(monkey
 
 async def test_status_reports_files_that_a_nearly_full_disk_has_cost(monkeypatch, caplog):
     monkeypatch.setattr(retention, "FILES_KEPT", 3)
-    monkeypatch.setattr("raftstore.store.node.runtime.free_bytes_wanted", lambda _: 1 << 62)
+    monkeypatch.setattr("raftstore.node.runtime.free_bytes_wanted", lambda _: 1 << 62)
     async with local_cluster(1, audit=SMALL_FILES) as nodes:
         node = nodes["vpn-1"]
         await fill(node)

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from raftstore.store.node.intake.batch_lock import BatchLock
-from raftstore.store.node.intake.throttle import THROTTLE_STARTS_MAX
+from raftstore.system.batch_lock import BatchLock
+from raftstore.system.throttle import THROTTLE_STARTS_MAX
 
 TASKS = 3 * THROTTLE_STARTS_MAX
 

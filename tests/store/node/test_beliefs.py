@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from raftstore import Node, OpId, RaftstoreError, Session, SessionState, local_cluster
-from raftstore.store.core import core
+from raftstore.core import core
 from raftstore.testing.waiting import until
 from tests.support.virtual_cluster import BINDING
 

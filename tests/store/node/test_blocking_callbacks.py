@@ -41,8 +41,8 @@ def node(tmp_path: Path) -> Iterator[BlockingNode]:
 
 @pytest.fixture
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftstore.store.node.serving.dispatch.RELEASE_MAX_S", 0.5)
-    monkeypatch.setattr("raftstore.store.node.blocking.LAST_ANSWERS_S", 0.1)
+    monkeypatch.setattr("raftstore.host.dispatch.RELEASE_MAX_S", 0.5)
+    monkeypatch.setattr("raftstore.node.blocking.LAST_ANSWERS_S", 0.1)
 
 
 def into[T](future: Future[T], work: Callable[[], T]) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftstore import Reason, Unavailable
-from raftstore.store.node.intake.bridge import Bridge, Inbox
+from raftstore.system.bridge import Bridge, Inbox
 from raftstore.testing.waiting import until
 from tests.store.node.one_node import PATIENCE_S
 from tests.support.garbage import cyclic_garbage

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Binding, local_cluster
+from raftstore.core.proposals import Request, Ticket
+from raftstore.node.moves.bulk_moves import BULK_SESSIONS_MAX, GATHER_ITERATIONS_MAX, BulkMoves
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Request, Ticket
-from raftstore.store.node.moves.bulk_moves import BULK_SESSIONS_MAX, GATHER_ITERATIONS_MAX, BulkMoves
 from raftstore.testing.waiting import until
 from tests.support.node_parts import REQUESTS
 from tests.support.virtual_cluster import BINDING, ready_world
@@ -49,7 +49,7 @@ async def test_many_sessions_leave_with_few_operations_and_the_program_is_notifi
 
 
 async def test_a_slow_and_a_failed_release_block_no_others_and_last_values_travel(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.serving.dispatch.RELEASE_MAX_S", 600)
+    monkeypatch.setattr("raftstore.host.dispatch.RELEASE_MAX_S", 600)
     async with local_cluster(3) as nodes:
         node = await with_sessions(nodes)
         may_end = asyncio.Event()

@@ -18,7 +18,7 @@ from raftstore import (
     SessionHost,
     WorkerHost,
 )
-from raftstore.store.node.serving.callbacks import checked
+from raftstore.host.callback_checks import checked
 
 CONFIG = ClusterConfig.from_dict({"cluster": "test", "node": [{"id": "vpn-1", "peer": "127.0.0.1:7400"}]})
 CALLS = {

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from jepsen_like.bench.caller_process import CallerProcesses
-from raftstore.store.node.intake.bridge import Bridge
-from raftstore.store.node.intake.listing import EventStream
-from raftstore.store.ownership.events import RecentEvents
-from raftstore.store.transport.dialer import Dialer
-from raftstore.store.transport.interfaces import Endpoint, LinkLimits
+from raftstore.node.requests.listing import EventStream
+from raftstore.ownership.events import RecentEvents
+from raftstore.system.bridge import Bridge
 from raftstore.system.clock import SystemClock
+from raftstore.transport.dialer import Dialer
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 
 TURNS = range(8)  # The number of loop iterations between the arrival and the cancellation.
 # The coroutine that waits, and a function that wakes it.

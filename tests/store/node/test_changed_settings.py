@@ -10,8 +10,8 @@ import pytest
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode
 from raftstore.members import ClusterMap
-from raftstore.store.node.node import Node
-from raftstore.store.node.runtime import Runtime
+from raftstore.node.node import Node
+from raftstore.node.runtime import Runtime
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.virtual_cluster import BINDING, World, make_config, requests_of

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Binding, RaftstoreError, SessionState, local_cluster
-from raftstore.manage.causes import Condition
-from raftstore.manage.remarks import remarks
-from raftstore.manage.verdict import verdict
-from raftstore.store.node.serving.comeback import Comeback
-from raftstore.store.node.serving.server import CallbackServer
+from raftstore.manage.status.causes import Condition
+from raftstore.manage.status.remarks import remarks
+from raftstore.manage.status.verdict import verdict
+from raftstore.node.serving.lease_regained import Comeback
+from raftstore.node.serving.server import CallbackServer
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig

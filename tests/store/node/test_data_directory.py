@@ -9,7 +9,7 @@ import pytest
 
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
-from raftstore.store.storage.store import Store
+from raftstore.storage.store import Store
 from raftstore.system.disk import OsDisk
 from tests.store.node.one_node import PATIENCE_S, config_in
 from tests.support.effort import SMALL_LOG

@@ -15,8 +15,8 @@ import pytest
 from raftstore.config import ClusterConfig
 from raftstore.errors import OutcomeUnknown, StorageError
 from raftstore.local import LocalNode
-from raftstore.store.node.node import Node
-from raftstore.store.storage.store import Store
+from raftstore.node.node import Node
+from raftstore.storage.store import Store
 from raftstore.system import descriptors
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
@@ -92,7 +92,7 @@ async def test_a_shortage_that_outlasts_the_reserve_is_waited_out(
 
 async def test_a_stop_does_not_wait_for_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything acknowledged is in the log, and the directory can be opened again."""
-    monkeypatch.setattr("raftstore.store.node.runtime.STOP_STEP_MS", 100)
+    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 100)
     monkeypatch.setattr(descriptors, "SPARES_MAX", 0)
     monkeypatch.setattr(descriptors.RESERVE, "_spares", [])
     config = config_in(tmp_path)

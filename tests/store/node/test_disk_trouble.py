@@ -15,8 +15,8 @@ from jepsen_like.sim.plans import plan as plans
 from jepsen_like.sim.run import Simulation
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
-from raftstore.store.node.disk.persistence import POLLS_PER_S, STALLED_AFTER_S, DiskWatch
-from raftstore.store.storage.worker import BACKLOG_BYTES_MAX, BaseStorageWorker
+from raftstore.node.disk.persistence import POLLS_PER_S, STALLED_AFTER_S, DiskWatch
+from raftstore.storage.writer import BACKLOG_BYTES_MAX, BaseStorageWorker
 from raftstore.system.descriptors import RESERVE
 from tests.store.node.one_node import config_in
 
@@ -173,7 +173,7 @@ async def test_a_failed_snapshot_is_not_retried_immediately(tmp_path: Path, monk
         tick = node._runtime.persistence.tick
         tick(), tick()
         assert len(tries) == 1
-        monkeypatch.setattr("raftstore.store.node.disk.persistence.SNAPSHOT_AGAIN_S", 0)
+        monkeypatch.setattr("raftstore.node.disk.persistence.SNAPSHOT_AGAIN_S", 0)
         node._runtime.persistence._snapshot_again_ns = 0
         tick(), tick()
         assert len(tries) == 3

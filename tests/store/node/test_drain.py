@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
+from raftstore.core.proposals import Answer, Request
 from raftstore.errors import Rejected, Unavailable
+from raftstore.node.moves import drain
+from raftstore.node.moves.drain import Drain, StickyDrain
+from raftstore.node.moves.migration import migrate
+from raftstore.node.requests.scans import SESSIONS_AT_ONCE
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Answer, Request
-from raftstore.store.node.intake.session_lists import SESSIONS_AT_ONCE
-from raftstore.store.node.moves import drain
-from raftstore.store.node.moves.drain import Drain, StickyDrain
-from raftstore.store.node.moves.migration import migrate
 from raftstore.testing.waiting import until
 from raftstore.types import Reason
 from tests.store.node.stepped_node import SteppedNode
@@ -155,7 +155,7 @@ async def test_sessions_that_cannot_move_are_ended_at_a_given_time() -> None:
 
 async def test_sessions_that_fail_immediately_do_not_hold_up_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node with very many sessions would stall, and lose those that stay."""
-    monkeypatch.setattr("raftstore.store.node.intake.session_lists.SESSIONS_AT_ONCE", 1)
+    monkeypatch.setattr("raftstore.node.requests.scans.SESSIONS_AT_ONCE", 1)
     node = SteppedNode()
     node.create("a", "b")
     order: list[str | None] = []

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from raftstore.errors import OutcomeUnknown, Unavailable
+from raftstore.node.moves.drain import Drain, StickyDrain
+from raftstore.node.serving.attached_gateway import Steering
+from raftstore.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
 from raftstore.protocol import ops
-from raftstore.store.node.moves.drain import Drain, StickyDrain
-from raftstore.store.node.serving.attached_gateway import Steering
-from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
 from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason
 from tests.store.node.stepped_node import SteppedNode

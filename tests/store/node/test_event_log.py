@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from raftstore.store.node.event_log import EventLog
+from raftstore.node.event_log import EventLog
 
 HOUR_MS = 3_600_000
 

@@ -10,9 +10,9 @@ import pytest
 
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
-from raftstore.store.node.disk import persistence
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.worker import BaseStorageWorker
+from raftstore.node.disk import persistence
+from raftstore.storage.store import Store
+from raftstore.storage.writer import BaseStorageWorker
 from tests.store.node.one_node import config_in
 
 LOG_BYTES = 2_000

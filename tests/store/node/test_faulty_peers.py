@@ -14,16 +14,16 @@ import pytest
 
 from raftstore.local import LocalNode
 from raftstore.members import MapEntry, Member, Setting, pack_map_entry
+from raftstore.node.disk.snapshot_keeper import SnapshotKeeper
+from raftstore.ownership import StateMachine
+from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.protocol import ops
-from raftstore.store.codec import is_bool, is_bytes, is_entries
-from raftstore.store.node.disk.snapshot_keeper import SnapshotKeeper
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.snapshot import FrozenState, restore
-from raftstore.store.raft import messages
-from raftstore.store.raft.hardened import TERM_LEAP_MAX
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import HardState, Limits, SnapshotInfo
-from raftstore.store.storage.worker import StorageWorker
+from raftstore.protocol.codec import is_bool, is_bytes, is_entries
+from raftstore.raft import messages
+from raftstore.raft.node import TERM_LEAP_MAX
+from raftstore.storage.store import Store
+from raftstore.storage.values import HardState, Limits, SnapshotInfo
+from raftstore.storage.writer import StorageWorker
 from raftstore.system.disk import OsDisk, OsFile
 from raftstore.testing.waiting import until
 from tests.store.node.one_node import config_in

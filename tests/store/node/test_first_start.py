@@ -11,7 +11,7 @@ import pytest
 from raftstore import ClusterConfig, Node
 from raftstore.local import local_cluster
 from raftstore.members import LEVEL_MAX
-from raftstore.store.storage.marks import START_MARK, read_start_mark
+from raftstore.storage.markers import START_MARK, read_start_mark
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
+from raftstore.core.lease import Owned
 from raftstore.local import LocalNode
-from raftstore.store.core.lease import Owned
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.store.node.forking_gateway import config_in

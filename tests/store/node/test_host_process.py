@@ -13,9 +13,9 @@ import pytest
 
 from raftstore.errors import StorageError, Unavailable
 from raftstore.local import LocalNode, loopback_nodes, write_cluster
-from raftstore.store.admin.server import AdminServer
-from raftstore.store.node.environment import Environment
-from raftstore.store.node.runtime import Runtime
+from raftstore.node.environment import Environment
+from raftstore.node.http.server import AdminServer
+from raftstore.node.runtime import Runtime
 from raftstore.system.disk import OsDisk
 from raftstore.testing.waiting import until
 from tests.store.node.one_node import PATIENCE_S, config_in

@@ -8,8 +8,8 @@ import pytest
 
 from raftstore import local_cluster
 from raftstore.local import LocalNode
-from raftstore.manage.verdict import problems
-from raftstore.store.admin.metrics import ApiMetrics
+from raftstore.manage.status.verdict import problems
+from raftstore.node.http.metrics import ApiMetrics
 from raftstore.testing.files import node_tables, temporary_directory, write_cluster
 from raftstore.testing.waiting import until
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from raftstore.store.core.proposals import Answer, Ticket
-from raftstore.store.node.runtime import Runtime
+from raftstore.core.proposals import Answer, Ticket
+from raftstore.node.runtime import Runtime
 from tests.support.virtual_cluster import BINDING, VirtualNode, World, ready_world, requests_of
 
 

@@ -12,15 +12,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftstore.errors import InvalidArgument, Unavailable
-from raftstore.store.node.intake import listing
-from raftstore.store.node.intake.listing import IDS_AT_ONCE, LISTINGS_MAX, RECORDS_AT_ONCE, Listings
-from raftstore.store.ownership import SessionRecord
-from raftstore.store.ownership import sessions as sessions_module
-from raftstore.store.ownership.sessions import Sessions
+from raftstore.node.requests import listing
+from raftstore.node.requests.listing import IDS_AT_ONCE, LISTINGS_MAX, RECORDS_AT_ONCE, Listings
+from raftstore.ownership import SessionRecord
+from raftstore.ownership import sessions as sessions_module
+from raftstore.ownership.sessions import Sessions
 from raftstore.types import Reason, Session, SessionState
 from tests.support.constants import draw_constants_from
 
-draw_constants_from("raftstore/store/node/intake/listing.py")
+draw_constants_from("raftstore/node/requests/listing.py")
 
 IDS = [f"{number:02d}" for number in range(24)]
 

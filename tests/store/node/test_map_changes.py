@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from raftstore.core.membership import BUSY
 from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.members import ClusterMap, Member
-from raftstore.store.core.membership import BUSY
-from raftstore.store.node import cluster_changes
+from raftstore.node import cluster_changes
 from raftstore.types import Reason
 
 FIRST = ClusterMap(1, "c", 1, (Member("a", "a:1", store_id=1), Member("b", "b:1", store_id=2)), ())

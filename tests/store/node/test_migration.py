@@ -3,8 +3,8 @@
 import pytest
 
 from raftstore.errors import Rejected
+from raftstore.node.moves.migration import migrate
 from raftstore.protocol import ops
-from raftstore.store.node.moves.migration import migrate
 from raftstore.types import Reason, SessionState
 from tests.store.node.stepped_node import SteppedNode
 from tests.support.node_parts import ME

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 
 from raftstore.client import Client, Unreachable
+from raftstore.core.core import Core
+from raftstore.core.proposals import Ticket
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.host.dispatch import Dispatcher
 from raftstore.local import LocalNode
 from raftstore.members import LEVEL_MAX, LEVEL_MIN
+from raftstore.node.environment import Environment
+from raftstore.node.node import Node
 from raftstore.protocol import ops
-from raftstore.store.core.core import Core
-from raftstore.store.core.proposals import Ticket
-from raftstore.store.node.environment import Environment
-from raftstore.store.node.node import Node
-from raftstore.store.node.serving.dispatch import Dispatcher
 from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason, Session, SessionState
 from tests.store.node.one_node import PATIENCE_S, DiskThatFails, blocking_node, cancelled_create, config_in

@@ -7,7 +7,7 @@ import pytest
 
 from jepsen_like.sim.run import run_plan
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
-from raftstore.store.node.moves.outages import Outages
+from raftstore.node.moves.outages import Outages
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ import pytest
 from raftstore import InvalidArgument
 from raftstore.client import Client
 from raftstore.local import LocalNode
-from raftstore.store.node.intake.listing import Listings, Turns
-from raftstore.store.ownership import SessionRecord
-from raftstore.store.ownership.sessions import Sessions
+from raftstore.node.requests.listing import Listings, Turns
+from raftstore.ownership import SessionRecord
+from raftstore.ownership.sessions import Sessions
 from tests.store.node.one_node import config_in
 
 LONGEST = "boa".ljust(64, "~")

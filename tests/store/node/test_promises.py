@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Binding, InvalidArgument, RaftstoreError, Reason, Unavailable, local_cluster
+from raftstore.node.serving.promises import Promises
 from raftstore.protocol import ops
 from raftstore.session_ops import PROMISE_MAX_MS
-from raftstore.store.node.serving.promises import Promises
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import PATIENCE_S, POLL_S
 from tests.support.node_parts import REQUESTS, ReplicaRig

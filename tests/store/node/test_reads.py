@@ -10,8 +10,8 @@ import pytest
 
 from raftstore.errors import Unavailable
 from raftstore.local import LocalNode
-from raftstore.store.node.intake.bridge import INBOX_MAX
-from raftstore.store.node.node import Node
+from raftstore.node.node import Node
+from raftstore.system.bridge import INBOX_MAX
 from raftstore.testing.waiting import until
 from raftstore.types import Reason, Session
 from tests.store.node.one_node import PATIENCE_S, config_in
@@ -111,7 +111,7 @@ async def test_a_call_does_not_wait_forever_for_a_stalled_node(tmp_path: Path, m
 
     A TimeoutError of the called function itself is passed on.
     """
-    monkeypatch.setattr("raftstore.store.node.intake.bridge.CALL_WAIT_S", 0.05)
+    monkeypatch.setattr("raftstore.system.bridge.CALL_WAIT_S", 0.05)
 
     def late() -> None:
         raise TimeoutError("its own")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftstore import Node, Reason, Rejected, Session, SessionState, Unavailable, local_cluster
-from raftstore.store.node.serving import dispatch
+from raftstore.host import dispatch
 from raftstore.testing.waiting import until
 from tests.store.node.one_node import PATIENCE_S
 from tests.support.virtual_cluster import BINDING

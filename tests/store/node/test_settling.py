@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import Binding, InvalidArgument, Node, TransportError
 from raftstore.local import LocalNode
-from raftstore.store.node import settling
+from raftstore.node import settled_check as settling
 from raftstore.testing.files import free_ports, node_tables, write_config
 from raftstore.testing.waiting import until
 

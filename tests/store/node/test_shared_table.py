@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from raftstore.core.proposals import Proposals, Request, Ticket
 from raftstore.errors import InvalidArgument, Rejected
+from raftstore.host.dispatch import Dispatcher
 from raftstore.local import LocalNode, local_cluster
+from raftstore.ownership import nodes
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Proposals, Request, Ticket
-from raftstore.store.node.serving.dispatch import Dispatcher
-from raftstore.store.ownership import nodes
 from raftstore.testing.waiting import until
 from raftstore.types import Reason, Table
 from tests.store.node.one_node import blocking_node, config_in

@@ -10,8 +10,8 @@ import pytest
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode
+from raftstore.node.http.metrics import ApiMetrics, describe_metrics
 from raftstore.status import DrainAnswer, Explanation, GatewayStatus, Status, TransferAnswer
-from raftstore.store.admin.metrics import ApiMetrics, describe_metrics
 from raftstore.testing.files import free_ports
 from raftstore.types import Binding, Session, SessionState
 from tests.support.effort import SMALL_STORAGE

@@ -1,7 +1,7 @@
 """Which nodes get the sessions of another one."""
 
 from raftstore.members import Member
-from raftstore.store.node.moves.successors import successors
+from raftstore.node.moves.successors import successors
 from tests.store.node.stepped_node import SteppedNode
 
 

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from raftstore import Node, Reason, Rejected, Session, SessionState, local_cluster
+from raftstore.core.replica import Replica
 from raftstore.errors import InvalidArgument
-from raftstore.store.core.replica import Replica
-from raftstore.store.node.moves.takeover import Takeovers
-from raftstore.store.node.serving.attached_gateway import Steering
-from raftstore.store.ownership.gateway_reports import GATEWAYS
+from raftstore.node.moves.takeover import Takeovers
+from raftstore.node.serving.attached_gateway import Steering
+from raftstore.ownership.gateway_reports import GATEWAYS
 from raftstore.testing.waiting import until
 from tests.support.data_path import write_reserved
 from tests.support.virtual_cluster import BINDING

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raftstore.store.node.intake.throttle import THROTTLE_STARTS_MAX, Throttle
+from raftstore.system.throttle import THROTTLE_STARTS_MAX, Throttle
 
 TASKS = 5 * THROTTLE_STARTS_MAX
 

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from raftstore.store.node.environment import Watchdog
+from raftstore.node.environment import Watchdog
 from tests.support.node_parts import MS, FakeClock
 
 pytestmark = pytest.mark.real_clock

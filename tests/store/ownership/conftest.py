@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from raftstore.members import Member, Setting
+from raftstore.ownership.machine import StateMachine, Step
+from raftstore.ownership.records import SessionRecord
 from raftstore.protocol import ops
-from raftstore.store.ownership.machine import StateMachine, Step
-from raftstore.store.ownership.records import SessionRecord
 from tests.support.machines import check_change, check_state, drop_forgotten, encode_batch, encode_map, pack, records_of
 
 INCARNATIONS = {"a": 101, "b": 202, "c": 303}

@@ -3,11 +3,11 @@
 import msgpack
 import pytest
 
+from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.ownership.records import acts_until_ms
+from raftstore.ownership.snapshot import FrozenState, restore, state_sum
 from raftstore.protocol import ops
-from raftstore.store.formats import LEVEL_4_DATA_FORMAT, LEVEL_5_DATA_FORMAT
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
-from raftstore.store.ownership.records import acts_until_ms
-from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
+from raftstore.protocol.formats import LEVEL_4_DATA_FORMAT, LEVEL_5_DATA_FORMAT
 from tests.store.ownership.conftest import BINDING
 
 TTL_MS = 600_000

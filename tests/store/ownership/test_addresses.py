@@ -3,10 +3,10 @@
 import pytest
 
 from raftstore import Binding
+from raftstore.ownership.events import event_as_dict
+from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.protocol import ops
 from raftstore.protocol.gateway_names import ASLEEP, DIALLED, NOWHERE
-from raftstore.store.ownership.events import event_as_dict
-from raftstore.store.ownership.snapshot import FrozenState, restore
 
 HOME = NOWHERE._replace(remote="198.51.100.7:51820")
 AWAY = Binding("t2", "tcp", "[2001:db8::1]:443")

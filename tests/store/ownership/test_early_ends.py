@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftstore.members import Member
+from raftstore.ownership.snapshot import restore
 from raftstore.protocol import ops
-from raftstore.store.ownership.snapshot import restore
 from tests.support.machines import as_rows, chunks_of
 
 B1 = ("t1", "udp", "198.51.100.7:51820")

@@ -8,10 +8,9 @@ from itertools import groupby
 import msgpack
 import pytest
 
-from raftstore.protocol import ops
-from raftstore.store.audit.layouts import LEVEL_1, LEVEL_2
-from raftstore.store.ownership.batches import pack_op
-from raftstore.store.ownership.events import (
+from raftstore.audit.layouts import LEVEL_1, LEVEL_2
+from raftstore.ownership.batches import pack_op
+from raftstore.ownership.events import (
     EVENT_NAMES,
     FIELDS,
     GENESIS_HEAD,
@@ -19,7 +18,8 @@ from raftstore.store.ownership.events import (
     event_as_dict,
     pack_events,
 )
-from raftstore.store.ownership.machine import STAMP_LEAP_MAX_MS
+from raftstore.ownership.machine import STAMP_LEAP_MAX_MS
+from raftstore.protocol import ops
 from tests.support.machines import encode_batch, pack, records_of
 
 B1 = ("t1", "udp", "198.51.100.7:51820")

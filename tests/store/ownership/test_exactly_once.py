@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raftstore.ownership import StateMachine, records
 from raftstore.protocol import ops
-from raftstore.store.ownership import StateMachine, records
 from raftstore.types import Reason
 from tests.support.machines import pack, state_digest
 

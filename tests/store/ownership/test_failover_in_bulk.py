@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftstore.ownership.events import FIELDS
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import FIELDS
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")
 STATES = ("attached", "recovering", "frozen", "transferred", "terminated")

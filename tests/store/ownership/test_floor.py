@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftstore.ownership.events import event_as_dict
+from raftstore.ownership.snapshot import FrozenState, restore
+from raftstore.ownership.sweep import DueIndex
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import event_as_dict
-from raftstore.store.ownership.snapshot import FrozenState, restore
-from raftstore.store.ownership.sweep import DueIndex
 from tests.support.machines import records_of
 
 B1, B2 = ("t1", "udp", "198.51.100.7:51820"), ("t2", "tcp", "203.0.113.9:4500")

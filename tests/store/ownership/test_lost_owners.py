@@ -2,11 +2,11 @@
 
 import pytest
 
+from raftstore.ownership import TERMINATED
+from raftstore.ownership.recovery import begin_again
+from raftstore.ownership.snapshot import FrozenState, restore, state_sum
+from raftstore.ownership.sweep import DueIndex, as_swept
 from raftstore.protocol import ops
-from raftstore.store.ownership import TERMINATED
-from raftstore.store.ownership.recovery import begin_again
-from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
-from raftstore.store.ownership.sweep import DueIndex, as_swept
 from tests.store.ownership.conftest import BINDING
 
 LONGER_THAN_A_LEASE_MS = 4_000

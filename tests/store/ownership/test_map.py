@@ -9,11 +9,11 @@ import pytest
 
 from raftstore.config import ClusterConfig
 from raftstore.members import LEARNER, WITNESS, Member
+from raftstore.ownership.events import EVENT_CODES
+from raftstore.ownership.machine import HANDLERS, STAMP_LEAP_MAX_MS, StateMachine
+from raftstore.ownership.records import DEFAULTS
+from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import EVENT_CODES
-from raftstore.store.ownership.machine import HANDLERS, STAMP_LEAP_MAX_MS, StateMachine
-from raftstore.store.ownership.records import DEFAULTS
-from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.types import Reason
 from tests.support.machines import check_state, encode_map, outcome, state_digest
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftstore.ownership.events import FIELDS
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import FIELDS
 
 STATES = ("attached", "recovering", "frozen", "transferred", "terminated")
 OWN_FIELDS = [at for at, name in enumerate(FIELDS) if name not in ("index", "seq")]

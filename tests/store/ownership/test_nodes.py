@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftstore.ownership import nodes
 from raftstore.protocol import ops
-from raftstore.store.ownership import nodes
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 LEASE_MS = 3_030  # 3000 ms and one percent of drift

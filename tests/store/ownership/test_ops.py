@@ -9,10 +9,10 @@ import msgpack
 import pytest
 
 from raftstore.errors import InvalidArgument
+from raftstore.ownership import batches
 from raftstore.protocol import ops
 from raftstore.protocol.ops import is_well_formed
 from raftstore.session_ops import SESSION_OPS, SessionOps
-from raftstore.store.ownership import batches
 from raftstore.types import Binding
 from tests.support.machines import encode_batch, pack
 

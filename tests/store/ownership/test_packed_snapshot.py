@@ -7,10 +7,10 @@ from zlib import crc32
 import msgpack
 import pytest
 
+from raftstore.ownership import sessions
+from raftstore.ownership.sessions import ReplicaDiverged
+from raftstore.ownership.snapshot import SLICE_RECORDS, data_format, restore, state_sum
 from raftstore.protocol import ops
-from raftstore.store.ownership import sessions
-from raftstore.store.ownership.sessions import ReplicaDiverged
-from raftstore.store.ownership.snapshot import SLICE_RECORDS, data_format, restore, state_sum
 from tests.support.machines import as_rows, check_state, chunks_of, encode_batch, pack, records_of, state_digest
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")

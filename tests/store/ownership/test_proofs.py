@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftstore.ownership import sessions
+from raftstore.ownership.records import VALUE_AT, stored_fields
+from raftstore.ownership.snapshot import FrozenState, restore, state_sum
 from raftstore.protocol import ops
-from raftstore.store.ownership import sessions
-from raftstore.store.ownership.records import VALUE_AT, stored_fields
-from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
 from tests.store.ownership.conftest import BINDING
 
 

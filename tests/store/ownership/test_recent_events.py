@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore.store.ownership import events
-from raftstore.store.ownership.events import Event, RecentEvents, pack_events
+from raftstore.ownership import events
+from raftstore.ownership.events import Event, RecentEvents, pack_events
 
 
 def event(number: int) -> Event:

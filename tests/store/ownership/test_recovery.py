@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftstore.members import MapEntry, Member, pack_map_entry
+from raftstore.ownership.events import EVENT_NAMES, chain_next
+from raftstore.ownership.recovery import begin_again
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import EVENT_NAMES, chain_next
-from raftstore.store.ownership.recovery import begin_again
 from tests.store.ownership.recovery_rig import MEMBERS, WALL_MS, map_with
 from tests.support.machines import check_state, encode_map
 

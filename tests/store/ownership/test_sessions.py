@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftstore.store.ownership import sessions as module
-from raftstore.store.ownership.records import ATTACHED, FROZEN, SessionRecord
-from raftstore.store.ownership.sessions import ReplicaDiverged, Sessions
+from raftstore.ownership import sessions as module
+from raftstore.ownership.records import ATTACHED, FROZEN, SessionRecord
+from raftstore.ownership.sessions import ReplicaDiverged, Sessions
 from tests.support.constants import draw_constants_from
 
-draw_constants_from("raftstore/store/ownership/sessions.py")
+draw_constants_from("raftstore/ownership/sessions.py")
 
 IDS = ("a", "b" * 31, "c" * 32, "d" * 64, "e")
 

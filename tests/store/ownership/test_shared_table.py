@@ -8,11 +8,11 @@ import pytest
 
 from raftstore.config.tables import LimitsTable
 from raftstore.members import Member
+from raftstore.ownership import nodes, snapshot
+from raftstore.ownership.events import event_as_dict
+from raftstore.ownership.recovery import begin_again
+from raftstore.ownership.snapshot import FrozenState, restore, state_sum
 from raftstore.protocol import ops
-from raftstore.store.ownership import nodes, snapshot
-from raftstore.store.ownership.events import event_as_dict
-from raftstore.store.ownership.recovery import begin_again
-from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
 from raftstore.types import Table
 from tests.store.ownership.recovery_rig import WALL_MS, map_with
 from tests.support.machines import encode_batch, encode_map, pack, state_digest

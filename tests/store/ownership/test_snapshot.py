@@ -7,10 +7,9 @@ import threading
 import msgpack
 import pytest
 
-from raftstore.protocol import ops
-from raftstore.store.ownership import batches
-from raftstore.store.ownership.records import SessionRecord
-from raftstore.store.ownership.snapshot import (
+from raftstore.ownership import batches
+from raftstore.ownership.records import SessionRecord
+from raftstore.ownership.snapshot import (
     HEADER,
     PACKED_SESSIONS,
     RESULTS,
@@ -21,7 +20,8 @@ from raftstore.store.ownership.snapshot import (
     restore,
     state_sum,
 )
-from raftstore.store.storage.values import Limits
+from raftstore.protocol import ops
+from raftstore.storage.values import Limits
 from raftstore.types import Table
 from tests.support.machines import as_rows, check_state, chunks_of, outcome, pack, records_of, state_digest
 

@@ -9,9 +9,9 @@ import gc
 
 import pytest
 
+from raftstore.ownership import sweep as sweeping
+from raftstore.ownership.sweep import DueIndex
 from raftstore.protocol import ops
-from raftstore.store.ownership import sweep as sweeping
-from raftstore.store.ownership.sweep import DueIndex
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 RECOVERING, TERMINATED = 2, 4

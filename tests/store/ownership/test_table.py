@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftstore.ownership.records import to_binding, to_session
+from raftstore.ownership.snapshot import REASONS
+from raftstore.ownership.transitions import TABLE
 from raftstore.protocol import ops
-from raftstore.store.ownership.records import to_binding, to_session
-from raftstore.store.ownership.snapshot import REASONS
-from raftstore.store.ownership.transitions import TABLE
 from raftstore.types import Reason
 from tests.support.machines import pack
 

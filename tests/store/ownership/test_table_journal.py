@@ -2,10 +2,10 @@
 
 from random import Random
 
+from raftstore.ownership import table_journal
+from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate
+from raftstore.ownership.table_journal import TableJournal
 from raftstore.protocol import ops
-from raftstore.store.ownership import table_journal
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate
-from raftstore.store.ownership.table_journal import TableJournal
 
 
 def test_the_journal_and_the_reports_without_a_gate_follow_random_changes(driver, monkeypatch):

@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftstore.ownership.events import event_as_dict
+from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.ownership.sweep import has_stopped
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import event_as_dict
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
-from raftstore.store.ownership.sweep import has_stopped
 from tests.store.ownership.conftest import BINDING, INCARNATIONS
 
 AWAY = ("t2", "tcp", "203.0.113.9:4500")

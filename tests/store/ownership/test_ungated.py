@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftstore.members import Member
+from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.ownership.recovery import begin_again
+from raftstore.ownership.sweep import DueIndex
+from raftstore.ownership.ungated import is_held, ungated_nodes
 from raftstore.protocol import ops
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
-from raftstore.store.ownership.recovery import begin_again
-from raftstore.store.ownership.sweep import DueIndex
-from raftstore.store.ownership.ungated import is_held, ungated_nodes
 from raftstore.types import Table
 from tests.support.machines import encode_map
 

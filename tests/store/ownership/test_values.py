@@ -3,10 +3,10 @@
 import msgpack
 import pytest
 
+from raftstore.ownership.events import event_as_dict
+from raftstore.ownership.recovery import begin_again
+from raftstore.ownership.snapshot import restore, state_sum
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import event_as_dict
-from raftstore.store.ownership.recovery import begin_again
-from raftstore.store.ownership.snapshot import restore, state_sum
 from tests.support.machines import as_rows, chunks_of, records_of
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")

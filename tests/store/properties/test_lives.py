@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from raftstore.members import Member
+from raftstore.ownership import StateMachine
+from raftstore.ownership.records import ATTACHED, SessionRecord
+from raftstore.ownership.snapshot import FrozenState, restore
+from raftstore.ownership.sweep import DueIndex
 from raftstore.protocol import ops
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.records import ATTACHED, SessionRecord
-from raftstore.store.ownership.snapshot import FrozenState, restore
-from raftstore.store.ownership.sweep import DueIndex
 from tests.support.effort import some_of
 from tests.support.machines import check_state, encode_batch, encode_map, pack
 

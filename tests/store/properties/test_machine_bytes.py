@@ -13,11 +13,11 @@ import pytest
 
 import raftstore
 from raftstore.members import LEARNER, VOTER, WITNESS, Member
+from raftstore.ownership.events import EVENT_NAMES
+from raftstore.ownership.machine import StateMachine, Step
+from raftstore.ownership.records import TERMINATED, SessionRecord
+from raftstore.ownership.transitions import TABLE
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import EVENT_NAMES
-from raftstore.store.ownership.machine import StateMachine, Step
-from raftstore.store.ownership.records import TERMINATED, SessionRecord
-from raftstore.store.ownership.transitions import TABLE
 from raftstore.types import POLICIES, Reason
 from tests.support.effort import some_of
 from tests.support.machines import (

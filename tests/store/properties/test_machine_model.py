@@ -13,17 +13,17 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from raftstore.members import ClusterMap, Member
+from raftstore.ownership import StateMachine
+from raftstore.ownership.records import SessionRecord, params_of, to_session
+from raftstore.ownership.recovery import begin_again
+from raftstore.ownership.snapshot import FrozenState, restore
+from raftstore.ownership.sweep import SLOT_MS, DueIndex, overdue
 from raftstore.protocol import ops
-from raftstore.store.ownership import StateMachine
-from raftstore.store.ownership.records import SessionRecord, params_of, to_session
-from raftstore.store.ownership.recovery import begin_again
-from raftstore.store.ownership.snapshot import FrozenState, restore
-from raftstore.store.ownership.sweep import SLOT_MS, DueIndex, overdue
 from tests.support.constants import draw_constants_from
 from tests.support.effort import some_of
 from tests.support.machines import check_change, check_state, encode_batch, pack, records_of, state_digest
 
-draw_constants_from("raftstore/store/ownership", "raftstore/protocol")
+draw_constants_from("raftstore/ownership", "raftstore/protocol")
 
 pytestmark = pytest.mark.slow
 

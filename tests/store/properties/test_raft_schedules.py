@@ -1,4 +1,4 @@
-"""Random schedules for `raftstore.store.raft`: it stays safe throughout, and makes progress once the faults stop.
+"""Random schedules for `raftstore.raft`: it stays safe throughout, and makes progress once the faults stop.
 
 A failure names its mode and seed. `raft_schedules.run(seed, mode)` repeats it.
 """
@@ -6,10 +6,10 @@ A failure names its mode and seed. `raft_schedules.run(seed, mode)` repeats it.
 import pytest
 
 from raftstore.members import why_not_change
-from raftstore.store.raft.hardened import HardenedSyncObj
-from raftstore.store.raft.journal import HardenedJournal
-from raftstore.store.raft.messages import Outbox
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.journal import HardenedJournal
+from raftstore.raft.messages import Outbox
+from raftstore.raft.node import HardenedSyncObj
+from raftstore.raft.pysyncobj_adapter import LEADER
 from tests.support import raft_cluster
 from tests.support.effort import some_of
 from tests.support.raft_schedules import MODES, Checker, SafetyViolation, run

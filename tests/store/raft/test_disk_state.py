@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftstore.store.raft.journal import DiskState
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.journal import DiskState
+from raftstore.raft.pysyncobj_adapter import LEADER
 from tests.support.raft_cluster import MS, Cluster
 
 

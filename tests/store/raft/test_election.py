@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore.store.raft.seams import CANDIDATE, FOLLOWER, LEADER, InvariantViolation
+from raftstore.raft.pysyncobj_adapter import CANDIDATE, FOLLOWER, LEADER, InvariantViolation
 from tests.support.raft_cluster import MS, Cluster
 from tests.support.raft_messages import Alone, append, chunks, entry, heartbeat, pre_vote, request_vote, vote
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftstore.store.core.forgotten import proven_commit
-from raftstore.store.core.leader import ENTRIES_IN_FLIGHT_MAX
-from raftstore.store.raft.journal import NO_OP
-from raftstore.store.raft.replication import CommitsForgotten
+from raftstore.core.forgotten import proven_commit
+from raftstore.core.leader import ENTRIES_IN_FLIGHT_MAX
+from raftstore.raft.journal import NO_OP
+from raftstore.raft.replication import CommitsForgotten
 from tests.support.raft_messages import Alone, append, chunks, entry
 
 TERMS = [1, 1, 3, 3, 3, 3, 3, 3, 3, 3]

@@ -3,8 +3,8 @@
 import pytest
 
 from raftstore.errors import StorageError
-from raftstore.store.raft.journal import ENTRY_OVERHEAD_BYTES, HardenedJournal
-from raftstore.store.storage.values import SnapshotInfo
+from raftstore.raft.journal import ENTRY_OVERHEAD_BYTES, HardenedJournal
+from raftstore.storage.values import SnapshotInfo
 from tests.support.raft_cluster import MemoryStorage
 from tests.support.raft_messages import entry
 

@@ -6,7 +6,7 @@ Dissertation, chapter 4. Data directories take the place of its servers (raftsto
 import pytest
 
 from raftstore.members import LEARNER, ClusterMap
-from raftstore.store.raft.seams import FOLLOWER, LEADER
+from raftstore.raft.pysyncobj_adapter import FOLLOWER, LEADER
 from tests.support.raft_cluster import ELECTION_MS, LEASED, MS, Cluster, MapMember, Member, first_map
 from tests.support.raft_messages import Alone, ack, append, chunks, entry, heartbeat, map_entry, request_vote, vote
 

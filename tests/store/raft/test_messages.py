@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftstore.store.codec import MalformedMessage, MessageCodec
-from raftstore.store.raft import messages
-from raftstore.store.raft.journal import HardenedJournal
-from raftstore.store.raft.messages import SCHEMAS, Outbox, decode, encode
+from raftstore.protocol.codec import MalformedMessage, MessageCodec
+from raftstore.raft import messages
+from raftstore.raft.journal import HardenedJournal
+from raftstore.raft.messages import SCHEMAS, Outbox, decode, encode
 from tests.support.raft_cluster import MemoryStorage, first_map
 from tests.support.raft_messages import ack, append, entry, heartbeat, request_vote, vote
 

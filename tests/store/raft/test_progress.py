@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftstore.store.raft.replication import PROBE, REPLICATE, Progress
+from raftstore.raft.replication import PROBE, REPLICATE, Progress
 
 
 def caught_up(match: int) -> Progress:

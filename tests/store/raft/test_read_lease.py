@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.pysyncobj_adapter import LEADER
 from tests.support.raft_cluster import LEASED, MS, Cluster
 from tests.support.raft_messages import Alone, ack, append, entry, heartbeat, pre_vote, request_vote
 

@@ -1,6 +1,6 @@
 """Linearizable reads: Raft paper, section 8; dissertation, section 6.4."""
 
-from raftstore.store.raft.seams import FOLLOWER
+from raftstore.raft.pysyncobj_adapter import FOLLOWER
 from tests.support.raft_cluster import LEASED, MS, Cluster
 from tests.support.raft_messages import Alone, ack, append, heartbeat
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore.store.raft.seams import LEADER, InvariantViolation, RaftTiming
+from raftstore.raft.pysyncobj_adapter import LEADER, InvariantViolation, RaftTiming
 from tests.support.raft_cluster import MS, Cluster
 from tests.support.raft_messages import Alone, ack, append, entry, heartbeat
 

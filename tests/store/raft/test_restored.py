@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstore.members import MapEntry, pack_map_entry
-from raftstore.store.raft.journal import NEW_MAP
+from raftstore.raft.journal import NEW_MAP
 from tests.support.raft_cluster import Cluster, first_map
 
 

@@ -5,7 +5,7 @@ import socket
 import pytest
 from pysyncobj import SyncObj
 
-from raftstore.store.raft.seams import IN_CONSTRUCTOR, STILL_USED, InvariantViolation
+from raftstore.raft.pysyncobj_adapter import IN_CONSTRUCTOR, STILL_USED, InvariantViolation
 from tests.support.raft_messages import Alone
 
 NAMES = {

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftstore.store.raft import pacing
-from raftstore.store.raft.journal import DiskState
-from raftstore.store.raft.seams import RaftTiming
+from raftstore.raft import pacing
+from raftstore.raft.journal import DiskState
+from raftstore.raft.pysyncobj_adapter import RaftTiming
 from tests.support.raft_cluster import MS, Cluster
 
 MBIT = 125_000  # bytes per second

@@ -1,6 +1,6 @@
 """Leadership transfer: dissertation, section 3.10."""
 
-from raftstore.store.raft.seams import LEADER
+from raftstore.raft.pysyncobj_adapter import LEADER
 from tests.support.raft_cluster import MS, Cluster
 
 

@@ -6,8 +6,8 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import Entry, HardState, SnapshotInfo, StoredState
+from raftstore.storage.store import Store
+from raftstore.storage.values import Entry, HardState, SnapshotInfo, StoredState
 from tests.store.storage.fake_disk import FakeDisk, PowerLoss
 from tests.store.storage.storage_scenes import entry, open_store
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import Entry, HardState, Limits, StoredState
+from raftstore.storage.store import Store
+from raftstore.storage.values import Entry, HardState, Limits, StoredState
 from raftstore.system.disk import Disk
 
 DATA = "/data"

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftstore.errors import StorageError
-from raftstore.store.storage.values import Entry, HardState
+from raftstore.storage.values import Entry, HardState
 from tests.store.storage.fake_disk import FakeDisk, PowerLoss
 from tests.store.storage.storage_histories import (
     Expected,

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftstore.store.storage.values import HardState
+from raftstore.storage.values import HardState
 from tests.store.storage import storage_histories as known
 from tests.store.storage.fake_disk import FakeDisk, PowerLoss
 from tests.store.storage.storage_scenes import entry, open_store

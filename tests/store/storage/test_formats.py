@@ -10,10 +10,10 @@ import msgpack
 import pytest
 
 from raftstore.errors import CorruptionError, FormatError
-from raftstore.store.storage import inspect, wal_format
-from raftstore.store.storage.hard_state import SLOT_BYTES
-from raftstore.store.storage.snapshot_format import SnapshotHeader, check_file, encode_file, snapshot_name
-from raftstore.store.storage.values import SnapshotInfo
+from raftstore.storage import inspect, wal_format
+from raftstore.storage.hard_state import SLOT_BYTES
+from raftstore.storage.snapshot_format import SnapshotHeader, check_file, encode_file, snapshot_name
+from raftstore.storage.values import SnapshotInfo
 from raftstore.system.disk import OsDisk
 from tests.store.storage.storage_scenes import append, entries, open_store, ready_store
 

@@ -7,8 +7,8 @@ import random
 import pytest
 
 from raftstore.errors import CorruptionError
-from raftstore.store.storage.hard_state import SLOT_BYTES
-from raftstore.store.storage.values import PARTIAL_WRITE, REMEDY, HardState
+from raftstore.storage.hard_state import SLOT_BYTES
+from raftstore.storage.values import PARTIAL_WRITE, REMEDY, HardState
 from tests.store.storage.fake_disk import FakeDisk, PowerLoss
 from tests.store.storage.storage_scenes import DATA, append, entries, open_store, ready_store
 

@@ -9,9 +9,9 @@ import pytest
 
 from raftstore.config import STRATEGIES
 from raftstore.errors import CorruptionError, FormatError, StorageError
-from raftstore.store.storage.identity import Identity, format_version, read_identity, write_identity
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import HardState
+from raftstore.storage.identity import Identity, format_version, read_identity, write_identity
+from raftstore.storage.store import Store
+from raftstore.storage.values import HardState
 from tests.store.storage.fake_disk import FakeDisk, PowerLoss
 from tests.store.storage.storage_scenes import DATA, SMALL, append, entries, open_store, ready_store
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftstore.store.storage.inspect import BAD, NOTE, OK, StorageFinding, dump, verify
-from raftstore.store.storage.values import HardState
+from raftstore.storage.inspect import BAD, NOTE, OK, StorageFinding, dump, verify
+from raftstore.storage.values import HardState
 from tests.store.storage.fake_disk import FakeDisk
 from tests.store.storage.storage_scenes import DATA, append, entries, open_store, ready_store
 

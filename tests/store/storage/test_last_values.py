@@ -6,9 +6,9 @@ from hashlib import sha256
 import pytest
 
 from raftstore.errors import FormatError, StorageError
-from raftstore.store.storage import last_values
-from raftstore.store.storage.last_values import KeptValue, digest_of, read_last_values, write_last_values
-from raftstore.store.storage.store import Store
+from raftstore.storage import last_values
+from raftstore.storage.last_values import KeptValue, digest_of, read_last_values, write_last_values
+from raftstore.storage.store import Store
 from raftstore.system.disk import OsDisk
 
 DISK = OsDisk()

@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftstore.errors import StorageError
-from raftstore.store.storage import pinned_disk
-from raftstore.store.storage.marks import COPY_MARK, DIRECTORY_COPIED
-from raftstore.store.storage.pinned_disk import PinnedDisk
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import HardState
+from raftstore.storage import pinned_disk
+from raftstore.storage.markers import COPY_MARK, DIRECTORY_COPIED
+from raftstore.storage.pinned_disk import PinnedDisk
+from raftstore.storage.store import Store
+from raftstore.storage.values import HardState
 from raftstore.system.disk import OsDisk
 from tests.support.effort import SMALL_LOG
 

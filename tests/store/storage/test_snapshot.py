@@ -7,9 +7,9 @@ import hashlib
 import pytest
 
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.store.storage.snapshot_format import parse_name, snapshot_name
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import REMEDY, SNAPSHOT_CORRUPT, HardState, SnapshotInfo
+from raftstore.storage.snapshot_format import parse_name, snapshot_name
+from raftstore.storage.store import Store
+from raftstore.storage.values import REMEDY, SNAPSHOT_CORRUPT, HardState, SnapshotInfo
 from tests.store.storage.fake_disk import FakeDisk
 from tests.store.storage.storage_scenes import DATA, append, entries, open_store, ready_store
 

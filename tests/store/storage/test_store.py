@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import REMEDY, HardState, SnapshotInfo, StoredState
+from raftstore.storage.store import Store
+from raftstore.storage.values import REMEDY, HardState, SnapshotInfo, StoredState
 from raftstore.system.disk import OsDisk
 from tests.store.storage.fake_disk import FakeDisk
 from tests.store.storage.storage_scenes import DATA, append, entries, open_store, ready_store

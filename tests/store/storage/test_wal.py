@@ -7,9 +7,9 @@ import random
 import pytest
 
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import PARTIAL_WRITE, REMEDY, Entry, HardState, Limits
-from raftstore.store.storage.wal_format import (
+from raftstore.storage.store import Store
+from raftstore.storage.values import PARTIAL_WRITE, REMEDY, Entry, HardState, Limits
+from raftstore.storage.wal_format import (
     GROUP_HEADER_BYTES,
     HEADER_BYTES,
     Record,

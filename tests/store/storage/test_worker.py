@@ -11,9 +11,9 @@ from queue import SimpleQueue
 import pytest
 
 from raftstore.errors import StorageError
-from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import HardState, SnapshotInfo
-from raftstore.store.storage.worker import ASIDE_JOBS_MAX, JOB_BYTES, StorageWorker
+from raftstore.storage.store import Store
+from raftstore.storage.values import HardState, SnapshotInfo
+from raftstore.storage.writer import ASIDE_JOBS_MAX, JOB_BYTES, StorageWorker
 from tests.store.storage.fake_disk import FakeDisk
 from tests.store.storage.storage_scenes import SMALL, entries, open_store, ready_store
 

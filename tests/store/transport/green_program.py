@@ -8,7 +8,7 @@ import sys
 
 library, moment, *paths = sys.argv[1:]
 if moment == "after":
-    importlib.import_module("raftstore.store.transport.tls")
+    importlib.import_module("raftstore.transport.tls")
 if library == "gevent":
     importlib.import_module("gevent.monkey").patch_all()
 else:
@@ -20,7 +20,7 @@ def main():
     import threading
     from pathlib import Path
 
-    from raftstore.store.transport.tls import TlsFiles, client_context, server_context
+    from raftstore.transport.tls import TlsFiles, client_context, server_context
 
     files = TlsFiles(*map(Path, paths))
 

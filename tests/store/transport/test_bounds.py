@@ -18,11 +18,11 @@ from typing import Any
 
 import pytest
 
-from raftstore.store.codec import FRAME_BYTES_MAX, FrameType, encode_frame, frame_header
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.interfaces import Endpoint
-from raftstore.store.transport.sockets import LOOKUPS_MAX, Resolver
+from raftstore.protocol.codec import FRAME_BYTES_MAX, FrameType, encode_frame, frame_header
 from raftstore.testing.waiting import until
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.interfaces import Endpoint
+from raftstore.transport.sockets import LOOKUPS_MAX, Resolver
 from tests.support.links import QUICK, Pki, Stranger, linked, make, running
 
 pytestmark = pytest.mark.real_clock
@@ -197,10 +197,10 @@ def _peer_process(pki: Pki, port: int) -> subprocess.Popen[bytes]:
     code = f"""
         import asyncio
         from raftstore.system.clock import SystemClock
-        from raftstore.store.transport.hello import LocalIdentity
-        from raftstore.store.transport.links import PeerLinks
-        from raftstore.store.transport.interfaces import Endpoint, LinkLimits
-        from raftstore.store.transport.tls import TlsFiles
+        from raftstore.transport.hello import LocalIdentity
+        from raftstore.transport.links import PeerLinks
+        from raftstore.transport.interfaces import Endpoint, LinkLimits
+        from raftstore.transport.tls import TlsFiles
 
         class Handler:
             def peer_connected(self, *_): pass

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from raftstore.store.transport import dialer
-from raftstore.store.transport.interfaces import LinkLimits
 from raftstore.testing.waiting import until
+from raftstore.transport import dialer
+from raftstore.transport.interfaces import LinkLimits
 from tests.support.links import NOWHERE, hung_process, make, running
 
 LIMITS = LinkLimits(dial_delay_ms=600_000)

@@ -7,10 +7,10 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from raftstore.store.transport import dialer
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.tls import server_context
 from raftstore.testing.waiting import until
+from raftstore.transport import dialer
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.tls import server_context
 from tests.support.links import make
 
 

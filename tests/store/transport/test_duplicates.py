@@ -9,9 +9,9 @@ import pytest
 
 from raftstore.members import KnownMap
 from raftstore.members.rivals import Evidence
-from raftstore.store.transport import duplicates
-from raftstore.store.transport.interfaces import Endpoint, LinkLimits
 from raftstore.testing.waiting import until
+from raftstore.transport import duplicates
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 from tests.support.links import CLUSTER_ID, NOWHERE, QUICK, Pki, hung_process, introduce, linked, make, running
 
 MEMBERS = ("a", "b")

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftstore.members import Hello, KnownMap
-from raftstore.store.transport.hello import (
+from raftstore.transport.hello import (
     LocalIdentity,
     Origin,
     Refusal,
@@ -25,10 +25,10 @@ from raftstore.store.transport.hello import (
     judge,
     replaces,
 )
-from raftstore.store.transport.tls import PeerName
+from raftstore.transport.tls import PeerName
 from tests.support.constants import draw_constants_from
 
-draw_constants_from("raftstore/store/transport/hello.py", "raftstore/store/codec.py")
+draw_constants_from("raftstore/transport/hello.py", "raftstore/protocol/codec.py")
 
 OURS, THEIRS = "ab" * 16, "cd" * 16
 LOCAL = LocalIdentity("test", "vpn-2", 22, 2)

@@ -3,11 +3,11 @@
 import time
 from types import SimpleNamespace
 
-from raftstore.store.transport import open_chains
-from raftstore.store.transport.certs import LEAF_LIFE, create_ca, issue_node, write_certificates
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.tls import TlsFiles
 from raftstore.testing.waiting import until
+from raftstore.transport import open_chains
+from raftstore.transport.certs import LEAF_LIFE, create_ca, issue_node, write_certificates
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.tls import TlsFiles
 from tests.support.links import CLUSTER, Pki, linked, make, running
 
 

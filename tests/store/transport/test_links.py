@@ -13,13 +13,13 @@ import pytest
 
 from raftstore.errors import TransportError
 from raftstore.members import KnownMap
-from raftstore.store.codec import FrameType
-from raftstore.store.transport.certs import issue_node
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.dialer import Dialer
-from raftstore.store.transport.interfaces import Endpoint, LinkLimits
-from raftstore.store.transport.tls import TlsContexts
+from raftstore.protocol.codec import FrameType
 from raftstore.testing.waiting import until
+from raftstore.transport.certs import issue_node
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.dialer import Dialer
+from raftstore.transport.interfaces import Endpoint, LinkLimits
+from raftstore.transport.tls import TlsContexts
 from tests.support.links import ANY_PORT, CLUSTER, CLUSTER_ID, QUICK, Pki, Stranger, introduce, linked, make, running
 
 Run = Callable[[Callable[[], Any]], None]

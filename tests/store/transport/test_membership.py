@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raftstore.members import KnownMap
-from raftstore.store.codec import FrameType, encode_frame
-from raftstore.store.transport.counters import LinkEvent
+from raftstore.protocol.codec import FrameType, encode_frame
 from raftstore.testing.waiting import until
+from raftstore.transport.counters import LinkEvent
 from tests.support.links import CLUSTER_ID, NOWHERE, QUICK, Pki, Stranger, linked, make, running
 
 pytestmark = pytest.mark.slow

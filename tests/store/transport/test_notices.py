@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from raftstore.store.transport import counters
-from raftstore.store.transport.counters import LINES_MAX, PERIOD_S, LinkEvent, Notices
 from raftstore.testing.waiting import until
+from raftstore.transport import counters
+from raftstore.transport.counters import LINES_MAX, PERIOD_S, LinkEvent, Notices
 from tests.support.links import Pki, make, running
 
 

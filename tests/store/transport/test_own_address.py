@@ -8,10 +8,10 @@ import socket
 
 import pytest
 
-from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system import programs
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.waiting import until
+from raftstore.transport.interfaces import Endpoint
 from tests.support.links import QUICK, Pki, make, running
 
 FIRST, SECOND, PORT = "192.0.2.1", "192.0.2.2", 7400

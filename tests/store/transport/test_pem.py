@@ -11,9 +11,9 @@ import pytest
 from cryptography.hazmat.primitives import serialization as forms
 
 from raftstore.errors import TransportError
-from raftstore.store.transport.certs import Issued, create_ca
-from raftstore.store.transport.pem import PEM_BYTES_MAX, Block, certificates_in, pem_of
-from raftstore.store.transport.tls import TlsFiles, check_files, client_context, server_context, why_refused
+from raftstore.transport.certs import Issued, create_ca
+from raftstore.transport.pem import PEM_BYTES_MAX, Block, certificates_in, pem_of
+from raftstore.transport.tls import TlsFiles, check_files, client_context, server_context, why_refused
 from tests.support.editors import ENCODINGS, as_edited, with_comments
 from tests.support.links import CLUSTER, Pki
 

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pytest
 
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.dialer import QUIET_BACKOFFS
-from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.dialer import QUIET_BACKOFFS
+from raftstore.transport.interfaces import Endpoint
 from tests.support.links import NOWHERE, QUICK, make, running
 
 

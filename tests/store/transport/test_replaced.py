@@ -9,13 +9,13 @@ import pytest
 
 from raftstore.members import KnownMap
 from raftstore.members.lineage import is_successor, successor_id
-from raftstore.store.codec import FrameType
-from raftstore.store.converted import as_converted
-from raftstore.store.transport.certs import issue_client, issue_node
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.hello import Refusal, RefusalReason, encode_refusal
-from raftstore.store.transport.revocations import revoked_path
+from raftstore.protocol.codec import FrameType
+from raftstore.storage.converted import as_converted
 from raftstore.testing.waiting import until
+from raftstore.transport.certs import issue_client, issue_node
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.hello import Refusal, RefusalReason, encode_refusal
+from raftstore.transport.revocations import revoked_path
 from tests.support.links import CLUSTER, Peer, Pki, Stranger, make, running
 
 Run = Callable[[Callable[[], Awaitable[None]]], None]

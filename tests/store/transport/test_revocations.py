@@ -7,9 +7,9 @@ import time
 import pytest
 
 from raftstore.errors import TransportError
-from raftstore.store.transport import revocations
-from raftstore.store.transport.revocations import read_revocations
 from raftstore.system.times import format_time
+from raftstore.transport import revocations
+from raftstore.transport.revocations import read_revocations
 from tests.support.editors import ENCODINGS, IN_CP1252
 
 CLEAN = ["alice", "bob 2026-12-22T10:00:00Z"]

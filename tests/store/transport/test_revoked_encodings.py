@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from raftstore.errors import TransportError
-from raftstore.store.transport.certs import add_revoked, issue_node, read_revoked
-from raftstore.store.transport.revocations import REVOKED_AT_ONCE_BYTES_MAX, Revocations, reloaded
-from raftstore.store.transport.tls import TlsContexts
 from raftstore.testing.waiting import wait_until
+from raftstore.transport.certs import add_revoked, issue_node, read_revoked
+from raftstore.transport.revocations import REVOKED_AT_ONCE_BYTES_MAX, Revocations, reloaded
+from raftstore.transport.tls import TlsContexts
 from tests.support.links import CLUSTER, Pki
 
 NOW = datetime(2026, 12, 22, 10, tzinfo=UTC)

@@ -17,12 +17,12 @@ from typing import Any
 import pytest
 
 from raftstore.members import KnownMap
-from raftstore.store.codec import FrameType, frame_header
-from raftstore.store.transport.certs import OPERATOR, Issued, issue_client, issue_node, revoked_path
-from raftstore.store.transport.counters import LinkEvent
-from raftstore.store.transport.hello import RefusalReason
-from raftstore.store.transport.interfaces import Endpoint
+from raftstore.protocol.codec import FrameType, frame_header
 from raftstore.testing.waiting import until
+from raftstore.transport.certs import OPERATOR, Issued, issue_client, issue_node, revoked_path
+from raftstore.transport.counters import LinkEvent
+from raftstore.transport.hello import RefusalReason
+from raftstore.transport.interfaces import Endpoint
 from tests.support.links import CLUSTER, CLUSTER_ID, QUICK, Peer, Pki, Stranger, context, linked, make, running
 
 pytestmark = pytest.mark.slow

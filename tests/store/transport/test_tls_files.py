@@ -22,9 +22,10 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.hazmat.primitives.serialization import load_pem_private_key as load_key
 
 from raftstore.errors import TransportError
-from raftstore.store.transport import certs, revocations
-from raftstore.store.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
-from raftstore.store.transport.tls import (
+from raftstore.testing.waiting import PATIENCE_S, wait_until
+from raftstore.transport import certs, revocations
+from raftstore.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
+from raftstore.transport.tls import (
     NoAccess,
     TlsContexts,
     TlsFiles,
@@ -33,7 +34,6 @@ from raftstore.store.transport.tls import (
     renewal_of,
     server_context,
 )
-from raftstore.testing.waiting import PATIENCE_S, wait_until
 from tests.support.links import CLUSTER, Pki
 
 BEGAN = {"notBefore": "Dec 20 10:00:00 2026 GMT"}
@@ -252,7 +252,7 @@ def test_files_that_cannot_be_used_yet_are_tried_again(pki: Pki, monkeypatch: py
         def now(cls, tz: Any = None) -> Later:
             return cls.fromtimestamp((now + 2 * soon).timestamp(), tz)
 
-    monkeypatch.setattr("raftstore.store.transport.tls.datetime", Later)
+    monkeypatch.setattr("raftstore.transport.tls.datetime", Later)
     monkeypatch.setattr(time, "time", lambda: (now + 2 * soon).timestamp())
     assert contexts.server() is not first
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftstore.errors import TransportError
-from raftstore.store.transport.tls import client_context, server_context
+from raftstore.transport.tls import client_context, server_context
 from tests.support.links import Pki
 
 PROGRAM = Path(__file__).with_name("truststore_program.py")

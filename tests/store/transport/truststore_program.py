@@ -25,7 +25,7 @@ from aiohttp import web  # noqa: E402
 
 from raftstore import local_cluster  # noqa: E402
 from raftstore.client import Client, NoAnswer, Unreachable  # noqa: E402
-from raftstore.store.transport.tls import TlsFiles, client_context, server_context  # noqa: E402
+from raftstore.transport.tls import TlsFiles, client_context, server_context  # noqa: E402
 
 
 def files_of(issuer):

@@ -13,7 +13,7 @@ from prometheus_client import generate_latest
 
 from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.gateway.installed import DialledEndpoint
-from raftstore.store.admin.gateway_metrics import gateway_metrics
+from raftstore.node.http.gateway_metrics import gateway_metrics
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import INSIDE, SERVER_KEY
 from raftstore.testing.waiting import wait_until

@@ -15,7 +15,7 @@ from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
 from raftstore.members import LEVEL_MAX
-from raftstore.store.ownership.gateway_reports import GATEWAYS
+from raftstore.ownership.gateway_reports import GATEWAYS
 from raftstore.types import Reason
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
 from raftstore.wireguard.clients.keys import PresharedKeySeal, public_key
@@ -286,7 +286,7 @@ def test_space_that_is_used_up_meanwhile_leaves_peers_out(gateways, monkeypatch)
         return await change(version, changes)
 
     monkeypatch.setattr(gateways.node, "change_table", overtaken)
-    monkeypatch.setattr("raftstore.store.ownership.table_room.TABLE_ENTRIES_MAX", 30)
+    monkeypatch.setattr("raftstore.ownership.table_room.TABLE_ENTRIES_MAX", 30)
     result = gateways.import_(many(30))
     assert (result.exit_code, result.stdout) == (6, "30 peers: 29 added, 0 already present, 1 left out.\n")
     assert "the shared table is full" in result.stderr

@@ -17,7 +17,7 @@ from raftstore import (
     blocking_local_cluster,
     local_cluster,
 )
-from raftstore.store.node.host.handles import BaseHandle
+from raftstore.host.handle import BaseHandle
 from tests.store.node.host.rig import CALM, address, socket_of
 
 HOSTS = [SessionHost, WorkerHost, BlockingSessionHost, BlockingWorkerHost]

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 
 from raftstore import Reason, Unavailable
-from raftstore.store.core.proposals import Answer
+from raftstore.core.proposals import Answer
 from raftstore.testing.waiting import until
 
 

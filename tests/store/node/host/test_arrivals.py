@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
-from raftstore.client.worker.held import WORKER_STOPPING, HeldHandles
+from raftstore.host.callbacks import HostCallbacks
+from raftstore.host.worker.held import WORKER_STOPPING, HeldHandles
 from raftstore.local import LocalNode
 from raftstore.protocol import ops
-from raftstore.store.node.host.callbacks import HostCallbacks
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import (

@@ -5,11 +5,11 @@ import time
 
 import pytest
 
-from raftstore.store.node.host.binders import TakeUp
-from raftstore.store.node.intake import throttle
-from raftstore.store.node.serving.releases import Releases
-from raftstore.store.node.serving.window import WINDOW_MIN, ReleaseWindow
-from raftstore.store.node.workers.worker import RemoteWorker
+from raftstore.host.release_window import WINDOW_MIN, ReleaseWindow
+from raftstore.node.handles.binder import TakeUp
+from raftstore.node.serving.releases import Releases
+from raftstore.node.workers.worker import RemoteWorker
+from raftstore.system import throttle
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import SHORT_LEASE, cut_off, servers

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from raftstore import BlockingSessionHost, BlockingWorkerHost, Reason, Rejected, SessionState
-from raftstore.store.node.host import callbacks
+from raftstore.host import callbacks
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import address, both_hosts, is_in_state, lose_all, refusal_of, servers
 from tests.store.node.one_node import blocking_node, config_in

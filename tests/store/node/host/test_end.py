@@ -19,9 +19,9 @@ from raftstore import (
     local_cluster,
 )
 from raftstore.members import HOLD_VARIABLE
+from raftstore.node.handles.ending import End
+from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.protocol import ops
-from raftstore.store.node.host.ending import End
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import (
     PATIENCE_MS,

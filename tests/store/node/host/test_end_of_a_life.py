@@ -6,7 +6,7 @@ import pytest
 
 from raftstore import Reason, Unavailable
 from raftstore.client import Client
-from raftstore.store.node.workers import link
+from raftstore.node.workers import link
 from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, both_hosts, servers, socket_of
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftstore import Reason, Unavailable
-from raftstore.store.node.host.slots import END_SLOTS_MAX
+from raftstore.host.slots import END_SLOTS_MAX
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import servers
 

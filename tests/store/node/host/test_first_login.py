@@ -15,7 +15,7 @@ from raftstore import (
     SessionState,
 )
 from raftstore.members import HOLD_VARIABLE
-from raftstore.store.node.host.holder import SESSION_CALLS_MAX
+from raftstore.node.handles.holder import SESSION_CALLS_MAX
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.rig import SHORT_LEASE, address, both_hosts, cut_off, is_in_state, servers
 from tests.store.node.one_node import blocking_node, config_in

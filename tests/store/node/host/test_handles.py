@@ -14,9 +14,9 @@ from raftstore import (
     blocking_local_cluster,
     local_cluster,
 )
+from raftstore.host import dispatch
 from raftstore.members import HOLD_VARIABLE
 from raftstore.protocol import ops
-from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.rig import (
     CALM,
@@ -174,7 +174,7 @@ async def test_an_unusable_last_value_is_logged_and_does_not_pin_the_session(is_
 
 @both_hosts
 async def test_a_stop_reports_a_last_value_that_it_can_neither_save_nor_keep(is_worker, caplog, monkeypatch):
-    monkeypatch.setattr("raftstore.store.storage.last_values.KEPT_BYTES_MAX", 0)
+    monkeypatch.setattr("raftstore.storage.last_values.KEPT_BYTES_MAX", 0)
     async with servers(on_release=lambda handle: b"quota used", is_worker=is_worker) as (first, second, leader):
         await first.login()
         first.node.isolate({second.id, leader.id})

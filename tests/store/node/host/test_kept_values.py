@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftstore import Node, Reason, Rejected
-from raftstore.store.storage import last_values
+from raftstore.storage import last_values
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import PATIENCE_MS, Server, both_hosts, has_value, servers
 

@@ -13,7 +13,7 @@ HANDLES = 12
 
 
 async def test_no_deadline_overtakes_the_release_events_that_do_not_fit_into_one_step(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.workers.worker.WORKER_EVENTS_MAX", 1)
+    monkeypatch.setattr("raftstore.node.workers.worker.WORKER_EVENTS_MAX", 1)
     async with servers(1, settings=LONG_DEADLINE, is_worker=True) as (server,), bare(server.node) as worker:
         for number in range(HANDLES):
             await worker.login(f"user{number}")

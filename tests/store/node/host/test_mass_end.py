@@ -55,7 +55,7 @@ async def test_callbacks_for_another_nodes_ends_may_queue_as_those_of_roams_do(i
 
 
 async def test_ends_that_wait_in_a_worker_delay_no_login(monkeypatch):
-    monkeypatch.setattr("raftstore.client.worker.calls.WORKER_BINDS_SENT_MAX", 4)
+    monkeypatch.setattr("raftstore.host.worker.calls.WORKER_BINDS_SENT_MAX", 4)
     program = OneByOne()
     async with servers(is_worker=True, on_release=program.release) as (first, second, _):
         await asyncio.gather(*(first.login(one) for one in CROWD))

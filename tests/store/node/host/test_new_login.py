@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
+from raftstore.node.handles.binder import Binder
 from raftstore.protocol import ops
-from raftstore.store.node.host.binders import Binder
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import PATIENCE_MS, both_hosts, is_in_state, lose_all, refusal_of, servers

@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from raftstore import OutcomeUnknown, RaftstoreError, Reason, SessionState
+from raftstore.core.hand_over_messages import Declined, HandOverRequest, Released
+from raftstore.core.proposals import Request
+from raftstore.node.serving import open_releases
+from raftstore.ownership.events import event_as_dict
 from raftstore.protocol import ops
-from raftstore.store.core.hand_over_messages import Declined, HandOverRequest, Released
-from raftstore.store.core.proposals import Request
-from raftstore.store.node.serving import open_releases
-from raftstore.store.ownership.events import event_as_dict
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers

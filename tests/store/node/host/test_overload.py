@@ -7,14 +7,14 @@ import time
 import pytest
 
 from raftstore import Reason, SessionState, Unavailable, WorkerHost
-from raftstore.client.worker import application
-from raftstore.store.node.host import backlog
-from raftstore.store.node.host.binders import Binder
-from raftstore.store.node.host.new_login import NewLogin
-from raftstore.store.node.serving import pacing
-from raftstore.store.node.workers import wire
-from raftstore.store.node.workers.queues import RequestQueues
-from raftstore.store.node.workers.worker import RemoteWorker
+from raftstore.host import pacing
+from raftstore.host.worker import application
+from raftstore.node.handles.binder import Binder
+from raftstore.node.handles.new_login import NewLogin
+from raftstore.node.workers.queues import RequestQueues
+from raftstore.node.workers.worker import RemoteWorker
+from raftstore.protocol import worker_wire as wire
+from raftstore.system import backlog
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.rig import (
@@ -56,7 +56,7 @@ async def test_the_documented_number_of_calls_is_queued_and_a_deadline_goes_firs
 
 
 async def test_a_node_starts_only_a_few_calls_in_each_iteration(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.workers.queues.WORKER_STARTS_MAX", 4)
+    monkeypatch.setattr("raftstore.node.workers.queues.WORKER_STARTS_MAX", 4)
     started = Iterations()
     started.count_calls(monkeypatch, NewLogin, "run")
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
@@ -66,7 +66,7 @@ async def test_a_node_starts_only_a_few_calls_in_each_iteration(monkeypatch):
 
 @both_hosts
 async def test_only_a_few_calls_run_at_once_and_waiting_ones_hold_no_slot(is_worker, monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.host.slots.CALL_SLOTS_MAX", 2)
+    monkeypatch.setattr("raftstore.host.slots.CALL_SLOTS_MAX", 2)
     may_release = asyncio.Event()
     async with servers(1, is_worker=is_worker, on_release=lambda handle: may_release.wait()) as (server,):
         olds = await logins(server, 3)
@@ -82,7 +82,7 @@ async def test_only_a_few_calls_run_at_once_and_waiting_ones_hold_no_slot(is_wor
 
 
 async def test_a_node_asks_an_owner_for_only_a_few_hand_overs_at_once(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.host.slots.HAND_OVER_SLOTS_MAX", 2)
+    monkeypatch.setattr("raftstore.host.slots.HAND_OVER_SLOTS_MAX", 2)
     may_release = asyncio.Event()
     async with servers(on_release=lambda handle: may_release.wait()) as (owner, other, _):
         olds = await logins(owner, 6)
@@ -138,7 +138,7 @@ async def test_a_call_that_waits_for_a_dead_owners_lease_sleeps(monkeypatch):
 async def test_many_handles_end_in_slices_and_no_deadline_overtakes_their_events(cause, monkeypatch):
     monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4, raising=False)
     monkeypatch.setattr(backlog, "BACKLOG_WORKERS_MAX", 4)
-    monkeypatch.setattr("raftstore.store.node.intake.session_lists.SESSIONS_AT_ONCE", 4)
+    monkeypatch.setattr("raftstore.node.requests.scans.SESSIONS_AT_ONCE", 4)
     ended = Iterations()
     ended.count_calls(monkeypatch, RemoteWorker, "note_ended")
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:

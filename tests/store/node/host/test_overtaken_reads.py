@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftstore import Reason, Unavailable
-from raftstore.client.worker import calls
+from raftstore.host.worker import calls
 from tests.store.node.host.rig import servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")

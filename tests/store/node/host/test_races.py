@@ -9,9 +9,9 @@ import pytest
 
 from raftstore import OutcomeUnknown, Reason, Rejected
 from raftstore.config.timings import TIMINGS
+from raftstore.host.dispatch import RELEASE_MAX_S
+from raftstore.node.handles.binder import Reconnect
 from raftstore.protocol import ops
-from raftstore.store.node.host.binders import Reconnect
-from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, servers

@@ -6,8 +6,8 @@ import random
 import pytest
 
 from raftstore import Reason, Rejected, SessionHandle
+from raftstore.host.arguments import checked_proof
 from raftstore.protocol import ops
-from raftstore.store.node.host.arguments import checked_proof
 from tests.store.node.asking import ask_owner
 from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers
 
@@ -121,7 +121,7 @@ async def test_a_client_that_has_spent_all_tokens_logs_in_again(is_worker):
 @pytest.mark.plain
 async def test_the_policy_terminate_ends_all_sessions_of_an_owner_that_comes_back(monkeypatch):
     """The sweep is held back, so only the rule in the machine can end them."""
-    monkeypatch.setattr("raftstore.store.ownership.sweep.DueIndex.due", lambda *_: [])
+    monkeypatch.setattr("raftstore.ownership.sweep.DueIndex.due", lambda *_: [])
     async with servers(settings={"timing": SHORT_LEASE}, reaches_clients=True) as (first, second, _):
         doomed = await first.login(policy="terminate")
         await first.login("bob", policy="deny")

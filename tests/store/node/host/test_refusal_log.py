@@ -34,7 +34,7 @@ async def test_the_line_has_no_address_if_the_audit_trail_omits_them(caplog):
 
 @both_hosts
 async def test_logins_that_find_their_id_in_use_leave_room_for_a_replay(caplog, monkeypatch, is_worker):
-    monkeypatch.setattr("raftstore.store.node.host.refusals.REFUSAL_LINES_MAX", 1)
+    monkeypatch.setattr("raftstore.node.handles.refusals.REFUSAL_LINES_MAX", 1)
     async with servers(1, is_worker=is_worker) as (server,):
         await server.login()
         await server.reconnect(counter=1)
@@ -44,8 +44,8 @@ async def test_logins_that_find_their_id_in_use_leave_room_for_a_replay(caplog, 
 
 
 async def test_a_flood_is_counted_instead_of_logged(caplog, monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.host.refusals.REFUSAL_LINES_MAX", 3)
-    monkeypatch.setattr("raftstore.store.node.host.refusals.REFUSAL_PERIOD_S", 5)
+    monkeypatch.setattr("raftstore.node.handles.refusals.REFUSAL_LINES_MAX", 3)
+    monkeypatch.setattr("raftstore.node.handles.refusals.REFUSAL_PERIOD_S", 5)
     async with servers(1) as (server,):
         await server.login()
         await server.reconnect(counter=1)

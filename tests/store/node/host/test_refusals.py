@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from raftstore import OutcomeUnknown, Reason
+from raftstore.core.hand_over_messages import Declined
+from raftstore.host.slots import SLOT_RESERVE_MS
 from raftstore.protocol import ops
-from raftstore.store.core.hand_over_messages import Declined
-from raftstore.store.node.host.slots import SLOT_RESERVE_MS
 from raftstore.system.clock import SystemClock
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import LONG_DEADLINE, both_hosts, refusal_of, servers
@@ -62,7 +62,7 @@ async def test_an_owner_that_declines_is_not_asked_again_with_little_time_left(w
         left_ms.append(asker.request.deadline_ms - node.core.cluster_clock.now_ms())
         return Declined(Reason.SESSION_FROZEN, "it is busy")
 
-    monkeypatch.setattr("raftstore.store.node.moves.hand_over._why_kept", decline)
+    monkeypatch.setattr("raftstore.node.moves.hand_over.owner._why_kept", decline)
     async with servers() as (owner, other, _):
         handle = await owner.login()
         assert await refusal_of(connect(other, way, timeout_ms=5_000)) is Reason.OWNER_STILL_LIVE

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from raftstore import BlockingSessionHost, BlockingWorkerHost, WorkerHost, blocking_local_cluster
-from raftstore.store.node.serving.dispatch import RELEASE_MAX_S
+from raftstore.host.dispatch import RELEASE_MAX_S
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.crowds import EXTRA_MAX_S, HOSTS, Program, crowd
 from tests.store.node.host.rig import CALM, SHORT_LEASE, address, both_hosts, servers, socket_of

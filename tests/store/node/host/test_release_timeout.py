@@ -6,9 +6,9 @@ from unittest.mock import MagicMock
 import pytest
 
 from raftstore import OutcomeUnknown
-from raftstore.store.node.serving import dispatch
-from raftstore.store.node.workers import worker as workers
-from raftstore.store.node.workers.worker import ReleaseFailedError, RemoteWorker
+from raftstore.host import dispatch
+from raftstore.node.workers import worker as workers
+from raftstore.node.workers.worker import ReleaseFailedError, RemoteWorker
 from tests.store.node.host.rig import servers
 
 

@@ -7,8 +7,8 @@ from contextlib import nullcontext
 import pytest
 
 from raftstore import WorkerHost
-from raftstore.store.node.host.backlog import BACKLOG_WORKERS_MAX
-from raftstore.store.node.serving.window import LATE_S, PROBE_S, QUEUE_S, RECENT_S, WINDOW_MIN, ReleaseWindow
+from raftstore.host.release_window import LATE_S, PROBE_S, QUEUE_S, RECENT_S, WINDOW_MIN, ReleaseWindow
+from raftstore.system.backlog import BACKLOG_WORKERS_MAX
 from raftstore.system.clock import SystemClock
 from tests.store.node.host.rig import address, servers, socket_of
 
@@ -128,7 +128,7 @@ async def test_slow_callbacks_of_a_worker_run_side_by_side(stops):
 
 
 async def test_a_worker_that_hangs_holds_up_no_other(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.intake.session_lists.SESSIONS_AT_ONCE", 4)
+    monkeypatch.setattr("raftstore.node.requests.scans.SESSIONS_AT_ONCE", 4)
     may_return, released_s = asyncio.Event(), []
     async with (
         servers(1, is_worker=True, on_release=lambda _: may_return.wait()) as (hanging,),

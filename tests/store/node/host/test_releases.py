@@ -6,10 +6,10 @@ import base64
 import pytest
 
 from raftstore import InvalidArgument, SessionState, WorkerHost
-from raftstore.client.worker.held import HeldHandles
+from raftstore.host import dispatch
+from raftstore.host.handle import REPLACED
+from raftstore.host.worker.held import HeldHandles
 from raftstore.protocol import ops
-from raftstore.store.node.host.handles import REPLACED
-from raftstore.store.node.serving import dispatch
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.held_commits import held

@@ -7,9 +7,9 @@ from itertools import product
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, SessionState, local_cluster
+from raftstore.core.proposals import Answer
+from raftstore.node.handles.reconciler import REVIEW_BACK_OFF_MS, Facts, Step, next_step
 from raftstore.protocol import ops
-from raftstore.store.core.proposals import Answer
-from raftstore.store.node.host.review import REVIEW_BACK_OFF_MS, Facts, Step, next_step
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import (
@@ -107,7 +107,7 @@ async def test_a_failed_reconnect_offers_the_session_without_waiting_for_the_rev
         if handle is first:
             raise OSError("the peer is still there")
 
-    monkeypatch.setattr("raftstore.store.node.host.review.REVIEW_INTERVAL_S", 600)
+    monkeypatch.setattr("raftstore.node.handles.reconciler.REVIEW_INTERVAL_S", 600)
     async with servers(1, on_release=on_release, reaches_clients=True) as (server,):
         first = await server.login()
         with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
@@ -214,7 +214,7 @@ async def test_a_low_level_binding_goes_to_on_assigned_after_a_gap_in_the_lease(
 
 
 async def test_a_closed_session_stays_closed_although_a_save_commits_afterwards(monkeypatch):
-    monkeypatch.setattr("raftstore.store.node.host.review.REVIEW_INTERVAL_S", 20)  # The gap comes before a round.
+    monkeypatch.setattr("raftstore.node.handles.reconciler.REVIEW_INTERVAL_S", 20)  # The gap comes before a round.
     async with servers(1, reaches_clients=True) as (server,):
         handle = await server.login()
         with held(server, ops.set_value) as saves:

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raftstore.store.node.host.session_timers import SessionTimers
+from raftstore.node.handles.session_timers import SessionTimers
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 

@@ -17,11 +17,12 @@ from raftstore import (
     SessionState,
     Unavailable,
 )
-from raftstore.client.worker.calls import WORKER_PAGES_SENT_MAX
+from raftstore.host.worker.calls import WORKER_PAGES_SENT_MAX
+from raftstore.node.handles import holder
+from raftstore.node.requests.listing import LISTINGS_MAX
+from raftstore.node.workers import link
 from raftstore.protocol import ops
-from raftstore.store.node.host import holder
-from raftstore.store.node.intake.listing import LISTINGS_MAX
-from raftstore.store.node.workers import link, wire
+from raftstore.protocol import worker_wire as wire
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, servers, socket_of
 from tests.store.node.one_node import blocking_node, config_in

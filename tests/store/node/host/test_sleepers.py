@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore.store.node.host.sleepers import _PREDECESSOR
+from raftstore.node.handles.backoff import _PREDECESSOR
 from tests.store.node.host.rig import PATIENCE_MS, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from raftstore import BlockingSessionHost, BlockingWorkerHost, OutcomeUnknown, RaftstoreError, SessionState
-from raftstore.store.node.host import review
+from raftstore.node.handles import reconciler as review
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.rig import PATIENCE_MS, address, both_hosts, servers, socket_of
 from tests.store.node.one_node import blocking_node, config_in

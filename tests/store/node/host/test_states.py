@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 
 from raftstore import OutcomeUnknown
-from raftstore.store.node.host.entries import HandleEntry, HandleIndex
-from raftstore.store.node.host.states import SETTLED, TRANSITIONS, Event, State
+from raftstore.node.handles.entries import HandleEntry, HandleIndex
+from raftstore.node.handles.states import SETTLED, TRANSITIONS, Event, State
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import both_hosts, servers
 

@@ -7,7 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftstore import BlockingSessionHost, OutcomeUnknown, Reason, blocking_local_cluster
-from raftstore.store.admin.metrics import ApiMetrics
+from raftstore.node.http.metrics import ApiMetrics
 from raftstore.testing.waiting import until
 from tests.store.node.host.rig import CALM, address, both_hosts, lose_all, paused, refusal_of, servers
 

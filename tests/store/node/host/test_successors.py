@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from raftstore.store.node.host import backlog
-from raftstore.store.node.serving import dispatch
+from raftstore.host import dispatch
+from raftstore.system import backlog
 from raftstore.testing.waiting import PATIENCE_S, until
 from tests.store.node.host.bare_worker import bare
 from tests.store.node.host.rig import LONG_DEADLINE, address, lose_all, servers

@@ -8,8 +8,8 @@ import pytest
 
 from raftstore import OutcomeUnknown, Reason, Session, SessionState
 from raftstore.local import LocalNode
+from raftstore.ownership.events import event_as_dict
 from raftstore.protocol import ops
-from raftstore.store.ownership.events import event_as_dict
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import Server, address, both_hosts, cut_off, is_in_state, refusal_of, servers
@@ -138,7 +138,7 @@ async def test_a_reconnect_continues_as_soon_as_the_previous_write_is_decided(is
     async with servers() as (old, new, _):
         previous = await old.login()
         with held(old, ops.set_value) as commits, monkeypatch.context() as patch:
-            patch.setattr("raftstore.store.node.intake.waiting.POLL_S", 600)
+            patch.setattr("raftstore.node.requests.polling.POLL_S", 600)
             save = asyncio.create_task(previous.save(b"saved"))
             await commits.wait()
             call = asyncio.create_task((new if is_elsewhere else old).reconnect(counter=1))

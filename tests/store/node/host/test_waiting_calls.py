@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, Rejected, Unavailable
-from raftstore.client.worker import application, calls
+from raftstore.host.worker import application, calls
 from raftstore.members import HOLD_VARIABLE
+from raftstore.node.handles.binder import Binder
+from raftstore.node.workers.link import WorkerLink
 from raftstore.protocol import ops
-from raftstore.store.node.host.binders import Binder
-from raftstore.store.node.workers import wire
-from raftstore.store.node.workers.link import WorkerLink
+from raftstore.protocol import worker_wire as wire
 from raftstore.testing.waiting import until, wait_until
 from tests.store.node.host.held_commits import held
 from tests.store.node.host.rig import PATIENCE_MS, address, both_hosts, servers

@@ -17,9 +17,9 @@ from raftstore import (
     Unavailable,
     WorkerHost,
 )
+from raftstore.host import dispatch
 from raftstore.local import LocalNode
-from raftstore.store.node.serving import dispatch
-from raftstore.store.node.workers import wire
+from raftstore.protocol import worker_wire as wire
 from raftstore.testing.waiting import until
 from tests.store.node.host.bare_worker import Bare, bare, now_ns
 from tests.store.node.host.rig import (

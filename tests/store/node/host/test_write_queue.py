@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Unavailable
-from raftstore.store.node.host.write_queue import Save, WriteQueue
+from raftstore.node.handles.write_queue import Save, WriteQueue
 
 
 class Refusing:

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, SessionState
+from raftstore.node.handles import writes
 from raftstore.protocol import ops
-from raftstore.store.node.host import writes
 from raftstore.testing.waiting import until
 from tests.store.node.host.held_commits import refuse_once
 from tests.store.node.host.rig import PATIENCE_MS, both_hosts, refusal_of, rejections, servers

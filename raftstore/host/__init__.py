@@ -1,0 +1,1 @@
+"""Handles and callbacks, as a program sees them."""

@@ -1,0 +1,310 @@
+"""Measures how quickly a program releases sessions, and lets only as many releases begin as it can finish soon.
+
+A client is not served from the beginning of its release, so a crowd must wait here, and not in the program's own queue.
+The window sees only when each release begins and ends. It therefore works alike for a host in this process and for a
+worker. Workers use this module too, so it must not import the node.
+
+A wrong guess costs only time. No session is given up before its own release has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+
+from raftstore.host import dispatch
+from raftstore.system import throttle
+from raftstore.system.bridge import settle
+from raftstore.system.clock import Clock
+
+WINDOW_MIN = 4  # How many releases may be open before the program's pace is known.
+WINDOW_IN_TURN_MIN = 2  # The same for callbacks that run one by one. With fewer, their thread would idle between them.
+WINDOW_MAX = 1_024
+GROWTH_MAX = 8  # The window is at most this many times as large as the program has shown that it can handle.
+QUEUE_S = 2.0  # Callbacks that run side by side get as many releases as they finish in this time, beyond their own.
+LATE_S = 3.2  # The window shrinks when a release takes longer than this, which no callback may take by itself.
+IN_TURN_S = 0.25  # Callbacks that run one by one get this much work, because a hand-over must wait behind all of it.
+# If the first releases take this long, they may be slow and independent, and the window opens fully. Until one of them
+# ends, that cannot be told from a queue.
+PROBE_S = 0.5
+FEW_MAX = 8  # A silence among more releases may be that of a queue, in which each takes one lock several times.
+TRIVIAL_S = 0.05  # A quicker release may have had nothing to do, and says nothing about the others.
+RECENT_S = 3.0  # How long a measurement counts: a pause of the program, or its pace once the crowd has left.
+
+_INSTANT_S = 1e-6
+
+
+@dataclass(eq=False, slots=True)
+class _Place:
+    """One release's claim to the window."""
+
+    session_id: str
+    until_s: float | None  # when its caller needs it to have ended, if it has one
+    admitted: asyncio.Future[bool] | None = None
+    admitted_s: float = 0.0
+
+
+class ReleaseWindow:
+    """The releases of one program or worker. Only one event loop uses it, but any thread may read `size`.
+
+    Ask for `room` before a handle ends, and wrap the wait for its callback in `measuring`.
+
+    A window that `is_eager` is for handles that have ended anyway. Their wait only keeps callbacks that share a lock
+    from timing out in its queue, so it opens at the first sign that they are independent.
+    """
+
+    def __init__(
+        self, clock: Clock, is_one_by_one: Callable[[], bool], size_max: int | None = None, *, is_eager: bool = False
+    ) -> None:
+        self._now_ns = clock.now_ns
+        self._is_one_by_one = is_one_by_one
+        self._side_by_side_max = size_max
+        self._is_eager = is_eager
+        self._callers: deque[_Place] = deque()
+        self._others: deque[_Place] = deque()
+        self._places: dict[str, _Place] = {}  # those that were admitted, by session
+        self._reserved: dict[_Place, None] = {}  # those of them that have not begun, oldest first
+        self._running = 0
+        self._running_for_callers = 0
+        self._finished = 0
+        self._changed_s = 0.0  # when a release last began or ended
+        self._finished_s = 0.0
+        self._progress_s = 0.0  # when a release last ended in any other way than by a timeout
+        self._crowded_s = 0.0  # when even the smallest window was last full
+        self._size = 0.0
+        self._knows_pace = False
+        self._silence_s = 0.0  # the longest time in which a few running releases showed no change
+        self._pause = _Pause()
+        self._next_look: asyncio.Handle | None = None
+
+    def __contains__(self, session_id: str) -> bool:
+        return session_id in self._places
+
+    def _now_s(self) -> float:
+        return self._now_ns() / 1e9
+
+    # --- the size --------------------------------------------------------------------------------------------------
+    @property
+    def size(self) -> int:
+        """How many releases may be open now."""
+        if self._is_stale():
+            return self._size_min
+        if self._is_one_by_one():
+            return max(self._size_min, min(round(self._size), WINDOW_MAX))
+        size_max = min(WINDOW_MAX, self._side_by_side_max or WINDOW_MAX)
+        return size_max if self._has_probed() else max(self._size_min, min(round(self._size), size_max))
+
+    @property
+    def _size_min(self) -> int:
+        return WINDOW_IN_TURN_MIN if self._is_one_by_one() else WINDOW_MIN
+
+    @property
+    def _open(self) -> int:
+        return len(self._reserved) + self._running
+
+    def _is_stale(self) -> bool:
+        return self._running < self._size_min and self._now_s() - self._crowded_s > RECENT_S
+
+    def _has_probed(self) -> bool:
+        is_silent = self._running >= WINDOW_MIN and self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S
+        return is_silent and (not self._knows_pace or (self._is_eager and self._running <= FEW_MAX))
+
+    def _note_change(self) -> None:
+        """Keep what the time since the last change has shown. Call this before a release begins or ends."""
+        now_s = self._now_s()
+        if self._is_stale():
+            self._size, self._knows_pace, self._silence_s, self._pause = 0, False, 0, _Pause()
+        elif self._has_probed():
+            self._size = WINDOW_MAX
+        elif 0 < self._running <= FEW_MAX:
+            self._silence_s = max(self._silence_s, now_s - self._changed_s)
+        self._changed_s = now_s
+        if self._open >= self._size_min:
+            self._crowded_s = self._changed_s
+
+    def _learn_side_by_side(self, took_s: float, together: int, *, has_timed_out: bool) -> None:
+        """Resize the window after one release, during which the program has dealt with `together` of them.
+
+        A silence shows how long a callback can take by itself, so the queue comes on top of that. Otherwise the window
+        would never grow for independent callbacks that need QUEUE_S.
+        """
+        if took_s > LATE_S:
+            self._silence_s = 0
+        fitting = together * min(GROWTH_MAX, (self._silence_s + QUEUE_S) / max(took_s, _INSTANT_S))
+        if has_timed_out:
+            if self._now_s() - self._progress_s >= dispatch.RELEASE_MAX_S:  # All hang, and should time out together.
+                self._size = max(self._size, together * GROWTH_MAX)
+        elif took_s > LATE_S:
+            self._size = fitting
+        else:
+            self._size = max(self._size, fitting)
+
+    def _learn_in_turn(self, turn_s: float) -> None:
+        """Resize the window after a callback that had its thread for this long.
+
+        One that took much longer than the others may have waited for code that polls `is_live`. Such a pause serves all
+        handles that have ended, so the window holds work for as long as the pause, at the pace since then.
+        """
+        pause = self._pause
+        if turn_s > pause.took_s or self._now_s() - pause.ended_s > RECENT_S:
+            pause = self._pause = _Pause(turn_s, self._now_s())
+        else:
+            pause.turns_since += 1
+            pause.worked_since_s += turn_s
+        self._size = min((IN_TURN_S + pause.took_s) / pause.turn_s, GROWTH_MAX * pause.turns_since)
+
+    def _expected_s(self) -> float:
+        """Return how long one more release would take, at most, as far as that depends on the others."""
+        if not self._open or not self._knows_pace:
+            return 0
+        turn_s = self._pause.turn_s if self._is_one_by_one() else (self._silence_s + QUEUE_S) / self.size
+        return (self._open + 1) * turn_s
+
+    @contextmanager
+    def measuring(self, session_id: str) -> Iterator[None]:
+        """Time a release that was admitted. Its room is free afterwards."""
+        place = self._places.get(session_id)
+        if place is None:
+            yield
+            return
+        self._note_change()
+        self._reserved.pop(place, None)
+        self._running += 1
+        self._running_for_callers += place.until_s is not None
+        begun_s, running, finished = self._now_s(), self._running, self._finished
+        has_failed = True
+        try:
+            yield
+            has_failed = False
+        finally:
+            self._note_change()
+            self._running -= 1
+            self._running_for_callers -= place.until_s is not None
+            self._finished += 1
+            # It may have overtaken those that are still running only because it did not need their lock.
+            counts_overtaken = self._is_eager and self._now_s() - begun_s >= TRIVIAL_S
+            together = running if counts_overtaken else min(running, self._finished - finished)
+            self._learn(begun_s, together, has_failed=has_failed)
+            self._look_soon()
+
+    def _learn(self, begun_s: float, together: int, *, has_failed: bool) -> None:
+        now_s = self._now_s()
+        took_s = now_s - begun_s
+        has_timed_out = has_failed and took_s > dispatch.RELEASE_MAX_S / 2
+        if self._is_one_by_one():
+            self._learn_in_turn(now_s - max(begun_s, self._finished_s))
+        else:
+            self._learn_side_by_side(took_s, together, has_timed_out=has_timed_out)
+        self._finished_s = now_s
+        if not has_timed_out:
+            self._progress_s = now_s
+            self._knows_pace |= took_s >= TRIVIAL_S
+
+    # --- the line --------------------------------------------------------------------------------------------------
+    @asynccontextmanager
+    async def room(self, session_id: str, within_s: float | None = None) -> AsyncIterator[bool]:
+        """Wait until the release can start soon. The value is False if it could not end `within_s`.
+
+        A release with such a limit has a caller, and goes first.
+        """
+        place = _Place(session_id, None if within_s is None else self._now_s() + within_s)
+        try:
+            yield self._admit_at_once(place) or await self._wait_in_line(place, within_s)
+        finally:
+            if self._places.get(session_id) is place:
+                del self._places[session_id]
+                self._reserved.pop(place, None)
+                self._look_soon()
+
+    def _admit_at_once(self, place: _Place) -> bool:
+        is_first = not self._callers and (place.until_s is not None or not self._others)
+        return (is_first or place.session_id in self._places) and self._admit(place)
+
+    async def _wait_in_line(self, place: _Place, within_s: float | None) -> bool:
+        loop = asyncio.get_running_loop()
+        place.admitted = loop.create_future()
+        (self._others if within_s is None else self._callers).append(place)
+        timer = None if within_s is None else loop.call_later(within_s, settle, place.admitted, False)
+        self._look_soon()
+        try:
+            return await place.admitted
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def _admit(self, place: _Place) -> bool:
+        """Reserve room for the release if there is any. Two requests for one session share theirs."""
+        if place.session_id in self._places:
+            return True
+        if not self._has_room_for(place):
+            return False
+        place.admitted_s = self._now_s()
+        self._places[place.session_id] = place
+        self._reserved[place] = None
+        return True
+
+    def _has_room_for(self, place: _Place) -> bool:
+        if place.until_s is None:
+            return self._open < self.size
+        if self._now_s() + self._expected_s() > place.until_s:
+            return False
+        # A drain keeps the window full, and a single caller should not wait for that.
+        is_only_caller = not self._running_for_callers and not self._reserved
+        return self._open < self.size + is_only_caller
+
+    def _look_soon(self) -> None:
+        if not (self._callers or self._others):
+            return
+        if isinstance(self._next_look, asyncio.TimerHandle):
+            self._next_look.cancel()
+        elif self._next_look is not None:
+            return
+        self._next_look = asyncio.get_running_loop().call_soon(self._look)
+
+    def _look(self) -> None:
+        """Admit those that now have room, but only as many in one iteration as a `Throttle` lets pass."""
+        self._next_look = None
+        self._drop_idle_reservations()
+        for _ in range(throttle.THROTTLE_STARTS_MAX):
+            if not (line := self._callers or self._others):
+                return
+            admitted = line[0].admitted
+            assert admitted is not None
+            if not admitted.done() and not self._admit(line[0]):
+                probe_s = self._changed_s + PROBE_S - self._now_s()
+                wait_s = probe_s if probe_s > _INSTANT_S else PROBE_S
+                self._next_look = asyncio.get_running_loop().call_later(wait_s, self._look)
+                return
+            line.popleft()
+            settle(admitted, True)
+        self._look_soon()
+
+    def _drop_idle_reservations(self) -> None:
+        """A release that waits for something else, such as a frozen session, must not hold up the others."""
+        oldest_s = self._now_s() - PROBE_S
+        for place in [place for place in self._reserved if place.admitted_s <= oldest_s]:
+            del self._reserved[place]
+
+
+@dataclass(slots=True)
+class _Pause:
+    """The longest recent callback of a thread, and the work that the thread has done since."""
+
+    took_s: float = 0.0
+    ended_s: float = 0.0
+    turns_since: int = 0
+    worked_since_s: float = 0.0
+
+    @property
+    def turn_s(self) -> float:
+        """How long a callback takes now."""
+        return max(_INSTANT_S, self.worked_since_s / self.turns_since if self.turns_since else self.took_s)
+
+
+def run_one_by_one(dispatcher: dispatch.Dispatcher, callbacks: Sequence[object]) -> bool:
+    """Return whether these callbacks block a thread, so that each release waits for the one before it."""
+    return dispatcher.threads is not None and not all(map(inspect.iscoroutinefunction, callbacks))

@@ -1,0 +1,1 @@
+"""What `raftstore status` concludes."""

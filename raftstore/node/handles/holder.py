@@ -1,0 +1,293 @@
+"""The holder of handles on a node, with its options and its calls: an embedded host, or one of several workers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from raftstore.core.hand_over_messages import HandOverRequest
+from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.host.arguments import (
+    BINDING,
+    KEEP_ALIVE,
+    REPLACE,
+    TTL_MS,
+    Verified,
+    checked_proof,
+)
+from raftstore.host.callbacks import refuse_inside_release
+from raftstore.host.handle import BaseHandle
+from raftstore.host.methods import Page
+from raftstore.host.release_window import ReleaseWindow
+from raftstore.host.slots import Rank, Slot, Slots
+from raftstore.node.handles.binder import FirstLogin, Login, NothingToTakeUp, Reconnect, TakeUp
+from raftstore.node.handles.ending import end_session
+from raftstore.node.handles.entries import HandleEntry
+from raftstore.node.handles.new_login import NewLogin
+from raftstore.node.handles.registry import Bindings
+from raftstore.node.handles.timeouts import CallTime
+from raftstore.node.handles.writes import is_transient
+from raftstore.node.moves.caller import Caller
+from raftstore.node.requests.scans import peek_session
+from raftstore.protocol import ops
+from raftstore.protocol.prefixes import check_page
+from raftstore.system import backlog
+from raftstore.types import Binding, Reason, Session, SessionState
+
+log = logging.getLogger("raftstore.node")
+
+# How many logins and reconnects may be in progress for one session, and as many claims. More get OVERLOADED.
+SESSION_CALLS_MAX = 16
+PAGE_SESSIONS_MAX = 256  # Sessions in one page of a host's listing. At their largest, they fit one line to a worker.
+
+# After these refusals, a session that has arrived is offered again without backing off.
+_PASSING = (Reason.OVERLOADED, Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.SESSION_FROZEN)
+
+Call = NewLogin | Reconnect
+
+
+class HandleHolder(ABC):
+    """Any event loop may await the methods of `Calls`. All others run on the node's loop."""
+
+    is_remote = False  # whether its handles are served by another process
+
+    def __init__(self, node: Caller, bindings: Bindings, ttl_ms: int | None, keep_alive: bool | None) -> None:
+        TTL_MS.validate(ttl_ms)
+        KEEP_ALIVE.validate(keep_alive)
+        self.node = node
+        self.requests = node._requests  # They identify the holder in the audit trail.
+        self._runtime = node._runtime
+        self.bindings = bindings
+        self._statistics = bindings.statistics
+        at_once = backlog.BACKLOG_WORKERS_MAX if self.is_remote else None  # A `WorkerHost` runs no more callbacks.
+        self.release_window = ReleaseWindow(self._runtime.clock, self.releases_one_by_one, at_once)
+        # A callback may stop or drain the node, and those releases must not wait behind the ones that it blocks.
+        self.background_window = ReleaseWindow(self._runtime.clock, self.releases_one_by_one, at_once, is_eager=True)
+        self.ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
+        self.keep_alive = keep_alive
+        self._has_own_ttl = ttl_ms is not None
+        self._calls = 0  # logins and reconnects in progress
+        self.calls_in_line = 0  # its calls that wait for a slot
+        self._listing_slots = Slots.for_listings()  # They are separate, so that a long scan delays no login.
+
+    @abstractmethod
+    def make_handle(self, session: Session) -> BaseHandle:
+        """Return a handle of this holder's kind."""
+
+    @abstractmethod
+    def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
+        """Give the program the handle of a session that has arrived. It inherits the veto of `vetoed`."""
+
+    @abstractmethod
+    def is_referenced(self, entry: HandleEntry) -> bool:
+        """Return whether the program may still reference a live handle."""
+
+    def forget(self, handle: BaseHandle) -> None:  # noqa: B027 - only a worker keeps anything
+        """Drop an ended handle, because the node will not ask for its release again."""
+
+    @abstractmethod
+    def releases_one_by_one(self) -> bool:
+        """Return whether each of the program's releases waits for the one before it."""
+
+    async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle checks the node directly
+        """Return when none of this holder's handles can still be live. The node has already ended them all."""
+
+    def tick(self) -> None:  # noqa: B027 - a worker's deadline has a timer of its own
+        """Do the periodic work."""
+
+    async def queue_for(self, slot: Slot, left_ms: int, rank: Rank) -> None:
+        """Let one of this holder's calls wait for a slot. Raises Unavailable if that takes too long."""
+        self.calls_in_line += 1
+        try:
+            await slot.take(left_ms, rank)
+        finally:
+            self.calls_in_line -= 1
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the node would take a new session now. Any thread may read this.
+
+        It follows the lease and not the quorum. Otherwise an election would take all nodes out of a load balancer,
+        although calls wait it out.
+        """
+        runtime = self._runtime
+        if not runtime.is_open or runtime.is_draining or runtime.clock.now_ns() >= runtime.owned.own_until_ns:
+            return False
+        me = runtime.machine.nodes.get(runtime.node_id)
+        if me is None or me.draining:
+            return False
+        return not runtime.core.is_stopping and runtime.core.why_storage_refuses() is None
+
+    async def login(
+        self,
+        session_id: str | None,
+        binding: Binding,
+        value: bytes | None,
+        ttl_ms: int | None,
+        policy: str | None,
+        timeout_ms: int | None,
+        replace: bool,
+    ) -> Any:
+        """Start a new life of the session, and return its handle."""
+        session_id = self._runtime.id_of_new_session(session_id, self._runtime.environment.entropy)
+        flags = (ops.LASTING,) if self._starts_lasting(ttl_ms) else ()
+        fields = (session_id, binding, self.ttl_ms if ttl_ms is None else ttl_ms, policy)
+        if value is None:
+            request = self.requests.make(ops.create, fields)
+        else:
+            request = self.requests.make(ops.create_with_value, (*fields, value))
+        request.additions = request.op.adding(*flags)
+        BINDING.validate(binding)
+        REPLACE.validate(replace)
+        time = self._time(timeout_ms)
+        make_login = partial(Login if replace else FirstLogin, self, *fields, value, flags)
+        with self._statistics.timed("login"):
+            return await self._bind(NewLogin(self, request, time, make_login, not replace), session_id, binding, time)
+
+    def _starts_lasting(self, ttl_ms: int | None) -> bool:
+        """Return whether a login with this TTL starts a life that lasts while it has a live handle."""
+        if self.keep_alive is not None:
+            return self.keep_alive
+        return ttl_ms is None and not self._has_own_ttl
+
+    async def get(self, session_id: str, timeout_ms: int | None) -> Session:
+        """Return the session if it has not ended."""
+        time = self._time(timeout_ms)
+        ops.SESSION_ID.validate(session_id)
+        try:
+            session = peek_session(self._runtime, session_id) if self._may_peek(session_id) else None
+        except (Rejected, Unavailable) as refusal:
+            self._statistics.instant_gets[refusal.reason]()
+            raise
+        if session is not None:
+            if session.state is SessionState.TERMINATED:
+                self._statistics.instant_gets["SESSION_TERMINATED"]()
+                raise Rejected(Reason.SESSION_TERMINATED, session)
+            self._statistics.count_instant_get()
+            return session
+        with self._statistics.timed("get"):
+            session = await time.read(self._read(partial(self.node.get, session_id), session_id, time))
+            if session.state is SessionState.TERMINATED:
+                raise Rejected(Reason.SESSION_TERMINATED, session)
+            return session
+
+    def _time(self, timeout_ms: int | None) -> CallTime:
+        return CallTime(self.node, timeout_ms, self.bindings.writes.default_timeout_ms)
+
+    def _may_peek(self, session_id: str) -> bool:
+        """Return whether this thread can read the session linearizably, without the node's loop."""
+        runtime = self._runtime
+        return runtime.why_elsewhere(session_id) is None and runtime.core.may_read_now()
+
+    async def list_page(self, prefix: str | None, after: str | None, timeout_ms: int | None) -> Page:
+        """Return the next sessions that have not ended, from a linearizable read."""
+        time = self._time(timeout_ms)
+        check_page(after, prefix)
+        return await time.read(self._list_page(prefix, after, time))
+
+    async def _list_page(self, prefix: str | None, after: str | None, time: CallTime) -> Page:
+        await self._read(partial(self.node._ready_to_read, "linearizable"), "", time)
+        slot = Slot(self._listing_slots)
+        try:
+            await slot.take(time.left_ms, Rank.READ)
+            found = await self._runtime.listings.living(PAGE_SESSIONS_MAX, after, prefix)
+        finally:
+            slot.give_back()
+        return Page(found, found[-1].session_id if len(found) == PAGE_SESSIONS_MAX else None)
+
+    async def _read[T](self, read: Callable[..., Awaitable[T]], session_id: str, time: CallTime) -> T:
+        """Call `read(timeout_ms=...)` in its turn, and repeat it during an election."""
+        slot = Slot(self.bindings.slots)
+        sleepers = self.bindings.sleepers
+        attempts = 0
+        while True:
+            try:
+                await self.queue_for(slot, time.left_ms, Rank.READ)
+                return await read(timeout_ms=time.left_ms)
+            except Unavailable as refusal:
+                if time.is_over or not is_transient(self._runtime, refusal):
+                    raise
+                refusal.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
+            finally:
+                slot.give_back()
+            await sleepers.sleep(session_id, sleepers.blocker_of_read(), attempts, time.left_ms)
+            attempts += 1
+
+    async def reconnect(
+        self,
+        verified: Verified,
+        binding: Binding,
+        counter: int | None,
+        token: bytes | None,
+        value: bytes | None,
+        ttl_ms: int | None,
+        timeout_ms: int | None,
+    ) -> Any:
+        """Continue the life that the caller has verified, and return the new handle."""
+        session_id = verified.session_id
+        digest = checked_proof(counter, token)
+        time = self._time(timeout_ms)
+        self.requests.make(ops.reconnect, (session_id, 0, binding, counter, digest, ttl_ms, value))
+        request = HandOverRequest(session_id, counter, digest, expected_value=verified.expected_value)
+        binder = Reconnect(self, request, verified, binding, ttl_ms, value)
+        with self._statistics.timed("reconnect"):
+            return await self._bind(binder, session_id, binding, time)
+
+    async def end(self, session_id: str, created_at_ms: int | None, reason: str, timeout_ms: int | None) -> bool:
+        """End that life, or else the current one, and return whether it was still going on."""
+        return await end_session(
+            self.node, self.bindings, session_id, created_at_ms, reason, timeout_ms, queue_for=self.queue_for
+        )
+
+    async def _bind(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
+        await refuse_inside_release(self._runtime.dispatcher, session_id)
+        try:
+            return await time.write(self._run(binder, session_id, binding, time), session_id)
+        except asyncio.CancelledError, OutcomeUnknown:
+            self._runtime.post(binder.abandon)
+            raise
+
+    async def _run(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
+        bindings = self.bindings
+        calls = bindings.claims_by_session if binder.is_claim else bindings.calls_by_session
+        if (detail := self._why_too_many(session_id, calls[session_id])) is not None:
+            self._runtime.count_refusal(Reason.OVERLOADED)
+            raise Unavailable(Reason.OVERLOADED, detail)
+        self._calls += 1
+        calls[session_id] += 1
+        try:
+            return (await binder.run(time.left_ms)).handle
+        except (Rejected, OutcomeUnknown) as refusal:
+            bindings.refusals.note(session_id, binding, refusal.reason)
+            raise
+        finally:
+            self._calls -= 1
+            calls[session_id] -= 1
+            if not calls[session_id]:
+                del calls[session_id]
+
+    def _why_too_many(self, session_id: str, for_session: int) -> str | None:
+        if self._calls >= self._runtime.config.limits.pending_ops_max:
+            return f"{self._calls} logins and reconnects are in progress; try again, or raise limits.pending_ops_max"
+        if for_session >= SESSION_CALLS_MAX:
+            return f"{SESSION_CALLS_MAX} calls for session {session_id} are in progress; let its client back off"
+        return None
+
+    async def take_up(self, session_id: str) -> None:
+        """Bind a session that is waiting here, and announce its handle."""
+        try:
+            entry = await TakeUp(self, session_id).run(self.bindings.writes.default_timeout_ms())
+        except NothingToTakeUp:
+            return
+        except RaftstoreError as problem:
+            log.info("%s could not adopt session %s: %s", self.node.node_id, session_id, problem)
+            if isinstance(problem, (Rejected, Unavailable)) and problem.reason not in _PASSING:
+                self.bindings.review.back_off(session_id)
+            return
+        self._runtime.answers_ready()  # A caller must get its handle before `on_arrival` gets the next one.
+        self.announce(entry.handle, entry.vetoed)
+        entry.vetoed = None

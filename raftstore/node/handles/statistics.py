@@ -1,0 +1,109 @@
+"""What the clients of a node's hosts experience: how long each call takes, and why handles end.
+
+`Node.status()` reports both, and the metrics come from there. Every label comes from a fixed set, because each of its
+values costs Prometheus a series.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter, defaultdict
+from functools import partial
+from itertools import count
+from typing import Literal
+
+from raftstore.core.lease import GIVEN_UP, LEASE_LAPSED, LOOP_STALLED
+from raftstore.core.replica import BUCKETS_S, LATE_COMMIT, SNAPSHOT_INSTALLED, Histogram
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.host.handle import DETACHED, LOGOUT, REPLACED, WORKER_LOST
+from raftstore.node.serving.releases import MOVED
+from raftstore.ownership.sweep import OWNER_LOST, TTL_EXPIRED
+from raftstore.ownership.transitions import NEW_LOGIN
+from raftstore.protocol.event_kinds import FATAL_KINDS
+from raftstore.status import HistogramStatus
+from raftstore.system.clock import Clock
+from raftstore.types import Reason
+
+CallName = Literal["login", "get", "reconnect", "end"]
+
+CALL_BUCKETS_S = (*BUCKETS_S, 10.0, 20.0, 60.0)  # A call may wait for an election, and then for a lost owner's lease.
+
+# The reasons with which the library ends a handle. A program's own reasons are free text, so they share one label.
+_END_REASONS = frozenset(
+    {
+        *(REPLACED, NEW_LOGIN, MOVED, DETACHED, LOGOUT, TTL_EXPIRED, "POLICY"),  # The last is `terminate`'s default.
+        *(LEASE_LAPSED, LOOP_STALLED, WORKER_LOST, Reason.NODE_STOPPING, *FATAL_KINDS),
+        *(GIVEN_UP, LATE_COMMIT, SNAPSHOT_INSTALLED, OWNER_LOST, "OWNER_CHANGED", "FAILOVER", "AUTOMATIC_FAILOVER"),
+    }
+)
+
+
+class HostStatistics:
+    """Any thread may record a call. Everything else runs on the node's event loop."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.now_ns = clock.now_ns
+        self._lock = threading.Lock()  # for `_calls`
+        self._calls: defaultdict[tuple[str, str], Histogram] = defaultdict(partial(Histogram, CALL_BUCKETS_S))
+        self._ends: Counter[str] = Counter()
+        # A `get` that does not wait takes a few microseconds, so a clock or a lock would slow it noticeably. It only
+        # takes a number for its outcome, which is atomic.
+        self.instant_gets = {str(outcome): count().__next__ for outcome in ("ok", *Reason)}
+        self.count_instant_get = self.instant_gets["ok"]
+        self._numbers_seen: Counter[str] = Counter()  # by outcome, how many `histograms` has accounted for
+
+    def timed(self, call: CallName) -> TimedCall:
+        """Return a context that records the duration and the outcome of its block."""
+        return TimedCall(self, call)
+
+    def record(self, call: CallName, problem: BaseException | None, duration_ns: int) -> None:
+        """Record a call that has raised `problem`, or has succeeded."""
+        outcome = "ok" if problem is None else _outcome_of(problem)
+        with self._lock:
+            self._calls[call, outcome].observe_ns(duration_ns)
+
+    def count_end(self, reason: str | None) -> None:
+        """Count a handle that has ended."""
+        self._ends[reason if reason is not None and reason in _END_REASONS else "other"] += 1
+
+    def counters(self) -> dict[str, int]:
+        """Return the entries for `Status.counters`."""
+        return {f"handles_ended:{reason}": ends for reason, ends in sorted(self._ends.items())}
+
+    def histograms(self) -> dict[str, HistogramStatus]:
+        """Return the entries for `Status.histograms`."""
+        with self._lock:
+            for outcome, take_number in self.instant_gets.items():
+                number = take_number()  # This is the only way to read the count, and does not stand for a call.
+                if calls_since := number - self._numbers_seen[outcome]:
+                    self._calls["get", outcome].observe_instant(calls_since)
+                self._numbers_seen[outcome] = number + 1
+            calls = sorted(self._calls.items())
+            return {f"host_call_seconds:{call}:{outcome}": one.as_dict() for (call, outcome), one in calls}
+
+
+class TimedCall:
+    """The context of one call. It is a class, because `contextmanager` costs several times as much."""
+
+    __slots__ = ("_call", "_started_ns", "_statistics")
+
+    def __init__(self, statistics: HostStatistics, call: CallName) -> None:
+        self._statistics = statistics
+        self._call = call
+
+    def __enter__(self) -> None:
+        self._started_ns = self._statistics.now_ns()
+
+    def __exit__(self, kind: object, problem: BaseException | None, _traceback: object) -> None:
+        # The garbage collector closes an abandoned coroutine at any time, even while this thread holds the lock.
+        if kind is not GeneratorExit:
+            self._statistics.record(self._call, problem, self._statistics.now_ns() - self._started_ns)
+
+
+def _outcome_of(problem: BaseException) -> str:
+    if isinstance(problem, (Rejected, Unavailable)):
+        return str(problem.reason)
+    if isinstance(problem, OutcomeUnknown):
+        return "unknown"
+    return "cancelled" if isinstance(problem, asyncio.CancelledError) else "error"

@@ -1,0 +1,165 @@
+"""The timers that follow the TTL of each session with a live handle.
+
+`KeepAlive` renews the TTL when half of it remains. An explicit `keep_alive` says whether it does. Otherwise it renews
+the lasting sessions whose handles the program still references. Each renewal expects the version at which the session
+was found to be lasting, so none extends a deadline.
+
+The renewals go on for a handle that has ended because its session is to move, since no other node can renew that
+session yet. A drain or a hand-over moves it right after its release. After a stop, other nodes take it over only when
+the whole stop is complete.
+
+`Expiries` ends a worker's handle when its session expires, without waiting for the cluster to record that. An embedded
+handle compares the expiry with the clock at each check. A worker cannot, because it does not hear of renewals. If the
+node is paused, the worker's deadline is the bound.
+
+**Why a late end gives no second owner.** Handles that expire together end in slices, so some stay live in their worker
+a little longer. No other handle can be live meanwhile, because nothing else waits for these timers:
+
+- Another node can serve the id only after the cluster has ended or moved the session, and after the lease that this
+  node had by then has expired. This node gets a later lease only by applying that loss, which ends the handle
+  (`Bindings._removed`). That is rule 2 of `../workers/deadline.py`, and it holds even if no timer fires.
+- This node ends the previous handle, and waits for its release, before it opens another one or gives the session up.
+  The reason is still TTL_EXPIRED (`Bindings.why_lapsed`).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from raftstore.errors import RaftstoreError, Rejected
+from raftstore.node.handles.entries import HandleEntry, HandleIndex, Holder, renews
+from raftstore.node.handles.session_timers import SessionTimers
+from raftstore.node.handles.states import State
+from raftstore.node.handles.writes import HandleWrites
+from raftstore.node.serving.releases import MOVED
+from raftstore.node.serving.serving_node import ServingNode
+from raftstore.ownership.sweep import TTL_EXPIRED
+from raftstore.protocol.ops import ADDITIONS_LEVEL
+from raftstore.system.backlog import Backlog
+from raftstore.types import Reason
+
+log = logging.getLogger("raftstore.node")
+
+RENEW_AGAIN_S = 0.5  # how long a host waits after a failed renewal
+
+_BELOW_LEVEL = (
+    f"%s: session %s will expire even while its client is connected, because the cluster is below protocol level "
+    f"{ADDITIONS_LEVEL}. Finish the upgrade, or pass keep_alive=True."
+)
+_LET_GO = (
+    "%s: session %s is not renewed any more, because the program no longer references its handle. Keep each handle "
+    "while you serve its client, and then close it."
+)
+
+
+class KeepAlive:
+    """The renewals of one node. Only the node's event loop uses it."""
+
+    def __init__(self, runtime: ServingNode, index: HandleIndex, writes: HandleWrites) -> None:
+        self._runtime = runtime
+        self._index = index
+        self._writes = writes
+        self._backlog = Backlog(self._renew, is_throttled=False)  # On a busy loop, throttled renewals come too late.
+        self._timers = SessionTimers(runtime.clock, self._backlog.add, only_queues=True)
+        self._ended_by_stop: dict[str, HandleEntry] = {}
+        self._warnings: set[str] = set()  # those that it has logged
+
+    def ttl_ms(self, holder: Holder, asked_ms: int | None = None) -> int:
+        """Return the TTL that the holder's renewals set. `asked_ms` is that of the handle's call."""
+        return min(asked_ms or holder.ttl_ms, int(self._runtime.machine.params["ttl_max_ms"]))
+
+    def begin(self, entry: HandleEntry) -> None:
+        """Schedule the first renewal for a new handle."""
+        if renews(entry.keep_alive, entry.bound):
+            self._plan(entry)
+        elif self._runtime.machine.level < ADDITIONS_LEVEL and self._has_defaults(entry):
+            self._warn_once(_BELOW_LEVEL, entry)
+
+    def _has_defaults(self, entry: HandleEntry) -> bool:
+        ttl_ms = entry.ttl_ms or entry.holder.ttl_ms
+        return entry.keep_alive is None and ttl_ms == self._runtime.config.sessions.ttl_default_ms
+
+    def _plan(self, entry: HandleEntry, pause_s: float = 0.0) -> None:
+        """Schedule the next renewal of the handle's session, no sooner than after the pause."""
+        if entry.state is not State.LIVE and self._leaving(entry.session_id) is not entry:
+            return
+        ttl_ms = self.ttl_ms(entry.holder, entry.ttl_ms)
+        left_ms = entry.handle.session.expires_at_ms - self._runtime.core.cluster_clock.now_ms()
+        delay_s = max(pause_s, (left_ms - ttl_ms / 2) / 1_000)
+        self._timers.set(entry.session_id, self._runtime.clock.now_ns() + round(delay_s * 1e9))
+
+    def note_ended(self, entry: HandleEntry) -> None:
+        """Drop the scheduled renewal of a handle that has ended, unless its session is waiting to move."""
+        if entry.handle.reason == Reason.NODE_STOPPING and self._runtime.core.is_still_serving:
+            self._ended_by_stop[entry.session_id] = entry
+        self.review(entry.session_id)
+
+    def review(self, session_id: str) -> None:
+        """Drop the scheduled renewal of a session that needs none any more."""
+        if session_id not in self._index.live and self._leaving(session_id) is None:
+            self._timers.cancel(session_id)
+
+    def _leaving(self, session_id: str) -> HandleEntry | None:
+        """Return the ended handle of a session that waits to move. A failed release ends that wait."""
+        entry = self._index.unreleased.get(session_id)
+        if entry is not None and entry.handle.reason == MOVED and self._runtime.owned.is_giving_up(session_id):
+            return entry
+        return self._ended_by_stop.get(session_id)
+
+    def stop(self) -> None:
+        """Cancel the renewals in progress."""
+        self._ended_by_stop.clear()
+        self._backlog.cancel()
+
+    async def _renew(self, session_id: str) -> None:
+        entry = self._index.live.get(session_id)
+        if entry is None or not entry.handle:
+            entry = self._leaving(session_id)
+        elif entry.keep_alive is None and not entry.holder.is_referenced(entry):
+            entry.is_let_go = True
+            self._warn_once(_LET_GO, entry)
+        record = self._runtime.machine.sessions.get(session_id)
+        if entry is None or record is None or not renews(entry.keep_alive, record):
+            return
+        try:
+            await self._writes.renew(entry, self.ttl_ms(entry.holder, entry.ttl_ms))
+        except RaftstoreError as problem:
+            log.debug("session %s was not renewed: %s", session_id, problem)
+            if isinstance(problem, Rejected):  # It was handed over, or has ended.
+                self._ended_by_stop.pop(session_id, None)
+            self._plan(entry, RENEW_AGAIN_S)
+        else:
+            self._plan(entry)
+
+    def _warn_once(self, warning: str, entry: HandleEntry) -> None:
+        """Log a warning for the first session that it applies to. The others are logged for debugging."""
+        level = logging.DEBUG if warning in self._warnings else logging.WARNING
+        log.log(level, warning, self._runtime.node_id, entry.session_id)
+        self._warnings.add(warning)
+
+
+class Expiries:
+    """The expiry timers of one node. Only the node's event loop uses it."""
+
+    def __init__(self, runtime: ServingNode, index: HandleIndex, end: Callable[[str, str], object]) -> None:
+        self._runtime = runtime
+        self._index = index
+        self._end = end
+        self._timers = SessionTimers(runtime.clock, self._check)
+
+    def watch(self, session_id: str) -> None:
+        """Schedule the end of the session's handle. Call this again if the expiry moves earlier."""
+        entry = self._index.live.get(session_id)
+        if entry is not None and entry.holder.is_remote:
+            self._timers.set(session_id, self._runtime.owned.expires_ns(session_id))
+
+    def cancel(self, session_id: str) -> None:
+        """Drop the timer of a handle that has ended."""
+        self._timers.cancel(session_id)
+
+    def _check(self, session_id: str) -> None:
+        if self._runtime.clock.now_ns() < self._runtime.owned.expires_ns(session_id):
+            self.watch(session_id)
+        elif session_id in self._runtime.owned:  # Otherwise its removal ends the handle, for its own reason.
+            self._end(session_id, TTL_EXPIRED)

@@ -1,0 +1,169 @@
+"""Lets the application release all sessions, because the node is stopping.
+
+This goes on while the releases make progress, up to an overall limit. Each has its own timeout (dispatch.py), and a
+task that meets one starts no further release. Async callbacks that hang therefore end the stop.
+
+**Meanwhile the node keeps its lease, and so no other node can take a session.** It therefore still renews its sessions,
+and hands over any whose client has gone elsewhere (../intake/overload.py). That gives nobody a second owner, because a
+hand-over releases its session like any other, and takes the same lock as the stop. A session that the stop has released
+counts as being given up from then on, so a failed hand-over does not bring it back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Collection
+from copy import copy
+
+from raftstore.errors import Unavailable
+from raftstore.host import dispatch
+from raftstore.node.requests import scans as session_lists
+from raftstore.node.requests.scans import for_each, living_sessions
+from raftstore.node.serving.serving_node import ServingNode
+from raftstore.ownership import ATTACHED
+from raftstore.system.wording import counted
+
+log = logging.getLogger("raftstore.node")
+
+HUNG_SHARE = 0.9  # A failure after this share of a callback's time is a timeout, which a worker measures on its own.
+SAVE_AGAIN_S = 0.25  # how long a stop waits before it repeats the write of a last value
+
+_NS_PER_S = 1_000_000_000
+
+
+class LastReleases:
+    """The releases of one stop, which may take `timeout_ms`. Only the node's event loop uses it."""
+
+    def __init__(self, node: ServingNode, timeout_ms: int) -> None:
+        self._node = node
+        self._timeout_s = timeout_ms / 1_000
+        self._begun_ns = node.clock.now_ns()
+        self.until_ns = self._begun_ns + timeout_ms * 1_000_000
+        self._losses_before = copy(node.dispatcher.losses)
+        self._unfinished: set[str] = set()
+        self._finished: set[str] = set()
+        self.has_given_up = False  # whether the limit, or a callback that hangs, has left releases undone
+        self._has_timed_out = False
+
+    async def run(self) -> bool:
+        """Return whether the application has released all sessions.
+
+        If not, the node does not announce that it has left, and `on_fenced` reports the remaining sessions.
+        """
+        node = self._node
+        if not node.server.has_release_callback():
+            return True
+        # A stopping gateway relies on its closed gate instead of a release, and serves nobody.
+        node.core.is_still_serving = node.server.kind != "gateway"
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                return await self._release_all()
+        except TimeoutError:
+            self.has_given_up = True
+            self._has_timed_out = True
+            return False
+        finally:
+            node.core.is_still_serving = False
+
+    async def _release_all(self) -> bool:
+        node = self._node
+        # The node may have briefly lost its lease and not be acting for all of them, while the data path keeps running.
+        async for record in living_sessions(node, node.node_id):
+            if record.state == ATTACHED or node.server.must_release(record.session_id):
+                self._unfinished.add(record.session_id)
+        self._unfinished.update(node.releases.in_progress())
+        # In-flight bindings may have been committed in the meantime, so repeat until none is left.
+        while True:
+            self._unfinished.update(session_id for session_id, _ in node.owned.held())
+            if not self._unfinished:
+                return True
+            await self._release_unfinished()
+            if self._unfinished:
+                return False
+
+    async def _release_unfinished(self) -> None:
+        """Give each worker its own tasks, so that one that hangs holds up no other."""
+        by_holder: defaultdict[object, list[str]] = defaultdict(list)
+        for session_id in sorted(self._unfinished):
+            by_holder[self._node.server.holder_of(session_id)].append(session_id)
+        at_once = session_lists.SESSIONS_AT_ONCE
+        share = max(1, at_once // 4, at_once // len(by_holder))
+        async with asyncio.TaskGroup() as group:
+            for sessions in by_holder.values():
+                group.create_task(for_each(sessions, self._release, share))
+
+    async def _release(self, session_id: str) -> bool:
+        """Release one session. Returns whether it is worth trying the next."""
+        node = self._node
+        await asyncio.sleep(0)  # A session without a handle needs no waiting, and there may be very many.
+        async with node.server.room_to_release(session_id) as has_room:
+            if not has_room:
+                self.has_given_up = True
+                return False
+            begun_ns = node.clock.now_ns()
+            try:
+                await self._release_and_save(session_id)
+            except Unavailable:
+                took_s = (node.clock.now_ns() - begun_ns) / _NS_PER_S
+                has_hung = took_s >= HUNG_SHARE * dispatch.RELEASE_MAX_S
+                has_hung &= not node.server.has_unsaved_value(session_id)  # That was the cluster, and not the program.
+                self.has_given_up |= has_hung
+                return not has_hung
+        self._unfinished.remove(session_id)
+        self._finished.add(session_id)
+        return True
+
+    async def _release_and_save(self, session_id: str) -> None:
+        """Keep trying to save the last value while a majority lives, because an election may outlast one write."""
+        node = self._node
+        while True:
+            try:
+                return await node.releases.release_for_good(session_id)
+            except Unavailable:
+                if not (node.server.has_unsaved_value(session_id) and node.saves_while_stopping()):
+                    raise
+            await asyncio.sleep(SAVE_AGAIN_S)
+
+    def log_summary(self, unreleased_handles: Collection[str]) -> None:
+        """Log what the stop has achieved. Handles are counted apart, because some are released only afterwards."""
+        node = self._node
+        unreleased = set(unreleased_handles)
+        if node.dispatcher.on_release:
+            unreleased |= self._unfinished
+        lost = node.dispatcher.losses - self._losses_before
+        unstarted = lost.unstarted
+        skipped = len(unreleased) + unstarted
+        released = max(0, len((self._finished | self._unfinished) - unreleased) - unstarted)
+        took_s = (node.clock.now_ns() - self._begun_ns) / _NS_PER_S
+        losses = lost.as_sentence()
+        if skipped:
+            log.warning(
+                "%s is stopping, and skipped %s after it had released %s, because %s%s",
+                node.node_id,
+                counted(skipped, "release"),
+                counted(released, "session"),
+                self._why_skipped(),
+                losses,
+            )
+        elif self._has_timed_out:  # The rest was released after the limit, perhaps too late to save anything.
+            log.warning(
+                "%s is stopping, and released %s, but may have lost last values, because %s%s",
+                node.node_id,
+                counted(released, "session"),
+                self._why_skipped(),
+                losses,
+            )
+        elif losses:
+            log.warning("%s is stopping, and released %s%s", node.node_id, counted(released, "session"), losses)
+        elif released:
+            log.info("%s is stopping, and released %s in %.1f s", node.node_id, counted(released, "session"), took_s)
+
+    def _why_skipped(self) -> str:
+        if self._node.clock.now_ns() < self.until_ns - 1_000_000:
+            return "on_release has failed or has not answered"
+        return (
+            f"the releases may take only {self._timeout_s:g} s; raise release_timeout_ms of Node.stop, or "
+            "--release-timeout of `raftstore run`"
+        )

@@ -1,0 +1,353 @@
+"""The node's end of one worker's connection: it validates, executes and answers each request.
+
+A request for a deadline is answered as soon as it is read. All other work is queued (queues.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.host import slots
+from raftstore.host.arguments import MAYBE_VALUE, Verified
+from raftstore.node.workers.queues import RequestQueues
+from raftstore.node.workers.worker import RemoteWorker, shown
+from raftstore.protocol import ops
+from raftstore.protocol.worker_wire import (
+    READS,
+    CallCount,
+    Lines,
+    Message,
+    ProtocolError,
+    decoded,
+    salvaged,
+    too_many_calls,
+)
+from raftstore.system.tasks import TaskSet
+from raftstore.types import Binding, Reason, seen_proofs
+
+if TYPE_CHECKING:
+    from raftstore.node.node import Node
+
+log = logging.getLogger("raftstore.node")
+
+PROBLEM_CHARS_MAX = 200  # How much of a worker's own text appears in errors and logs.
+
+_FIELDS = {
+    op: frozenset({"op", "id", *fields})
+    for op, fields in {
+        "hello": ("ttl_ms", "keep_alive", "arrivals"),
+        "deadline": (),
+        "leave": (),
+        "one_by_one": (),
+        "unreferenced": ("handle",),
+        "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms", "replace"),
+        "get": ("session_id", "timeout_ms"),
+        "sessions": ("prefix", "after", "timeout_ms"),
+        "reconnect": (*Verified._fields, "binding", "counter", "token", "value", "ttl_ms", "timeout_ms"),
+        "end": ("session_id", "created_at_ms", "reason", "timeout_ms"),
+        "save": ("handle", "value", "timeout_ms"),
+        "close": ("handle",),
+        "logout": ("handle", "timeout_ms"),
+    }.items()
+}
+_RELEASED_FIELDS = frozenset({"op", "handle", "value", "problem"})
+_BINDING_FIELDS = frozenset(Binding._fields)
+_ID = ops.Number("id")
+_HANDLE = ops.Number("handle", 1)
+_CREATED_AT_MS = ops.Number("created_at_ms")
+_EPOCH = ops.Number("epoch", 1, optional=True)
+_SEEN = ops.Number("seen", high=ops.SEQ_MAX, optional=True)
+_ARRIVALS = ops.Flag("arrivals")
+
+Call = Callable[[Message], Coroutine[object, None, Message]]
+
+
+class WorkerLink(Lines):
+    """Serves one connection on the node's event loop.
+
+    The audit trail names the `asked_by` of `node`, and the log also names the worker's process `pid`.
+    """
+
+    _worker: RemoteWorker  # set by the hello
+
+    def __init__(self, node: Node, pid: int | None = None) -> None:
+        super().__init__()
+        self._node = node
+        self.has_greeted = False
+        self._pid = pid
+        self._queues = RequestQueues(node._runtime.clock, self._is_crowded)
+        self._unanswered = CallCount()
+        self._tasks = TaskSet()
+        self._at_once: dict[str, Callable[[Message], Message]] = {
+            "hello": self._hello,
+            "deadline": self._deadline,
+            "leave": self._leave,
+            "one_by_one": self._one_by_one,
+            "unreferenced": self._unreferenced,
+        }
+        self._calls: dict[str, Call] = {
+            "login": self._login,
+            "get": self._get,
+            "sessions": self._sessions,
+            "reconnect": self._reconnect,
+            "end": self._end,
+            "save": self._save,
+            "close": self._close,
+            "logout": self._logout,
+        }
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Writes and running calls continue, bounded by their timeouts. No one would get the result of a new call."""
+        super().connection_lost(exc)
+        self._queues.drop_new_calls()
+        if self.has_greeted:
+            self._worker.disconnect()
+
+    def broken(self, problem: str) -> None:
+        log.warning("%s is closing a worker's connection: %s", self._node.node_id, problem)
+        self.send({"event": "error", "problem": problem})
+
+    def received(self, message: Message) -> None:
+        op = message.get("op")
+        if op != "hello" and not self.has_greeted:
+            raise ProtocolError('the first request must have "op": "hello"')
+        if op == "released":
+            self._released(message)
+            return
+        if not _ID.allows(message.get("id")):
+            raise ProtocolError(f"a request's id {_ID.problem}")
+        try:
+            self._begin(op, message)
+        except (InvalidArgument, Unavailable) as problem:
+            self.send({"id": message["id"], "error": _error_of(problem)})
+
+    def garbled(self, line: bytes, problem: str) -> None:
+        """Fail only this request if its id can still be read, because its data may come from one VPN client."""
+        message = salvaged(line) if self.has_greeted else None
+        if message is not None and message.get("op") == "released":
+            self._released(message)
+        elif message is not None and _ID.allows(message.get("id")):
+            self.send({"id": message["id"], "error": _error_of(InvalidArgument("line", problem))})
+        else:
+            super().garbled(line, problem)
+
+    def _begin(self, op: object, request: Message) -> None:
+        if not isinstance(op, str) or op not in _FIELDS:
+            raise InvalidArgument("op", f"must be one of {', '.join(_FIELDS)}, released")
+        _check_fields(request, _FIELDS[op])
+        if op in self._at_once:
+            self.send({"id": request["id"], **self._at_once[op](request)})
+            return
+        number = _number_of(request) if "handle" in _FIELDS[op] else None
+        if number is not None and op == "close" and self._worker.find(number) is None:
+            self.send({"id": request["id"]})
+            return
+        self._node._requests.timeout_ms.validate(request.get("timeout_ms"))
+        # The first close and the first logout of a handle are never refused, because it has already ended.
+        is_first_leave = number is not None and op != "save" and self._worker.note_leave(op, number)
+        if not is_first_leave and self._unanswered.is_full(op):
+            self._node._runtime.count_refusal(Reason.OVERLOADED)
+            raise too_many_calls()
+        self._unanswered.add(op)
+        start = partial(self._start, request, number, self._node._runtime.clock.now_ns())
+        if number is not None:
+            self._queues.add_write(number, start)
+        else:
+            request["timeout_ms"] = request.get("timeout_ms") or self._worker.bindings.writes.default_timeout_ms()
+            self._queues.add_new_call(
+                request["timeout_ms"], start, partial(self._refuse_late, request), is_read=op in READS
+            )
+
+    def _is_crowded(self) -> bool:
+        return self._worker.calls_in_line >= slots.CALL_SLOTS_MAX
+
+    def _refuse_late(self, request: Message) -> None:
+        self._node._runtime.count_refusal(Reason.OVERLOADED)
+        self._respond(request, {"error": _error_of(slots.queued_too_long())})
+
+    def _start(self, request: Message, number: int | None, received_ns: int) -> None:
+        if (timeout_ms := request.get("timeout_ms")) is not None:
+            queued_ms = (self._node._runtime.clock.now_ns() - received_ns) // 1_000_000
+            request["timeout_ms"] = max(1, timeout_ms - queued_ms)
+        self._tasks.add(self._loop.create_task(self._answer(request, number)))
+
+    async def _answer(self, request: Message, number: int | None) -> None:
+        if number is not None:
+            self._queues.note_started(number)
+        try:
+            answer = await self._calls[request["op"]](request)
+        except (InvalidArgument, Rejected, Unavailable, OutcomeUnknown) as problem:
+            answer = {"error": _error_of(problem)}
+        except Exception:
+            log.exception("a worker's %s request failed", request["op"])
+            self.hang_up("internal error; see the node's log")
+            return
+        self._respond(request, answer)
+
+    def _respond(self, request: Message, answer: Message) -> None:
+        self._unanswered.remove(request["op"])
+        answer["id"] = request["id"]
+        self.send(answer)
+
+    # --- requests that are answered immediately --------------------------------------------------------------------
+    def _hello(self, request: Message) -> Message:
+        if self.has_greeted:
+            raise InvalidArgument("op", "hello is allowed only once per connection")
+        runtime = self._node._opened()
+        arrivals = request.get("arrivals", False)
+        _ARRIVALS.validate(arrivals)
+        self._worker = RemoteWorker(
+            self._node, self.send, self._pid, request.get("ttl_ms"), request.get("keep_alive"), arrivals
+        )
+        self.has_greeted = True
+        return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}", "takes_seen": True}
+
+    def _one_by_one(self, _request: Message) -> Message:
+        self._worker.is_one_by_one = True
+        return {}
+
+    def _deadline(self, _request: Message) -> Message:
+        answer: Message = {"valid_ms": self._worker.renew()}
+        if answer["valid_ms"] and not self._worker.is_ready:
+            answer["ready"] = False
+        return answer
+
+    def _leave(self, _request: Message) -> Message:
+        self._worker.leave()
+        unsaved = self._worker.values_in_doubt()
+        return {"unsaved": unsaved} if unsaved else {}
+
+    def _unreferenced(self, request: Message) -> Message:
+        if (handle := self._worker.find(_number_of(request))) is not None:
+            handle.is_referenced = False
+        return {}
+
+    def _released(self, message: Message) -> None:
+        """Handle a worker's answer to a release.
+
+        This message gets no response, so without a valid handle it closes the connection.
+        """
+        try:
+            number = _number_of(message)
+        except InvalidArgument as mistake:
+            raise ProtocolError(f"released: {mistake}") from None
+        value, problem = self._last_value_of(number, message), _problem_of(message)
+        if value is not None and problem is None:
+            self._worker.note_last_value(number, value)
+        self._queues.add_confirmation(number, partial(self._worker.note_answer, number, problem))
+
+    def _last_value_of(self, number: int, message: Message) -> bytes | None:
+        """Return the last value in a worker's message, or None.
+
+        An unusable value is only logged, as it is for `on_release`.
+        """
+        try:
+            value = decoded(message, "value")
+            MAYBE_VALUE.validate(value)
+        except InvalidArgument as mistake:
+            handle = self._worker.find(number)
+            whose = f"a worker's handle {number}" if handle is None else f"session {handle.session_id}"
+            log.error("the last value of %s was not saved: it %s", whose, mistake.problem)
+            return None
+        return value
+
+    # --- calls -----------------------------------------------------------------------------------------------------
+    async def _login(self, request: Message) -> Message:
+        get = request.get
+        options = (decoded(request, "value"), get("ttl_ms"), get("policy"), get("timeout_ms"))
+        replace = True if get("replace") is None else request["replace"]
+        handle = await self._worker.login(get("session_id"), _binding_of(request), *options, replace)
+        return self._worker.hand_out(handle)
+
+    async def _get(self, request: Message) -> Message:
+        session = await self._worker.get(_required(request, "session_id"), request.get("timeout_ms"))
+        age_ms = self._worker.bindings.recent_connects.age_ms(session.session_id)
+        return {"session": shown(session), "connected_ms_ago": age_ms, "seen": seen_proofs(session)}
+
+    async def _sessions(self, request: Message) -> Message:
+        page = await self._worker.list_page(request.get("prefix"), request.get("after"), request.get("timeout_ms"))
+        found = [shown(session) | {"is_owner_lost": session.is_owner_lost} for session in page.sessions]
+        return {"sessions": found, "next": page.next}
+
+    async def _reconnect(self, request: Message) -> Message:
+        get = request.get
+        _CREATED_AT_MS.validate(_required(request, "created_at_ms"))
+        _EPOCH.validate(get("epoch"))
+        _SEEN.validate(get("seen"))
+        life = (_required(request, "session_id"), request["created_at_ms"])
+        verified = Verified(*life, decoded(request, "expected_value"), get("epoch"), get("seen"))
+        counter, token = get("counter"), decoded(request, "token")
+        options = (decoded(request, "value"), get("ttl_ms"), get("timeout_ms"))
+        handle = await self._worker.reconnect(verified, _binding_of(request), counter, token, *options)
+        return self._worker.hand_out(handle)
+
+    async def _end(self, request: Message) -> Message:
+        reason = "POLICY" if request.get("reason") is None else request["reason"]
+        life = (_required(request, "session_id"), request.get("created_at_ms"))
+        return {"found": await self._worker.end(*life, reason, request.get("timeout_ms"))}
+
+    async def _save(self, request: Message) -> Message:
+        value = decoded(request, "value")
+        if value is None:
+            raise InvalidArgument("value", "is missing")
+        handle = self._worker.require(_number_of(request))
+        await self._worker.bindings.writes.save(handle, value, request.get("timeout_ms"))
+        return {"session": shown(handle.session)}
+
+    async def _close(self, request: Message) -> Message:
+        handle = self._worker.find(_number_of(request))
+        if handle is not None:
+            await self._worker.bindings.writes.close(handle)
+        return {}
+
+    async def _logout(self, request: Message) -> Message:
+        await self._worker.logout(_number_of(request), request.get("timeout_ms"))
+        return {}
+
+
+def _check_fields(message: Message, known: frozenset[str]) -> None:
+    """Reject an unknown field, because a worker that misspelled one could believe that the node had honored it."""
+    if not message.keys() <= known:
+        name = min(message.keys() - known)[: ops.ID_CHARS_MAX]
+        raise InvalidArgument(name, f"is an unknown field; known: {', '.join(sorted(known))}")
+
+
+def _problem_of(released: Message) -> str | None:
+    """Return why a worker has not released a handle, or None if it has. Any doubt keeps the session."""
+    try:
+        _check_fields(released, _RELEASED_FIELDS)
+    except InvalidArgument as mistake:
+        return f"released: {mistake}"
+    problem = released.get("problem")
+    if problem == "":
+        return 'the problem is empty; omit the key "problem" to confirm a release'
+    return None if problem is None else str(problem)[:PROBLEM_CHARS_MAX]
+
+
+def _required(request: Message, field: str) -> Any:
+    if request.get(field) is None:
+        raise InvalidArgument(field, "is missing")
+    return request[field]
+
+
+def _number_of(message: Message) -> int:
+    number: int = _required(message, "handle")
+    _HANDLE.validate(number)
+    return number
+
+
+def _binding_of(request: Message) -> Binding:
+    fields = request.get("binding")
+    if type(fields) is not dict or fields.keys() != _BINDING_FIELDS:
+        raise InvalidArgument("binding", "must be an object with transport_id, proto and remote")
+    return Binding(**fields)
+
+
+def _error_of(problem: InvalidArgument | Rejected | Unavailable | OutcomeUnknown) -> Message:
+    if isinstance(problem, InvalidArgument):
+        return {"outcome": "invalid", "field": problem.field, "problem": problem.problem}
+    return problem.as_dict()

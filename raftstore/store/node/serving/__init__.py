@@ -1,9 +1,0 @@
-"""Who serves a node's sessions, and how that program learns of each arrival and each loss.
-
-`server.py` is the boundary, and `serving_node.py` passes the core's events across it. `releases.py` lets the program
-release a session before the node gives it up, and `comeback.py` returns sessions to it after a gap in the lease.
-`last_releases.py` releases them all for a stop. `window.py` decides how many releases are open at once. `dispatch.py`
-calls the callbacks, and `pacing.py` keeps them from blocking their loop. `open_releases.py` holds a released session
-until another node has taken it. `kept_values.py` carries the last values that a stop could not save over to the next
-start.
-"""

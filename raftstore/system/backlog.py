@@ -1,0 +1,95 @@
+"""Processes many sessions without holding up the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from itertools import islice
+
+from raftstore.system.throttle import Throttle
+
+log = logging.getLogger("raftstore.node")
+
+# How many sessions a host takes up, renews or releases concurrently. The others are queued, at most once each.
+BACKLOG_WORKERS_MAX = 256
+SLICE_HANDLES_MAX = 256  # How many handles one step on an event loop goes through. The others wait for the next.
+
+
+async def in_slices[T](handles: Iterable[T]) -> AsyncIterator[T]:
+    """Iterate, and let the event loop do its other work after each slice."""
+    for count, handle in enumerate(handles, 1):
+        yield handle
+        if count % SLICE_HANDLES_MAX == 0:
+            await asyncio.sleep(0)
+
+
+def run_in_slices[T](handles: Iterable[T], step: Callable[[T], object], then: Callable[[], object]) -> None:
+    """Call `step` for each item, and finally `then`. The first slice runs now, and one more in each loop iteration."""
+    remaining = iter(handles)
+    some = list(islice(remaining, SLICE_HANDLES_MAX))
+    for handle in some:
+        try:
+            step(handle)
+        except Exception:  # One session's problem must not hold up the others.
+            log.exception("Background work for session %s failed. The node keeps running.", handle)
+    if len(some) == SLICE_HANDLES_MAX:
+        asyncio.get_running_loop().call_soon(run_in_slices, remaining, step, then)
+    else:
+        then()
+
+
+class Backlog[T]:
+    """Calls `work(session)` for each session that is added, in order. Only one event loop uses it.
+
+    Many sessions may be in progress, but only a few begin in each iteration of the loop. Work that has a deadline can
+    do without that throttle.
+    """
+
+    def __init__(
+        self, work: Callable[[T], Awaitable[object]], workers_max: int | None = None, *, is_throttled: bool = True
+    ) -> None:
+        self._work = work
+        self._workers_max = workers_max
+        self._waiting: OrderedDict[T, None] = OrderedDict()
+        self._workers: dict[asyncio.Task[None] | None, None] = {}  # A dict keeps their order, for the simulator.
+        self._throttle = Throttle() if is_throttled else None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all work is done."""
+        return not self._workers
+
+    def is_queued(self, session: T) -> bool:
+        """Return whether the session waits for a worker."""
+        return session in self._waiting
+
+    def add(self, session: T) -> None:
+        """Queue a session, unless it is already queued."""
+        self._waiting[session] = None
+        if len(self._workers) < (self._workers_max or BACKLOG_WORKERS_MAX):
+            self._workers[asyncio.get_running_loop().create_task(self._run())] = None
+
+    def cancel(self) -> None:
+        """Drop the queue and cancel the work in progress."""
+        self._waiting.clear()
+        workers, self._workers = self._workers, {}
+        for worker in filter(None, workers):
+            worker.cancel()
+
+    async def _run(self) -> None:
+        try:
+            while self._waiting:
+                if self._throttle is not None:
+                    await self._throttle.wait()
+                if not self._waiting:
+                    break
+                session, _ = self._waiting.popitem(last=False)
+                try:
+                    await self._work(session)
+                except Exception:  # One session's problem must not hold up the others.
+                    log.exception("Background work for session %s failed. The node keeps running.", session)
+                await asyncio.sleep(0)  # The work may not have waited for anything.
+        finally:
+            self._workers.pop(asyncio.current_task(), None)
