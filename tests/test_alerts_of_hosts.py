@@ -14,8 +14,8 @@ from raftstore import OutcomeUnknown, Reason, Unavailable, WorkerHost
 from raftstore.metrics import NodeCollector
 from raftstore.node.http.metrics import ApiMetrics
 from raftstore.testing.waiting import until
-from tests.store.node.host.bare_worker import bare
-from tests.store.node.host.rig import address, both_hosts, lose_all, paused, refusal_of, servers, socket_of
+from tests.node.handles.bare_worker import bare
+from tests.node.handles.rig import address, both_hosts, lose_all, paused, refusal_of, servers, socket_of
 from tests.support.prometheus import Recording
 
 pytestmark = pytest.mark.usefixtures("without_tls")

@@ -12,7 +12,7 @@ from raftstore import BlockingNode, ClusterConfig, InvalidArgument, Node, local_
 from raftstore.metrics import NodeCollector
 from raftstore.node.http.metrics import ApiMetrics
 from raftstore.testing.files import free_ports
-from tests.store.node.host.rig import CALM, paused, servers
+from tests.node.handles.rig import CALM, paused, servers
 from tests.support.effort import SMALL_STORAGE
 
 pytestmark = pytest.mark.usefixtures("without_tls")

@@ -133,7 +133,7 @@ STEPS = [
         cp -r "$kept"/compiled/{raftstore,*.so} .
         export PYTHONPATH=$out RAFTSTORE_THOROUGH=1
         raftstore --version | grep compiled
-        tests tests/store/{ownership,properties,codec,audit,core,node,raft,storage} --ignore tests/store/node/host
+        tests tests/store/{ownership,properties,codec,audit,core,node,raft,storage} --ignore tests/node/handles
         """,
         needs=["compiled"],
         ignores=PAGES,

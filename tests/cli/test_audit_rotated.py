@@ -12,7 +12,7 @@ from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode
 from raftstore.testing.waiting import until
 from tests.cli.audit_rig import write
-from tests.store.node.one_node import PATIENCE_S, config_in
+from tests.node.one_node import PATIENCE_S, config_in
 from tests.support.fake_cluster import cli
 
 WAYS = ["copytruncate", "create", "nocreate\ncompress"]

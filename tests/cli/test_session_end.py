@@ -13,7 +13,7 @@ from raftstore.cli.main import main
 from raftstore.client import Client
 from raftstore.members import HOLD_VARIABLE
 from raftstore.testing.files import CONFIG_NAME
-from tests.store.node.host.rig import SHORT_LEASE, servers, socket_of
+from tests.node.handles.rig import SHORT_LEASE, servers, socket_of
 
 
 async def end(server, *arguments):

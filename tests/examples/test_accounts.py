@@ -13,7 +13,7 @@ from examples.recipes.devices import DEVICES_MAX, ids_of, reclaim_slot
 from examples.recipes.quota import GRANT_BYTES, Allowance
 from examples.recipes.slot_addresses import POOL, SLOTS, address_of, session_id_of
 from raftstore import Rejected, SessionState
-from tests.store.node.host.rig import address, both_hosts, servers
+from tests.node.handles.rig import address, both_hosts, servers
 
 PACKET_BYTES = 1_000
 QUOTA_BYTES = 2_500 * PACKET_BYTES  # more than two grants

@@ -10,7 +10,7 @@ from examples.recipes.devices import end_all_sessions, log_in_device, reclaim_sl
 from examples.recipes.rebalance import rebalance
 from raftstore import Reason
 from raftstore.testing.waiting import until
-from tests.store.node.host.rig import SHORT_LEASE, address, both_hosts, refusal_of, servers
+from tests.node.handles.rig import SHORT_LEASE, address, both_hosts, refusal_of, servers
 
 
 async def test_the_quick_unit_test_passes():

@@ -15,7 +15,7 @@ from examples.recipes.resume import resume_or_log_in
 from examples.recipes.shards import host_for
 from raftstore import Rejected
 from raftstore.testing.waiting import until
-from tests.store.node.host.rig import address, servers
+from tests.node.handles.rig import address, servers
 
 
 @pytest.mark.parametrize("dies", [False, True])

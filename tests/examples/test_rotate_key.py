@@ -11,7 +11,7 @@ from raftstore import Seal
 from raftstore.client import Client
 from raftstore.node.handles import holder
 from raftstore.testing.waiting import until
-from tests.store.node.host.rig import PATIENCE_MS, address, both_hosts, servers, socket_of
+from tests.node.handles.rig import PATIENCE_MS, address, both_hosts, servers, socket_of
 
 OLD_KEY, NEW_KEY = bytes([1]) * 32, bytes([2]) * 32
 

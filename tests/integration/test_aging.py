@@ -24,7 +24,7 @@ from raftstore.config.tables import SessionsTable, StorageTable, TimingTable
 from raftstore.core.replica import Replica
 from raftstore.node.disk.persistence import POLLS_PER_S
 from raftstore.transport.interfaces import LinkLimits
-from tests.store.node.host.rig import address, servers
+from tests.node.handles.rig import address, servers
 from tests.support.census import census
 
 SCALE = 200

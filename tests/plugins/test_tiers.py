@@ -11,20 +11,20 @@ from tests.plugins.tiers import MARKED_AS_A_WHOLE, ROOT, expensive, names_of
 TEST = re.compile(r"^((?:@.*\n(?:[ )].*\n)*)*)(?:async )?def (test_\w+)", re.MULTILINE)  # with its decorators
 GUARANTEES = {
     "Never two owners": [
-        "tests/store/core/test_never_two.py::test_a_paused_owner_owns_nothing_when_it_wakes_after_its_lease",
-        "tests/store/node/host/test_reconnect.py::test_a_reconnect_at_the_same_node_ends_the_previous_handle",
+        "tests/core/test_never_two.py::test_a_paused_owner_owns_nothing_when_it_wakes_after_its_lease",
+        "tests/node/handles/test_reconnect.py::test_a_reconnect_at_the_same_node_ends_the_previous_handle",
         "tests/gateway/test_clients.py::test_the_next_owner_starts_only_after_the_previous_one_has_stopped",
     ],
     "No lost writes": [
-        "tests/store/core/test_never_two.py::test_killing_all_nodes_at_the_same_time_loses_nothing_acknowledged",
-        "tests/store/hazards/test_files.py::test_h5_nothing_is_acknowledged_before_it_is_on_disk",
+        "tests/core/test_never_two.py::test_killing_all_nodes_at_the_same_time_loses_nothing_acknowledged",
+        "tests/raft/hazards/test_files.py::test_h5_nothing_is_acknowledged_before_it_is_on_disk",
     ],
     "Refuse rather than guess": [
-        "tests/store/core/test_never_two.py::test_a_refusal_is_known_to_all_callers_until_the_majority_is_back",
+        "tests/core/test_never_two.py::test_a_refusal_is_known_to_all_callers_until_the_majority_is_back",
     ],
     "Everything is audited": [
-        "tests/store/node/test_node.py::test_audit_events_are_followed_from_any_number",
-        "tests/store/audit/test_disks.py::test_the_durable_index_never_runs_ahead_of_the_disk",
+        "tests/node/test_node.py::test_audit_events_are_followed_from_any_number",
+        "tests/audit/test_disks.py::test_the_durable_index_never_runs_ahead_of_the_disk",
     ],
 }
 
@@ -61,7 +61,7 @@ def test_each_package_has_quick_tests():
     packages = {file.parent.relative_to(ROOT / "raftstore") for file in ROOT.glob("raftstore/*/__init__.py")}
     packages |= {file.parent.relative_to(ROOT / "raftstore") for file in ROOT.glob("raftstore/store/*/__init__.py")}
     packages -= {Path("audit"), Path("deploy")}  # aliases, and the files that operators copy
-    assert {Path("cli"), Path("store/raft")} <= packages
+    assert {Path("cli"), Path("raft")} <= packages
     assert [name for name in packages - folders if ".".join(["raftstore", *name.parts]) not in texts] == []
 
 

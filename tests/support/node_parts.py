@@ -16,7 +16,7 @@ from raftstore.members import Member
 from raftstore.ownership import SessionRecord, StateMachine
 from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.protocol import ops
-from tests.store.core.asked import Asked
+from tests.core.asked import Asked
 from tests.support.machines import encode_batch, encode_map, pack
 from tests.support.virtual_cluster import make_config
 

@@ -22,7 +22,7 @@ from raftstore.node.environment import local_identity
 from raftstore.ownership import SessionRecord
 from raftstore.transport.hello import judge
 from raftstore.types import Binding
-from tests.store.core.asked import Asked
+from tests.core.asked import Asked
 from tests.support.machines import state_digest
 from tests.support.virtual_disk import VirtualDisk
 

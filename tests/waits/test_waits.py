@@ -15,8 +15,8 @@ FOREVER_S = 290  # on the virtual clock, where an endless wait would otherwise t
 
 # These need a browser, a namespace, a gateway or another rig, so their tests are where those fixtures are.
 ELSEWHERE = {
-    "node: a snapshot's next chunk": "store/raft/test_snapshots.py::test_a_lost_chunk_is_noticed_and_sent_again",
-    "node: a request to its API": "store/admin/test_server.py::test_a_partial_request_holds_no_slot_and_times_out",
+    "node: a snapshot's next chunk": "raft/test_snapshots.py::test_a_lost_chunk_is_noticed_and_sent_again",
+    "node: a request to its API": "node/http/test_server.py::test_a_partial_request_holds_no_slot_and_times_out",
     "node: a request to its health port": "wireguard/test_health_port.py::test_a_caller_that_stays_silent_is_dropped",
     "browser: a poll": "page/test_controls.py::test_silence_makes_the_page_stale_and_aborts_no_change",
     "browser: a hidden tab": "page/test_controls.py::test_a_hidden_tab_gives_no_old_verdict",

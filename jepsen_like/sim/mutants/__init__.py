@@ -7,9 +7,9 @@ checks are unaware of it. The modules of this folder define the mutants by subje
 guarantee, whatever happens, so the simulator cannot detect it. These rules have dedicated tests.
 
 - **A late rejection makes the leader forget what a follower has.** That costs one more message. The follower still
-  keeps what matches. `tests/store/raft/test_progress.py` covers it.
+  keeps what matches. `tests/raft/test_progress.py` covers it.
 - **After a full cluster restart, the leader lets cluster time jump too far.** The ownership machine limits every jump
-  again. `tests/store/core/test_cluster_clock.py` and `tests/store/core/test_leader.py` cover it.
+  again. `tests/core/test_cluster_clock.py` and `tests/core/test_leader.py` cover it.
 - **One of three checks for previous processes is missing.** The other two are enough. `old-incarnation-accepted`
   removes all three.
 - **A node removes a lost session only after the answers of the same entry.** If one of them renews the lease after a
@@ -19,9 +19,9 @@ guarantee, whatever happens, so the simulator cannot detect it. These rules have
 - **An owner responds at its own protocol level, and so not at all during a rise.** The other node reminds it a second
   later. `tests/jepsen_like/sim/test_rise.py` shows the delay.
 - **`keep` lacks the last value.** The owner then saves it like any other.
-  `tests/store/node/host/test_open_releases.py` covers it.
+  `tests/node/handles/test_open_releases.py` covers it.
 - **A leader notifies others of a commit while it still answers reads from memory.** No simulated time passes before it
-  has applied the entry itself. `tests/store/core/test_core.py` covers it.
+  has applied the entry itself. `tests/core/test_core.py` covers it.
 """
 
 from __future__ import annotations
