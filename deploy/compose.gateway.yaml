@@ -1,5 +1,5 @@
 # A WireGuard gateway. Copy this file as compose.yaml into a directory of its own, with the machine's bundle
-# as node.bundle, which must belong to root. "With Docker" in docs/run/containers.md has the steps.
+# as node.bundle, which must belong to root. "With Docker" in docs/operate/containers.md has the steps.
 # It needs Docker 26.1 or later. Debian 12's Docker 20.10 refuses it with: unknown capability: "CAP_BPF"
 name: raftstore # The volume is named after it, so under another name the node would start without its data.
 

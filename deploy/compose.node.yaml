@@ -1,5 +1,5 @@
 # A witness or a plain node. Copy this file as compose.yaml into a directory of its own, with the machine's bundle
-# as node.bundle, which must belong to user 1000. "With Docker" in docs/run/containers.md has the steps.
+# as node.bundle, which must belong to user 1000. "With Docker" in docs/operate/containers.md has the steps.
 name: raftstore # The volume is named after it, so under another name the node would start without its data.
 
 services:

@@ -20,7 +20,7 @@ from tests.support.prometheus import Recording
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
-MANUAL = Path(__file__).parent.parent / "docs/run/monitor.md"
+MANUAL = Path(__file__).parent.parent / "docs/operate/monitor.md"
 MINUTES = 8  # Most rules wait for five.
 NOT_OF_THIS_MACHINE = 'alertname!~"RaftstoreDiskFillsUp|RaftstoreSlowSyncs|RaftstoreSlowOperations"'
 

@@ -17,7 +17,7 @@ MANIFESTS = {
     if name.startswith("kubernetes/")
 }
 SHAPES = ["embedded", "workers"]
-PAGE = (ROOT / "docs/run/kubernetes.md").read_text()
+PAGE = (ROOT / "docs/operate/kubernetes.md").read_text()
 
 
 def pod_of(name):

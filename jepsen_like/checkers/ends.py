@@ -75,7 +75,7 @@ def _covered(story: SessionHistory, call: Event, stories: Sequence[SessionHistor
 
     A cluster that is restored afterwards may have the life again.
 
-    Allowed by docs/reference/special-cases.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`,
+    Allowed by docs/concepts/special-cases.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`,
     it is unknown what the old cluster last acknowledged."
     """
     found = story.found_life(call)
@@ -141,7 +141,7 @@ def _releases_for_ends(story: SessionHistory) -> Iterator[Finding]:
 def _has_rotted(call: Event, returned: Event, faults: Sequence[Event]) -> bool:
     """Whether the node's copy of the session was corrupted during the call. It then looks like a later life.
 
-    Allowed by docs/reference/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects it."
+    Allowed by docs/concepts/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects it."
     """
     rots = (fault for fault in faults if fault["value"].get("kind") == "rot")
     place = f"{call['key']} at {call['node']}"

@@ -129,14 +129,14 @@ def _seizure(event: Event, before: Event, holder: Process | None) -> Seizure | N
     """Return what this transition has to wait for, if anything. `before` is the session's previous one."""
     owner = before["owner"]
     if before["to_state"] == "TERMINATED":
-        # Allowed by docs/reference/special-cases.md, "Ended sessions": "It may be cut off, and unaware that the session
+        # Allowed by docs/concepts/special-cases.md, "Ended sessions": "It may be cut off, and unaware that the session
         # has ended, so the tombstone can be neither revived nor forgotten until that owner's lease has expired, unless
         # the owner has ended the session itself."
         is_own_end = before["node"] == owner and before["op"] != "sweep"
         return None if is_own_end else Seizure(REUSED, event, owner, before["number"])
     if event["op"] == "sweep":
         return Seizure(NOT_LOST, event, owner, before["number"]) if event["reason"] == OWNER_LOST else None
-    # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "The old owner stops acting before it
+    # Allowed by docs/concepts/never-two.md, "Other threats to single ownership": "The old owner stops acting before it
     # asks the cluster to freeze and transfer it."
     if event["owner"] != owner and event["node"] != owner:
         return Seizure(TAKEN_OVER, event, owner, event["number"])
@@ -158,7 +158,7 @@ class Evidence:
         self._ops = by_key(pair(history))
         self._left = {_process(event): event["number"] for event in events if event["event"] == "NodeLeft"}
         # A process of a lost cluster numbers other events, so its reports do not count.
-        # Allowed by docs/reference/special-cases.md, "Restored clusters": "After `raftstore recover` or `snapshot
+        # Allowed by docs/concepts/special-cases.md, "Restored clusters": "After `raftstore recover` or `snapshot
         # restore`, it is unknown what the old cluster last acknowledged."
         joined = {_process(event) for event in events if event["event"] == "NodeJoined"}
         self._reports = [report for report in _reports(history, drift_ppm) if report.process in joined]
@@ -186,7 +186,7 @@ class Evidence:
         number = seizure.event["number"]
         if lease.event_seq >= number or seizure.incarnation not in (None, lease.process[1]):
             return False
-        # Allowed by docs/reference/never-two.md, "Other threats to single ownership": "In a graceful shutdown a process
+        # Allowed by docs/concepts/never-two.md, "Other threats to single ownership": "In a graceful shutdown a process
         # first stops acting and then announces that, which avoids the wait."
         has_left = lease.event_seq < self._left.get(lease.process, 0) < number
         return not has_left and self._has_all_between(lease.event_seq, number)

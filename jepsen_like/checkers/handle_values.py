@@ -59,7 +59,7 @@ def _place(event: Event) -> Place:
 def _restorable(operations: Mapping[Place, Sequence[Operation]], place: Place) -> Iterator[Operation]:
     """A restore forgets what the lost cluster did last, so an inherited life begins with any one of its values.
 
-    Allowed by docs/reference/special-cases.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`,
+    Allowed by docs/concepts/special-cases.md, "Restored clusters": "After `raftstore recover` or `snapshot restore`,
     it is unknown what the old cluster last acknowledged."
     """
     for other, theirs in operations.items():

@@ -102,7 +102,7 @@ def _is_expiring(story: SessionHistory, handle: Handle, listing: Event) -> bool:
 def _has_rotted(listing: Event, key: str, faults: Sequence[Event]) -> bool:
     """Whether the node's copy of the session has been corrupted.
 
-    Allowed by docs/reference/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects it."
+    Allowed by docs/concepts/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects it."
     """
     rots = (fault for fault in faults if fault["value"].get("kind") == "rot" and fault["index"] < listing["index"])
     return any(rot["value"]["detail"] == f"{key} at {listing['node']}" for rot in rots)

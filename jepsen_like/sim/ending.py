@@ -153,9 +153,9 @@ class Ending:
     def _recover_if_most_are_wrong(self) -> None:
         """Act as the operator if a corrupted leader has sent its state to so many nodes that the rest is no majority.
 
-        Allowed by docs/reference/special-cases.md, "State divergence": "While nodes differ and no majority agrees, no
+        Allowed by docs/concepts/special-cases.md, "State divergence": "While nodes differ and no majority agrees, no
         lease is renewed, because it is unknown which node is right."
-        Allowed by docs/reference/special-cases.md, "State divergence": "A state and the copies that others received of
+        Allowed by docs/concepts/special-cases.md, "State divergence": "A state and the copies that others received of
         it as snapshots count as one vote."
         """
         world = self.world
@@ -170,7 +170,7 @@ class Ending:
     def _decide_who_is_wrong(self) -> None:
         """Act as the operator if a node has received a copy of a state since another one was corrupted.
 
-        Allowed by docs/reference/special-cases.md, "State divergence": "Where no majority can decide, an operator gives
+        Allowed by docs/concepts/special-cases.md, "State divergence": "Where no majority can decide, an operator gives
         the faulty node an empty data directory."
         """
         world = self.world

@@ -61,7 +61,7 @@ def with_fitting_stall_limit(timing: TimingTable) -> TimingTable:
 
 SHORT_LEASE_MIN_MS = 100  # 0 is allowed too, and means that there is none
 
-# The [timing] for gateways that have only a logged lease. docs/run/timing.md has its price.
+# The [timing] for gateways that have only a logged lease. docs/operate/timing.md has its price.
 GATEWAY_LEASE_MS = 900
 GATEWAY_TIMING = {
     "lease_ttl_ms": GATEWAY_LEASE_MS,

@@ -63,7 +63,7 @@ def lease_length_ms(params: Params) -> int:
     """Return how long the machine considers a lease valid: its length plus the clock drift, rounded up.
 
     The leaseholder counts from an earlier moment and subtracts the drift, so it stops acting before the machine
-    considers the lease expired. `docs/reference/never-two.md` has the whole argument.
+    considers the lease expired. `docs/concepts/never-two.md` has the whole argument.
     """
     ttl_ms = int(params["lease_ttl_ms"])
     drift_ppm = int(params["max_clock_drift_ppm"])

@@ -12,7 +12,7 @@ neither matters:
   expired, `join` admits no node. No session can therefore be bound, taken over or created while a previous owner may
   still be acting.
 
-docs/reference/special-cases.md has the whole argument.
+docs/concepts/special-cases.md has the whole argument.
 """
 
 from __future__ import annotations

@@ -96,7 +96,7 @@ def test_the_guides_line_for_cron_prints_only_if_there_is_a_problem(tmp_path, st
 @pytest.mark.real_clock
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has the whole loopback network.")
 def test_a_lost_operators_directory_is_rebuilt_from_a_nodes_files(tmp_path):
-    """This follows docs/run/recovery.md. Each node has its own directory, and a TCP port for its API."""
+    """This follows docs/operate/recovery.md. Each node has its own directory, and a TCP port for its API."""
     prefix = f"127.{random.Random(os.getpid()).randrange(1, 250)}.{os.getpid() % 250}"
     lost, new = tmp_path / "lost", tmp_path / "new"
     assert cli("init", str(lost), "--host", ",".join(f"{prefix}.{n}" for n in (1, 2, 3))).exit_code == 0

@@ -150,7 +150,7 @@ async def test_the_example_serves_behind_a_unix_socket_and_reports_its_health(cl
         await until_health_is(web, 200)
 
 
-@pytest.mark.parametrize("text", ["examples/web_worker.py", "docs/run/kubernetes.md"])
+@pytest.mark.parametrize("text", ["examples/web_worker.py", "docs/operate/kubernetes.md"])
 async def test_the_example_stops_although_a_stream_is_open(cluster, web, text):
     """It gets the options that this text gives it, except for its address and its processes."""
     command = re.search(r"web_worker:app(.*)", (ROOT / text).read_text().replace("\\\n", ""))[1]

@@ -1,4 +1,4 @@
-"""The commands of docs/embed/start.md, typed into one shell, print what the page shows."""
+"""The commands of docs/start/start.md, typed into one shell, print what the page shows."""
 
 import os
 import re
@@ -14,7 +14,7 @@ import pytest
 from raftstore.testing.files import free_ports, temporary_directory
 from raftstore.testing.waiting import wait_until
 
-GUIDE = Path(__file__).parents[2] / "docs/embed/start.md"
+GUIDE = Path(__file__).parents[2] / "docs/start/start.md"
 STEP = re.compile(r"^\$ ((?:.*&\n)*.*\n)((?:(?!\$ |```).*\n)*)", re.MULTILINE)
 PROMPT = "<ready>"
 VARYING = {

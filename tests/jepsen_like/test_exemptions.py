@@ -29,7 +29,7 @@ QUOTATION = re.compile(
 # These files name a guide without relying on any of its sentences.
 POINTERS = {
     ("check/__init__.py", "docs/embed/check.md"),  # It tells the reader where the usage is.
-    ("sim/callers/recipe.py", "docs/embed/low-level.md"),  # It is the page's code, which test_recipe.py compares.
+    ("sim/callers/recipe.py", "docs/reference/low-level.md"),  # It is the page's code, which test_recipe.py compares.
 }
 
 
@@ -87,7 +87,7 @@ def test_no_checker_or_scene_relies_on_a_guide() -> None:
 
 
 def test_a_true_quotation_of_a_guide_is_refused() -> None:
-    page, heading = "docs/embed/strategies.md", "Partition policies"
+    page, heading = "docs/concepts/strategies.md", "Partition policies"
     sentence = "Each session keeps the policy with which it was created."
     assert sentence in plain(section(page, heading))
     assert not is_in_the_manual(f'{page}, "{heading}": "{sentence}"')

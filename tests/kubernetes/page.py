@@ -1,4 +1,4 @@
-"""The commands of docs/run/kubernetes.md."""
+"""The commands of docs/operate/kubernetes.md."""
 
 from tests.places.podman_site import blocks
 

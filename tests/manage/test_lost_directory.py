@@ -1,4 +1,4 @@
-"""Rebuilds the operator's directory from a node's files while other nodes are dead, as in docs/run/recovery.md."""
+"""Rebuilds the operator's directory from a node's files while other nodes are dead, as in docs/operate/recovery.md."""
 
 import asyncio
 import shutil

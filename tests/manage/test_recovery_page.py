@@ -1,4 +1,4 @@
-"""Types the commands of "Recover from one survivor" in docs/run/recovery.md, on a cluster of real nodes."""
+"""Types the commands of "Recover from one survivor" in docs/operate/recovery.md, on a cluster of real nodes."""
 
 import asyncio
 import shlex

@@ -5,7 +5,7 @@ import yaml
 
 from tests.wireguard.documented import ROOT
 
-PAGE = (ROOT / "docs/run/containers.md").read_text()
+PAGE = (ROOT / "docs/operate/containers.md").read_text()
 ROLES = ("gateway", "node")
 
 

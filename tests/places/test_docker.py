@@ -1,4 +1,4 @@
-"""Follows "With Docker" in docs/run/containers.md on three real engines.
+"""Follows "With Docker" in docs/operate/containers.md on three real engines.
 
 The tests cover a download through a kill, the cron jobs, the fallback, `uninstall`, and the firewall advice for Docker
 and ufw.
@@ -26,7 +26,7 @@ from tests.wireguard.rig import sh
 pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(1_800)]
 
 PROGRAMS = ("dpkg-scanpackages", "iptables", "mmdebstrap", "runc", "systemd-analyze", "ufw", "wg-quick", "wireguard-go")
-PAGE = (ROOT / "docs/run/containers.md").read_text()
+PAGE = (ROOT / "docs/operate/containers.md").read_text()
 INIT, _, _, ADD_LAPTOP, _, MOVE = blocks("first-vpn.md", "Set up")
 GATEWAYS, WITNESS, FORWARD, START = blocks("containers.md", "With Docker")
 BUILD = GATEWAYS.splitlines()[1]

@@ -1,6 +1,6 @@
 """Runs the image's entry point without a container engine, on three machines in network namespaces.
 
-Each node gets what docs/run/containers.md gives its container: the user, the capabilities, a read-only root and a
+Each node gets what docs/operate/containers.md gives its container: the user, the capabilities, a read-only root and a
 volume.
 """
 
@@ -22,7 +22,7 @@ from tests.wireguard.rig import sh
 
 pytestmark = [pytest.mark.real_clock, pytest.mark.skipif(os.geteuid() != 0, reason="this needs root")]
 
-PAGE = (ROOT / "docs/run/containers.md").read_text()
+PAGE = (ROOT / "docs/operate/containers.md").read_text()
 GUIDE = (ROOT / "docs/run/first-vpn.md").read_text()
 INIT = ["init", ".", *re.search(r"^raftstore init gw (.*\\\n.*)", GUIDE, re.MULTILINE)[1].replace("\\\n", "").split()]
 CAPABILITIES = ",+".join(["-all", *re.search(r"--cap-add (\S+)", PAGE)[1].lower().split(",")])

@@ -1,4 +1,4 @@
-"""Builds the image, and follows docs/run/containers.md and the procedures of other pages with Podman."""
+"""Builds the image, and follows docs/operate/containers.md and the procedures of other pages with Podman."""
 
 import json
 import os
@@ -28,9 +28,9 @@ from tests.wireguard.rig import sh
 pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(1_200)]
 
 INIT, START, _, ADD_LAPTOP, _, MOVE = blocks("first-vpn.md", "Set up")
-SECRET = re.search(r"^    (--secret .*\n.*)", (ROOT / "docs/run/containers.md").read_text(), re.MULTILINE)[1]
-START_OVER = re.search(r"    raftstore uninstall\n(    .*\n)+", (ROOT / "docs/run/deploy.md").read_text())[0]
-ADD_BOTO3 = re.search("`RUN (.*?boto3)`", (ROOT / "docs/run/containers.md").read_text())[1]
+SECRET = re.search(r"^    (--secret .*\n.*)", (ROOT / "docs/operate/containers.md").read_text(), re.MULTILINE)[1]
+START_OVER = re.search(r"    raftstore uninstall\n(    .*\n)+", (ROOT / "docs/operate/deploy.md").read_text())[0]
+ADD_BOTO3 = re.search("`RUN (.*?boto3)`", (ROOT / "docs/operate/containers.md").read_text())[1]
 RUN_ALONE = "unshare --net podman run --rm --network host"
 ROUTER = "10.0.0.254"
 STATE = "podman inspect --format '{{.State.Status}} {{.RestartCount}} {{.State.ExitCode}}' raftstore"
@@ -216,7 +216,7 @@ def try_a_lockout_under_sudo(site):
 
 
 def serve_the_page(site):
-    command = re.search(r"ssh .*\n +(raftstore page .*)", (ROOT / "docs/run/maintain.md").read_text())[1]
+    command = re.search(r"ssh .*\n +(raftstore page .*)", (ROOT / "docs/operate/maintain.md").read_text())[1]
     site.type("vpn-1", f"{command} >url 2>&1 & echo $! >pid")
     site.repeat("vpn-1", 'curl --fail "$(grep ^http url)"')
     site.type("vpn-1", "kill $(cat pid)")

@@ -91,7 +91,7 @@ def test_a_rollback_stops_enforcing_networks(last_release, network):
 
 @pytest.mark.parametrize("network", [Lan], indirect=True)
 def test_a_download_survives_the_upgrade_in_floating_mode(last_release, network):
-    """Each gateway is replaced while it holds the virtual IP, as docs/run/upgrading.md says."""
+    """Each gateway is replaced while it holds the virtual IP, as docs/operate/upgrading.md says."""
     with gateways(last_release, network, "--mode", "floating") as cluster:
         cluster.begin(last_release)
         make_device(network.near).connect(cluster.run(last_release, "wireguard", "add", CLIENT))

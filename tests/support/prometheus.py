@@ -12,7 +12,7 @@ from raftstore import deploy
 
 RULES = deploy.path("alerts.yml")
 METRICS_IN_RULES = {"up", *re.findall(r"raftstore_\w+", RULES.read_text())}  # Other series would only cost time.
-EVALUATION_S = 5  # as in docs/run/monitor.md
+EVALUATION_S = 5  # as in docs/operate/monitor.md
 
 
 def promtool(*words):

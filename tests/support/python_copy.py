@@ -1,6 +1,6 @@
 """Copies the Python that runs this file into a root file system: python tests/support/python_copy.py ROOT
 
-Debian has no Python that is new enough, so the copy stands in for that of docs/run/deploy.md, and that of the base
+Debian has no Python that is new enough, so the copy stands in for that of docs/operate/deploy.md, and that of the base
 image. Like the latter it has no bytecode. A distribution's own Python does not work, because it is spread over /usr.
 """
 

@@ -1,4 +1,4 @@
-"""Follows docs/run/maintain.md in an office that has migrated to raftstore.
+"""Follows docs/operate/maintain.md in an office that has migrated to raftstore.
 
 Both gateways must serve after each change.
 """

@@ -1,4 +1,4 @@
-"""The recipe from docs/embed/low-level.md, "Release a session before it leaves", as the simulator runs it.
+"""The recipe from docs/reference/low-level.md, "Release a session before it leaves", as the simulator runs it.
 
 A test checks that the page matches the body of `follow_recipe` line by line, so change both together.
 """

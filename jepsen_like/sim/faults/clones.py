@@ -175,7 +175,7 @@ def _dials(clone: Clone) -> Iterable[str]:
 def _could_refuse(peer: Process, clone: Clone) -> bool:
     """Whether the clone dials this peer, and the peer can decide.
 
-    Allowed by docs/reference/special-cases.md, "Copied machines": "A peer whose cluster map is older than the new
+    Allowed by docs/concepts/special-cases.md, "Copied machines": "A peer whose cluster map is older than the new
     process's may have an outdated address, so it neither admits nor stops that process until it has caught up."
     """
     if clone.links is None or peer.node_id not in _dials(clone):

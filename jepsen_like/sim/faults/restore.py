@@ -7,7 +7,7 @@ the new cluster. An operator gives them empty disks, and the old disks may retur
 A majority of the old data directories never runs again. A lagging node may still use an old cluster map, so this
 applies to every map that was ever in a log.
 
-Allowed by docs/reference/never-two.md, "Assumptions": "Operators meet the conditions that no program can check: before
+Allowed by docs/concepts/never-two.md, "Assumptions": "Operators meet the conditions that no program can check: before
 a takeover from a gateway without a gate, and before a restore."
 """
 

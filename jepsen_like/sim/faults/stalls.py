@@ -48,7 +48,7 @@ class StallFaults(FaultBase):
 def _outlasts(process: Process, ms: int) -> bool:
     """Whether the process has a short lease with its full reserve, and a logged lease that lasts `ms` longer."""
     core = process.core
-    # Allowed by docs/reference/special-cases.md, "The short lease": "It forgets its logged lease then, and also when it
+    # Allowed by docs/concepts/special-cases.md, "The short lease": "It forgets its logged lease then, and also when it
     # installs a snapshot." Such a lease is void at once, although its expiry stays in place until the next tick.
     if core.lease.logged.early_ends != core.replica.early_ends:
         return False

@@ -256,7 +256,7 @@ class StopWatch:
     def _has_rotted(self, process: Process, session_id: str) -> bool:
         """Whether the node's copy of the session was corrupted.
 
-        Allowed by docs/reference/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects
+        Allowed by docs/concepts/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects
         it."
         """
         faults = (event["value"] for event in self._events("fault"))

@@ -1,4 +1,4 @@
-"""Defects in cluster restore. Each removes one of the restore rules in docs/reference/special-cases.md."""
+"""Defects in cluster restore. Each removes one of the restore rules in docs/concepts/special-cases.md."""
 
 from __future__ import annotations
 

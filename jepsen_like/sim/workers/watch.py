@@ -44,10 +44,10 @@ class WorkerWatch:
         for session_id in owned.lacking(bindings.index.live.keys()):
             handle = bindings.index.live[session_id].handle
             # After a gap in the lease the handles end in slices. Until then their worker must get no new deadline.
-            # Allowed by docs/reference/special-cases.md, "Slow workers": "Until each of those handles has ended and its
+            # Allowed by docs/concepts/special-cases.md, "Slow workers": "Until each of those handles has ended and its
             # event is queued, the node answers requests for a deadline with 0."
             has_had_gap = bindings.is_fencing and not self._has_deadline(process, handle.worker.requests.asked_by)
-            # Allowed by docs/reference/never-two.md, "Workers": "The deadline ends before the node's right does."
+            # Allowed by docs/concepts/never-two.md, "Workers": "The deadline ends before the node's right does."
             has_lease = owned.own_until_ns > process.loop.clock() and not has_had_gap
             if handle.reason is None and has_lease:
                 self._world.violation(
@@ -63,7 +63,7 @@ class WorkerWatch:
         """Check that the worker had a reason to lose its deadline.
 
         Allowed by docs/reference/hosts.md, "When a worker or its node fails": "A worker stops, dies or hangs."
-        Allowed by docs/reference/special-cases.md, "Slow workers": "The worker is paused, or reads slowly. A late
+        Allowed by docs/concepts/special-cases.md, "Slow workers": "The worker is paused, or reads slowly. A late
         answer only shortens its deadline, by rule 1."
         Allowed by docs/reference/worker-protocol.md, "The rules": "When the connection ends, drop all handles and the
         deadline."

@@ -25,7 +25,7 @@ safe, even though the worker and its node may each be paused, killed or slow:
 Handles and deadlines belong to one connection, so a deadline after a reconnect, or from a restarted node, revives no
 old handle.
 
-"Slow workers" in docs/reference/special-cases.md applies these rules to the cases that users see. The others are:
+"Slow workers" in docs/concepts/special-cases.md applies these rules to the cases that users see. The others are:
 
 - **The node's lease lapses and comes back.** The lapse ends all handles. Their events precede each deadline from the
   new lease. A session that is still here gets a new handle.

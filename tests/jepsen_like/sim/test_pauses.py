@@ -47,7 +47,7 @@ def outage_after_a_kill_ms(plan, phase_ms):
 
 @pytest.mark.parametrize("limit_ms", [None, 1_000])
 def test_a_dead_workers_client_waits_no_longer_than_the_stall_limit(limit_ms):
-    """With `-s` it prints the figures of docs/reference/performance.md."""
+    """With `-s` it prints the figures of docs/concepts/performance.md."""
     plan = with_default_limit(workers=2)
     if limit_ms is not None:
         plan = replace(plan, stall_limit_follows=False, timing=plan.timing | {"loop_stall_max_ms": limit_ms})

@@ -14,7 +14,7 @@ from jepsen_like.sim.plans.plan import draw
 from jepsen_like.sim.run import run_plan
 from jepsen_like.sim.schedules import run_schedule
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/embed/low-level.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/low-level.md"
 OUTAGE = "not-named-after-an-outage"
 
 
