@@ -79,17 +79,14 @@ async def main():
         await serve(host)
 """
 
-OF_A_WORKER = {
-    *("client", "client.worker", "protocol", "system"),
-    *("store", "store.node", "store.node.host", "store.node.intake", "store.node.serving", "store.node.workers"),
-}
+OF_A_WORKER = {"client", "host", "host.worker", "protocol", "system"}
 OF_AN_EMBEDDER = {
     *("config", "members", "protocol", "system"),
-    *("store", "store.audit", "store.core", "store.ownership", "store.raft", "store.storage", "store.transport"),
-    *("store.node", "store.node.disk", "store.node.host", "store.node.intake", "store.node.moves"),
-    "store.node.serving",
+    *("audit", "core", "ownership", "raft", "storage", "transport"),
+    *("host", "node", "node.disk", "node.handles", "node.moves", "node.moves.hand_over", "node.requests"),
+    "node.serving",
 }
-OF_THE_API = {"store.admin", "store.node.workers"}
+OF_THE_API = {"node.http", "node.workers"}
 
 
 def loaded_by(program, *arguments, directory):

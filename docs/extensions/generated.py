@@ -170,7 +170,7 @@ class ConstantReference(Generated):
     def lines(self) -> Iterator[str]:
         packages: dict[str, list[tuple[str, str, str]]] = {}
         for one in lists.constants():
-            package = "/".join(one.file.parent.parts[: 3 if one.file.parts[1] == "store" else 2])
+            package = "/".join(one.file.parent.parts[: 3 if one.file.parts[1] == "node" else 2])
             packages.setdefault(package, []).append(
                 (f"`{one.name}` in {plain(one.file.name)}", one.value, plain(one.comment))
             )

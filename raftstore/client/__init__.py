@@ -1,7 +1,7 @@
 """A client for a node's HTTP API. It offers `Node`'s methods and errors to any other process.
 
 A client can manage sessions, but it cannot act for them, because it holds no lease. A process that serves sessions uses
-`worker/` instead.
+`WorkerHost` instead.
 """
 
 from typing import TYPE_CHECKING

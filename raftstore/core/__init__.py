@@ -15,19 +15,19 @@ passes through them in this order:
 run the same code as a real node.
 
 docs/internals/architecture.md follows a `reattach` through ten steps. This table gives the code of each.
-`session_ops.py` and `protocol/ops.py` are in raftstore/, and all other paths are under raftstore/store/.
+All paths are under raftstore/.
 
 | step | start at | which uses |
 |---|---|---|
 | 1 check | `SessionOps.reattach` in `session_ops.py`, `Node._do` | `Requests.make`, `protocol/ops.py` |
-| 2 refuse or accept | `Admission.submit` in `node/intake/admission.py`, on the node's thread | `Core.submit` |
+| 2 refuse or accept | `Admission.submit` in `node/requests/admission.py`, on the node's thread | `Core.submit` |
 | 3 group | `PeerExchange.forward` | `Proposals.take` |
 | 4 one entry | `LeaderDuties.propose` | `ownership/batches.py` |
 | 5 send | `_flush_appends` in `raft/replication.py` | `raft/messages.py`, `transport/links.py` |
-| 6 write | `HardenedJournal.submit` in `raft/journal.py` | `node/disk/persistence.py`, `storage/worker.py`, `wal.py` |
+| 6 write | `HardenedJournal.submit` in `raft/journal.py` | `node/disk/persistence.py`, `storage/writer.py`, `wal.py` |
 | 7 commit, 8 notify | `_advance_commit` and `_feed` in `raft/replication.py` | |
 | 9 apply | `Replica.apply` | `ownership/machine.py`, `ownership/transitions.py` |
 | 10 answer | `Replica._settle` | `Owned.grant` |
 
-A request reaches the node's thread through `node/intake/bridge.py`, and its answer returns the same way.
+A request reaches the node's thread through `system/bridge.py`, and its answer returns the same way.
 """

@@ -66,7 +66,7 @@ from raftstore.raft.node import HardenedSyncObj
 from raftstore.raft.pysyncobj_adapter import InvariantViolation, RaftTiming
 from raftstore.raft.replication import CommitsForgotten
 from raftstore.raft.snapshots import SnapshotStore
-from raftstore.storage import markers as marks
+from raftstore.storage import markers
 from raftstore.system.clock import Clock
 from raftstore.types import Reason
 
@@ -565,9 +565,9 @@ class Core:
         """
         news = f"{peer_id} belongs to a cluster that `raftstore recover` or `snapshot restore` created from this one"
         directory = str(self.file_config.node(self.node_id).data_dir)
-        detail = f"{news}; {marks.remedy_for_replaced(directory)}"
+        detail = f"{news}; {markers.remedy_for_replaced(directory)}"
         self._guard(self.mark_replaced, detail)
-        self.fail(marks.CLUSTER_REPLACED, detail)
+        self.fail(markers.CLUSTER_REPLACED, detail)
 
     def refused_as_duplicate(self, peer_id: str, detail: str, evidence: int) -> None:
         """Stop permanently, because this process would otherwise take the original's place at its next restart.
@@ -578,8 +578,8 @@ class Core:
             return
         own = self.file_config.node(self.node_id)
         is_marked = needs_mark(evidence, has_joined=bool(self.raft.cluster_id), was_admitted=self._was_admitted)
-        mark = str(own.data_dir / marks.COPY_MARK) if is_marked else None
-        remedy = marks.remedy_for_copy(evidence, self.node_id, str(own.peer), mark)
+        mark = str(own.data_dir / markers.COPY_MARK) if is_marked else None
+        remedy = markers.remedy_for_copy(evidence, self.node_id, str(own.peer), mark)
         text = f"{peer_id} refuses this process, because {detail}; {remedy}"
         if is_marked:
             self._guard(self.mark_copied, text)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from raftstore.core import leader
 from raftstore.raft.journal import REGULAR, HardenedJournal
-from raftstore.storage import markers as marks
+from raftstore.storage import markers
 
 if TYPE_CHECKING:
     from raftstore.core.core import Core
@@ -51,10 +51,10 @@ class ForgottenCommits:
         """Stop this node permanently, even across restarts, and tell its peers why."""
         core = self._core
         directory = str(core.file_config.node(core.node_id).data_dir)
-        detail = f"{proof}; {marks.remedy_for_forgotten(directory)}"
+        detail = f"{proof}; {markers.remedy_for_forgotten(directory)}"
         core.run_and_send(lambda: self.mark(detail))
         core.run_and_send(lambda: core.exchange.broadcast({"type": "keeps_commits", "incarnation": core.incarnation}))
-        core.fail(marks.COMMITS_FORGOTTEN, detail)
+        core.fail(markers.COMMITS_FORGOTTEN, detail)
 
     def peer_stopped(self, peer_id: str, incarnation: int) -> None:
         """Record that a peer has stopped, because it has committed entries that its leader lacks."""

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 GROUPS_IN_FLIGHT_MAX = 4  # With this many groups in flight, operations accumulate for the next one.
 UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. At this limit, new ones are refused.
 # The extra allowance of operations for a gateway, a drain or a takeover, so that callers cannot crowd out renewals and
-# moves (node/overload.py). The next one is refused with OVERLOADED.
+# moves (node/requests/overload.py). The next one is refused with OVERLOADED.
 UPKEEP_OPS_MAX = 8_192
 DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome` after their callers were answered "unknown"
 

@@ -1,8 +1,8 @@
 """Gateways decide which clients' packets pass on this machine, and ensure that they pass nowhere else.
 
 There are two kinds. `Gateway` serves the clients of the shared table with a data path that a subclass implements.
-`Hook` serves the clients that arrive at any VPN, by calling a program. docs/internals/recipes.md says which one to
-build on.
+`Hook`, in `raftstore/hook/`, serves the clients that arrive at any VPN, by calling a program.
+docs/internals/recipes.md says which one to build on.
 
 Both reach their node only through `raftstore/node/gateway_api.py`, and share these parts:
 
@@ -31,15 +31,6 @@ Both reach their node only through `raftstore/node/gateway_api.py`, and share th
 | `standby.py` | The clients of a warm standby, behind its closed gate. **Explains why their packets cannot pass.** |
 | `user_space.py` | The gate of a data path that checks before each packet. **Explains what it cannot block.** |
 | `modes/` | Which gateways a client's packets reach. A mode can only make requests. |
-
-`Hook` adds these:
-
-| file | job |
-|---|---|
-| `gateway.py` | Acquires and releases sessions as they come and go. **Has its own safety argument.** |
-| `program.py` | Runs the program. |
-| `comparison.py` | How the VPN's connections differ from the sessions, as a function of typed values. |
-| `watch.py` | Collects those values, corrects the differences, and warns. |
 """
 
 from raftstore.gateway.api import Gateway

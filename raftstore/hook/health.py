@@ -1,4 +1,4 @@
-"""The health of a gateway with a hook. `health.py` has the rules that it shares with the other gateways.
+"""The health of a gateway with a hook. `raftstore/gateway/health.py` has the rules that all gateways share.
 
 | fault | rank | while a healthier gateway is up, logins go there, and its clients |
 |---|---|---|

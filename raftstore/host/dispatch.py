@@ -2,8 +2,8 @@
 
 Callbacks run on the application's event loop, never on the node's. If a callback raises an exception, it is logged, and
 all other callbacks are still called. They start in the order of the events. An `async def` continues as a task
-(callbacks.py), and the node waits for it wherever a guarantee depends on it: for `on_fenced` before announcing that it
-has left, for `on_late_commit` before acting for a session, and for `on_release` before giving a session up
+(callback_checks.py), and the node waits for it wherever a guarantee depends on it: for `on_fenced` before announcing
+that it has left, for `on_late_commit` before acting for a session, and for `on_release` before giving a session up
 (releases.py).
 
 A `BlockingNode` runs its calls on that loop, so its callbacks are forwarded from there to `CallbackThreads`.

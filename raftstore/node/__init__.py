@@ -1,18 +1,20 @@
 """A running node: the core with its threads, its disk, its connections, and the methods that an application calls.
 
 An application calls `Node` in `node.py`, or `BlockingNode` in `blocking.py` if it uses threads instead of an event
-loop. `runtime.py` starts and stops the parts below, and `environment.py` creates what the simulator replaces. Gateways
-use `gateway_api.py`, and `raftstore run` uses `service_api.py`. `status.py` and `settled_check.py` have the health checks,
-and `health_port.py` serves them.
+loop. `session_host.py` adds `SessionHost`. `runtime.py` assembles the parts below, `shutdown.py` stops them, and
+`environment.py` creates what the simulator replaces. Gateways use `gateway_api.py`, and `raftstore run` uses
+`service_api.py`. `status.py` and `settled_check.py` have the health checks, and `health_port.py` serves them.
 
 Each part imports only those below it, even for its annotations:
 
 | part | job |
 |---|---|
-| `host/` | handles. `session_host.py` offers them as `SessionHost`, and `workers/` to other processes. |
-| `moves/` | how sessions move |
+| `http/` | the HTTP API, with its metrics |
+| `workers/` | handles for other processes |
+| `handles/` | handles: login, reconnect and release |
+| `moves/` | how sessions move: hand-over, migration, drain and takeover |
 | `serving/` | who serves them |
-| `intake/` | how requests get in |
+| `requests/` | how requests get in |
 | `disk/` | the log and the snapshots. It needs none of the other parts. |
 
 Unless it has the process to itself, the node runs its own event loop in a dedicated thread. An operation such as
@@ -20,6 +22,9 @@ Unless it has the process to itself, the node runs its own event loop in a dedic
 
 1. `raftstore/session_ops.py` defines the method, which `Node` inherits. It calls `Node._do`.
 2. `Requests` in `raftstore/core/proposals.py` validates the arguments.
-3. `intake/bridge.py` carries the request to the node's thread, and the result back.
-4. `intake/admission.py` refuses what this node cannot accept, and passes the rest to the core (`raftstore/core`).
+3. `raftstore/system/bridge.py` carries the request to the node's thread, and the result back.
+4. `requests/admission.py` refuses what this node cannot accept, and passes the rest to `raftstore/core`.
+
+The node touches no device and forwards no packet, but it does know about gateways. It replicates their reports, refuses
+to take clients from one without a gate, and places the leader with regard to the virtual IP.
 """

@@ -39,7 +39,7 @@ from raftstore.node.handles.server import HandleServer
 from raftstore.node.moves.drain import Drain, StickyDrain
 from raftstore.node.moves.hand_over.owner import HandOvers
 from raftstore.node.moves.takeover import Takeovers
-from raftstore.node.requests import polling as waiting
+from raftstore.node.requests import polling
 from raftstore.node.requests.listing import EventStream
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.node.shutdown import LastReleases
@@ -215,7 +215,7 @@ class Runtime(ServingNode):
 
         After `wait_ms` milliseconds, raises Unavailable with the reason. Raises StorageError if the node has failed.
         """
-        await waiting.becomes_true(self.core, lambda: self.core.why_refused() is None, wait_ms)
+        await polling.becomes_true(self.core, lambda: self.core.why_refused() is None, wait_ms)
         if self.failed is not None:
             raise StorageError(f"{self.node_id} has stopped serving. {self.failed[0]}: {self.failed[1]}")
         refusal = self.core.why_refused()
@@ -281,7 +281,7 @@ class Runtime(ServingNode):
             await self._drain_before_stop()
         # The sessions are not served between their release and the `leave`, and an election would add to that time.
         await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
-        await waiting.regains_quorum(core, STOP_STEP_MS)
+        await polling.regains_quorum(core, STOP_STEP_MS)
         core.stop_taking()
         self.comeback.cancel()
         self.takeovers.cancel()
@@ -290,9 +290,9 @@ class Runtime(ServingNode):
         # as soon as that is committed. If any step fails, the node exits silently, and the others wait until its lease
         # expires.
         await self.promises.wait_for_all()
-        can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
+        can_leave = has_released and core.replica.is_joined and await polling.regains_quorum(core, STOP_STEP_MS)
         # A binding may still be in flight. The application must learn of it, and that it has already ended.
-        if can_leave and await waiting.has_answered_all(core, STOP_STEP_MS) and await self._on_fenced_has_finished():
+        if can_leave and await polling.has_answered_all(core, STOP_STEP_MS) and await self._on_fenced_has_finished():
             with suppress(RaftstoreError):  # The others then take over when the lease expires.
                 await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
         core.close("stopped")

@@ -4,9 +4,9 @@ This goes on while the releases make progress, up to an overall limit. Each has 
 task that meets one starts no further release. Async callbacks that hang therefore end the stop.
 
 **Meanwhile the node keeps its lease, and so no other node can take a session.** It therefore still renews its sessions,
-and hands over any whose client has gone elsewhere (../intake/overload.py). That gives nobody a second owner, because a
-hand-over releases its session like any other, and takes the same lock as the stop. A session that the stop has released
-counts as being given up from then on, so a failed hand-over does not bring it back.
+and hands over any whose client has gone elsewhere (node/requests/overload.py). That gives nobody a second owner,
+because a hand-over releases its session like any other, and takes the same lock as the stop. A session that the stop
+has released counts as being given up from then on, so a failed hand-over does not bring it back.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from copy import copy
 
 from raftstore.errors import Unavailable
 from raftstore.host import dispatch
-from raftstore.node.requests import scans as session_lists
+from raftstore.node.requests import scans
 from raftstore.node.requests.scans import for_each, living_sessions
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.ownership import ATTACHED
@@ -88,7 +88,7 @@ class LastReleases:
         by_holder: defaultdict[object, list[str]] = defaultdict(list)
         for session_id in sorted(self._unfinished):
             by_holder[self._node.server.holder_of(session_id)].append(session_id)
-        at_once = session_lists.SESSIONS_AT_ONCE
+        at_once = scans.SESSIONS_AT_ONCE
         share = max(1, at_once // 4, at_once // len(by_holder))
         async with asyncio.TaskGroup() as group:
             for sessions in by_holder.values():

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raftstore.config.timings import keys_of
 from raftstore.core.proposals import BEFORE_PROPOSAL
 from raftstore.errors import Unavailable
-from raftstore.node.requests import ungated as holds
+from raftstore.node.requests import ungated
 from raftstore.node.requests.scans import living, swept
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.gateway_reports import GatewayReport
@@ -300,7 +300,7 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
 
 def _about_lost_owner(runtime: Runtime, owner: str) -> str:
     if may_serve(runtime.machine, owner):
-        return holds.advice(Hold(owner, Reason.OWNERSHIP_CONFLICT))
+        return ungated.advice(Hold(owner, Reason.OWNERSHIP_CONFLICT))
     return f"its owner {owner} is gone and has no lease; start it, or run: raftstore failover --from {owner}"
 
 

@@ -333,7 +333,7 @@ class Operation:
     | `takes_over` | It takes a living session from another node, or ends it there. |
     | `connects` | A host proposes it when a client logs in or reconnects. |
     | `rebinds` | A low-level caller replaces a binding with it, so it is refused while a worker serves the session. |
-    | `despite_the_disk` | A node whose disk is nearly full or slow still accepts it (`node/intake/overload.py`). |
+    | `despite_the_disk` | A node whose disk is nearly full or slow still accepts it (`node/requests/overload.py`). |
     | `is_bulk` | It may not fit into the smallest log entry. |
     | `asks_for_lease` | A node needs no lease for it, and sends it ahead of all others. |
 
@@ -349,7 +349,7 @@ class Operation:
     | `moves` | It gives one session to another node, so sticky nodes refuse it. |
     | `changes_table` | It changes the shared table. |
 
-    A session's next handle waits for the undecided writes of the previous one (`node/host/pending_writes.py`). Every
+    A session's next handle waits for the undecided writes of the previous one (`node/handles/pending_writes.py`). Every
     operation on a session counts as a write unless it gives up, has a `binding` or a `to`, or says `is_write=False`.
 
     Some field names are significant. An operation on a session starts with `session_id`, and one that gives the session

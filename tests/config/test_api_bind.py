@@ -16,7 +16,7 @@ from raftstore.manage.members.node_files import prepare
 from raftstore.manage.new_cluster import create_cluster
 from raftstore.members import VOTER, Member
 
-MANUAL = Path(__file__).parents[2] / "docs" / "run" / "deploy.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "operate" / "deploy.md"
 [PRINTED] = tomllib.loads(re.search(r"(?s)## Nodes behind NAT.*?```toml\n(.*?)```", MANUAL.read_text())[1])["node"]
 
 

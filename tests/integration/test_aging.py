@@ -66,7 +66,7 @@ MULTIPLIED = (
     "core.lease.OWN_TIMEOUT_MS",
     "core.replica.COMPARE_EVERY_MS",
     "core.replica.OWN_TIMEOUT_MS",
-    "node.host.review.REVIEW_INTERVAL_S",
+    "node.handles.reconciler.REVIEW_INTERVAL_S",
     "ownership.sweep.SLOT_MS",
 )
 DIVIDED = (
@@ -103,7 +103,7 @@ class Hour:
 def scale_down(patch):
     """Apply SCALE to the limits and periods that `cluster.conf` has no key for."""
     for path in (*MULTIPLIED, *DIVIDED):
-        module_name, _, name = f"raftstore.store.{path}".rpartition(".")
+        module_name, _, name = f"raftstore.{path}".rpartition(".")
         module = import_module(module_name)
         value = getattr(module, name)
         patch.setattr(module, name, value * SCALE if path in MULTIPLIED else max(1, value // SCALE))

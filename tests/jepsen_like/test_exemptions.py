@@ -23,13 +23,13 @@ import raftstore
 ROOT = Path(__file__).parents[2]
 LISTS = runpy.run_path(str(ROOT / "docs/extensions/lists.py"))
 QUOTATION = re.compile(
-    r'(?:(?P<page>docs/reference/[\w-]+\.md), "(?P<heading>[^"]+)"|`(?P<name>[\w.]+)`): "(?P<sentence>[^"]+\.)"'
+    r'(?:(?P<page>docs/(?:reference|concepts)/[\w-]+\.md), "(?P<heading>[^"]+)"|`(?P<name>[\w.]+)`): '
+    r'"(?P<sentence>[^"]+\.)"'
 )
 
-# These files name a guide without relying on any of its sentences.
+# This file names a guide without relying on any of its sentences.
 POINTERS = {
     ("check/__init__.py", "docs/embed/check.md"),  # It tells the reader where the usage is.
-    ("sim/callers/recipe.py", "docs/reference/low-level.md"),  # It is the page's code, which test_recipe.py compares.
 }
 
 
@@ -81,14 +81,14 @@ def test_no_checker_or_scene_relies_on_a_guide() -> None:
     named = {
         (str(path.relative_to(package)), page)
         for path in package.rglob("*.py")
-        for page in re.findall(r"docs/(?!reference/|internals/)[\w/-]+\.md", path.read_text())
+        for page in re.findall(r"docs/(?!reference/|concepts/|internals/)[\w/-]+\.md", path.read_text())
     }
     assert named == POINTERS
 
 
 def test_a_true_quotation_of_a_guide_is_refused() -> None:
-    page, heading = "docs/concepts/strategies.md", "Partition policies"
-    sentence = "Each session keeps the policy with which it was created."
+    page, heading = "docs/embed/routing.md", "Routing and load balancers"
+    sentence = "`raftstore route ID` prints the node."
     assert sentence in plain(section(page, heading))
     assert not is_in_the_manual(f'{page}, "{heading}": "{sentence}"')
 

@@ -1,4 +1,4 @@
-"""Follows docs/operate/kubernetes.md while clients use the servers. Each test continues with the previous one's cluster.
+"""Follows the page on Kubernetes while clients use the servers. Each test continues with the previous one's cluster.
 
 While pods are updated, evicted and deleted, clients log in, hold a session at each pod, and move one between them. The
 tests fail if a held session ends before its pod is stopped, if a login is lost, or if the previous pod still answers

@@ -98,7 +98,8 @@ BOOT = """
 
 def blocks(page, heading):
     """Return the shell blocks in this section of a page in docs/run."""
-    section = (ROOT / "docs/run" / page).read_text().partition(f"# {heading}\n")[2].partition("\n##")[0]
+    [path] = ROOT.glob(f"docs/*/{page}")
+    section = path.read_text().partition(f"# {heading}\n")[2].partition("\n##")[0]
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
 

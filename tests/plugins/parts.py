@@ -34,7 +34,10 @@ ON_ANY_CLOCK = {
     "systemd": ["systemd/"],
 }
 ON_THE_REAL_CLOCK = {
-    "store-tests": ["client/", "config/", "integration/", "members/", "routing/", "store/", "system/"],
+    "store-tests": [
+        *("audit/", "client/", "config/", "core/", "integration/", "members/", "node/", "ownership/", "properties/"),
+        *("protocol/", "raft/", "routing/", "storage/", "system/", "transport/"),
+    ],
     "gateway-tests": ["gateway/", "hook/", "wireguard/"],
     "tool-tests": [
         "ci/",

@@ -53,14 +53,13 @@ def test_each_entry_of_the_list_names_a_test():
 
 
 def test_each_package_has_quick_tests():
-    """They are in the folder of its name, or they import it. Two packages have no logic to test."""
+    """They are in the folder of its name, or they import it. One package has no logic to test."""
     files = [file.relative_to(ROOT).as_posix() for file in ROOT.glob("tests/**/test_*.py")]
     quick = [file for file in files if quick_tests_in(file)]
     texts = "".join((ROOT / file).read_text() for file in quick)
     folders = {Path(file).parent.relative_to("tests") for file in quick}
     packages = {file.parent.relative_to(ROOT / "raftstore") for file in ROOT.glob("raftstore/*/__init__.py")}
-    packages |= {file.parent.relative_to(ROOT / "raftstore") for file in ROOT.glob("raftstore/store/*/__init__.py")}
-    packages -= {Path("audit"), Path("deploy")}  # aliases, and the files that operators copy
+    packages -= {Path("deploy")}  # the files that operators copy
     assert {Path("cli"), Path("raft")} <= packages
     assert [name for name in packages - folders if ".".join(["raftstore", *name.parts]) not in texts] == []
 

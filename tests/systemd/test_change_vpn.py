@@ -18,8 +18,8 @@ from tests.systemd.old_vpn import (
     wait_for_gateways,
 )
 
-PAGE = GUIDE.with_name("maintain.md")
-RECOVERY = GUIDE.with_name("recovery.md")
+PAGE = GUIDE.parents[1] / "operate/maintain.md"
+RECOVERY = GUIDE.parents[1] / "operate/recovery.md"
 CLIENTS_FILE = "/etc/wireguard/wg0.conf"
 GATEWAYS = ("vpn-1", "vpn-2")
 NEW_ADDRESS, NEW_PORT = "10.0.0.11", 51821

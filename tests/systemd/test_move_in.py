@@ -26,7 +26,7 @@ from tests.systemd.old_vpn import (
 from tests.wireguard.example_network import Download
 
 USE_IT = "## 3. Use it"
-RECOVERY = GUIDE.with_name("recovery.md")
+RECOVERY = GUIDE.parents[1] / "operate/recovery.md"
 WITH_DEBUG_LOG = "[Service]\nExecStart=\nExecStart=/opt/raftstore/bin/raftstore run --node %i --log-level debug\n"
 
 

@@ -17,7 +17,7 @@ from tests.systemd.two_cards import GATEWAY_OPTIONS, TwoCards
 
 RELEASED = "c71e050"  # the last release that kept its data in /etc, and whose unit had no reserve
 INSTALL = "raftstore install /root/made/vpn-1.bundle"
-PAGE = GUIDE.with_name("upgrading.md").read_text()
+PAGE = (GUIDE.parents[1] / "operate/upgrading.md").read_text()
 UPGRADE, ROLL_BACK = re.findall(r"( +raftstore drain .*?) +raftstore status\n", PAGE, re.DOTALL)
 HOLD_LEVEL = re.search(r"\[Service\]\n.*\n", PAGE)[0]
 

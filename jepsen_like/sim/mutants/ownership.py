@@ -9,7 +9,7 @@ from jepsen_like.sim.mutants.node import NODE_MUTANTS
 from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, patched, replaced, several
 from raftstore.core import leader
 from raftstore.core import replica as replicas
-from raftstore.node.requests import scans as session_lists
+from raftstore.node.requests import scans
 from raftstore.ownership import batches, nodes, transitions
 from raftstore.ownership import machine as machines
 from raftstore.ownership import sweep as sweeps
@@ -227,7 +227,7 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
     "read-outruns-the-policy": Defect(
         "Until the sweep, a read shows a `terminate` session alive although its owner is lost.",
         "lost_owners",
-        attribute(session_lists, "ended_with_owner", lambda _: _never_ended),
+        attribute(scans, "ended_with_owner", lambda _: _never_ended),
     ),
     "ttl-not-checked": Defect(
         "Sessions outlive their TTL.",

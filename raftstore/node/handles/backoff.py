@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from raftstore.core.proposals import why_unread
 from raftstore.host import slots
 from raftstore.node.moves.hand_over.requester import lease_left_ms
-from raftstore.node.requests import polling as waiting
+from raftstore.node.requests import polling
 from raftstore.node.requests.admission import Admission
 from raftstore.ownership import TERMINATED, SessionRecord
 from raftstore.ownership.events import FIELDS, Event
@@ -101,7 +101,7 @@ class Sleepers:
             left_ms = min(left_ms, BACK_OFF_MIN_MS * 2 ** min(attempts, 16), BACK_OFF_MAX_MS)
         else:
             self._blocked.setdefault(blocker, OrderedDict())[woken] = None
-            self._next_check = self._next_check or loop.call_later(waiting.POLL_S, self._check)
+            self._next_check = self._next_check or loop.call_later(polling.POLL_S, self._check)
         of_session = self._by_session.setdefault(session_id, {})
         of_session[woken] = self._runtime.machine.sessions.get(session_id)
         timer = loop.call_later(left_ms / 1_000, settle, woken, None)
@@ -136,4 +136,4 @@ class Sleepers:
                     settle(line.popitem(last=False)[0], None)
             if not line:
                 del self._blocked[blocker]
-        self._next_check = loop.call_later(0 if has_woken else waiting.POLL_S, self._check) if self._blocked else None
+        self._next_check = loop.call_later(0 if has_woken else polling.POLL_S, self._check) if self._blocked else None

@@ -4,9 +4,9 @@ An event is only a hint to look at a session now. No path has to remember a retr
 looked at periodically, until it has a handle or needs none. So the cost depends on those sessions, and not on all.
 
 **The review adds no way to own a session.** An offer ends in `TakeUp`, which asks `next_step` again in the session's
-turn. `../serving/lease_regained.py` explains why a restore is safe: this node holds its lease, its replica names this process
-as the one that bound the session, and no proposal that gives it up is undecided. Reading those facts and restoring
-happen in one iteration of the node's loop. The other steps only take something away.
+turn. `../serving/lease_regained.py` explains why a restore is safe: this node holds its lease, its replica names this
+process as the one that bound the session, and no proposal that gives it up is undecided. Reading those facts and
+restoring happen in one iteration of the node's loop. The other steps only take something away.
 """
 
 from __future__ import annotations

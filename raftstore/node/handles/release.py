@@ -31,7 +31,7 @@ from raftstore.host.pacing import ReleasePacer
 from raftstore.node.handles.entries import HandleEntry, HandleIndex, Holder
 from raftstore.node.handles.states import IDLE, SETTLED, UNCONFIRMED, Event, State
 from raftstore.node.handles.writes import HandleWrites, may_succeed_later
-from raftstore.node.requests import polling as waiting
+from raftstore.node.requests import polling
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import living
 from raftstore.node.serving.releases import MOVED
@@ -221,7 +221,7 @@ class Unreleased:
             return (end_ns - now_ns()) / 1e9
 
         while not self._is_idle() and left_s() > 0:  # noqa: ASYNC110 - `waiting` would give up when the node has failed
-            await asyncio.sleep(waiting.POLL_S)
+            await asyncio.sleep(polling.POLL_S)
         has_ended = self._backlog.is_idle
         self._backlog.cancel()
         self._repeats.cancel()

@@ -4,7 +4,7 @@
 |---|---|---|
 | a caller says so | `migration.py` | |
 | its node is drained | `drain.py`, `bulk_moves.py` | |
-| its client has arrived elsewhere | `owner.py`, `below_level_5.py` | `attach.py`, on `claim.py` and `requester.py` |
+| its client has arrived elsewhere | `hand_over/owner.py` | `attach.py`, on `claim.py` and `hand_over/requester.py` |
 | its node is lost | | `takeover.py`, which waits as `outages.py` says |
 
 `successors.py` chooses the nodes that receive sessions.

@@ -25,7 +25,7 @@ from raftstore.host.losses import Losses
 from raftstore.node.moves.bulk_moves import BulkMoves, Candidate
 from raftstore.node.moves.migration import migrate, resume_unclaimed, unclaimed_session
 from raftstore.node.moves.successors import owner_of, successors
-from raftstore.node.requests import polling as waiting
+from raftstore.node.requests import polling
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import (
     for_each,
@@ -423,7 +423,7 @@ class Drain(DrainBase):
 
         if self._waits_for_elections and core.raft.sees_majority():
             within_ms = self._node.config.timing.op_timeout_ms
-            if not await waiting.becomes_true(core, is_decided, within_ms):
+            if not await polling.becomes_true(core, is_decided, within_ms):
                 self._waits_for_elections = False
         return self._waits_for_elections and core.raft.sees_majority()
 

@@ -16,8 +16,8 @@ In the sticky strategy a node serves only the sessions whose id names it. Such a
 An id names a node with a 32-bit tag. `ClusterConfig` rejects two nodes with the same tag, because a caller could then
 be sent to the wrong one.
 
-A node whose data was converted from data format 1 also serves caller-chosen ids. `raftstore/storage/converted.py` has the
-safety argument for those.
+A node whose data was converted from data format 1 also serves caller-chosen ids. `raftstore/storage/converted.py` has
+the safety argument for those.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 `server.py` is the boundary, and `serving_node.py` passes the core's events across it. `releases.py` lets the program
 release a session before the node gives it up, and `lease_regained.py` returns sessions to it after a gap in the lease.
-`shutdown.py` releases them all for a stop. `release_window.py` decides how many releases are open at once. `dispatch.py`
-calls the callbacks, and `pacing.py` keeps them from blocking their loop. `open_releases.py` holds a released session
-until another node has taken it. `kept_values.py` carries the last values that a stop could not save over to the next
-start.
+`open_releases.py` holds a released session until another node has taken it. `kept_values.py` carries the last values
+that a stop could not save over to the next start. The callbacks themselves are called in `raftstore/host/`.
 """

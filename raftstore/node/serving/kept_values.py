@@ -22,7 +22,7 @@ from typing import Protocol
 
 from raftstore.core.proposals import Answer, Request
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.node.requests import polling as waiting
+from raftstore.node.requests import polling
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import for_each
@@ -108,7 +108,7 @@ class KeptValues:
         """Return when no value is waiting. Raises Unavailable if that takes much longer than a lease."""
         node = self._node
         within_ms = lease_length_ms(node.machine.params) + node.config.timing.op_timeout_ms
-        if not await waiting.becomes_true(node.core, lambda: not self._waiting, within_ms):
+        if not await polling.becomes_true(node.core, lambda: not self._waiting, within_ms):
             raise Unavailable(Reason.OVERLOADED, _STILL_SAVING)
 
     async def _save_all(self) -> None:

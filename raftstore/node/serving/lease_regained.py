@@ -2,7 +2,7 @@
 
 A node that loses its lease stops acting for all sessions, and notifies the program through `on_fenced`. If no other
 node takes them over, they are still bound here afterwards. The other nodes see a live owner, so without this module no
-node would serve them. For a host's sessions, it only tells `../host/reconciler.py` to look.
+node would serve them. For a host's sessions, it only tells `node/handles/reconciler.py` to look.
 
 **Why no other node acts for a session that comes back.** The node holds a lease again, so its replica has applied the
 renewal, and with it every earlier takeover. That state names this same process as the one that bound the session. From

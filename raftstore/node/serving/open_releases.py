@@ -32,7 +32,7 @@ from raftstore.core.hand_over_messages import Declined, HandOverRequest, Release
 from raftstore.core.peer_exchange import Respond
 from raftstore.core.proposals import Answer, Request
 from raftstore.errors import RaftstoreError, Rejected
-from raftstore.node.requests import polling as waiting
+from raftstore.node.requests import polling
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.serving.server import Server
@@ -134,7 +134,7 @@ class OpenReleases:
     async def _wait(self, is_done: Callable[[], bool]) -> None:
         core = self._node.core
         within_ms = OFFER_MAX_MS + core.config.timing.op_timeout_ms
-        await waiting.becomes_true(core, lambda: is_done() or not core.raft.sees_majority(), within_ms)
+        await polling.becomes_true(core, lambda: is_done() or not core.raft.sees_majority(), within_ms)
 
     # --- the other nodes ----------------------------------------------------------------------------------------------
     def open(self, asker: Asker) -> OpenRelease:

@@ -16,7 +16,7 @@ from raftstore.host.handle import WORKER_LOST, BaseHandle
 from raftstore.node.handles.entries import HandleEntry
 from raftstore.node.handles.holder import HandleHolder
 from raftstore.node.handles.states import Event, State
-from raftstore.node.requests import polling as waiting
+from raftstore.node.requests import polling
 from raftstore.node.workers.deadline import Deadline
 from raftstore.protocol.worker_wire import Message, encoded
 from raftstore.system.backlog import run_in_slices
@@ -385,7 +385,7 @@ class RemoteWorker(HandleHolder):
         The node grants no more deadlines, so this returns when the last one passes, at the latest.
         """
         while self._handles and self._deadline.may_run:  # noqa: ASYNC110 - either condition ends it
-            await asyncio.sleep(waiting.POLL_S)
+            await asyncio.sleep(polling.POLL_S)
 
 
 def _log_forgotten(number: int) -> None:

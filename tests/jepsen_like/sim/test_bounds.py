@@ -15,7 +15,15 @@ from raftstore.config.tables import LimitsTable
 from raftstore.raft.pysyncobj_adapter import RaftTiming
 
 ROOT = Path(__file__).resolve().parents[3]
-PACKAGES = ("raftstore/store", "raftstore/host/worker")
+PACKAGES = ("audit", "core", "host", "node", "ownership", "raft", "storage", "transport")
+FILES = (
+    "protocol/codec",
+    "protocol/worker_wire",
+    "system/backlog",
+    "system/batch_lock",
+    "system/bridge",
+    "system/throttle",
+)
 LISTED = {*CONSTANTS, *RAFT_BOUNDS, *HOST_BOUNDS, *plan_gateways.BOUNDS}
 
 EXEMPT = {  # patterns for the end of a name, by reason
@@ -23,7 +31,13 @@ EXEMPT = {  # patterns for the end of a name, by reason
     "It is a unit, a code, a version or a part of a format.": (
         *("_MILLION", "*_LEVEL", "*_FORMAT", "FORMAT_VERSION", "*_BITS", "*_MASK", "*_AT", "*_OVERHEAD_BYTES"),
         *("codec.*", "wal_format.*", "snapshot_format.*", "hard_state.*", "wal.SEGMENT_ID_BYTES", "converted.*"),
-        *("seams.FOLLOWER", "seams.CANDIDATE", "seams.LEADER", "peer_exchange.FIRST_KIND", "worker.JOB_BYTES"),
+        *(
+            "pysyncobj_adapter.FOLLOWER",
+            "pysyncobj_adapter.CANDIDATE",
+            "pysyncobj_adapter.LEADER",
+            "peer_exchange.FIRST_KIND",
+            "writer.JOB_BYTES",
+        ),
         *("snapshot.HEADER", "snapshot.SESSIONS", "snapshot.RESULTS", "snapshot.TRAILER", "snapshot.TABLE"),
         *("snapshot.PACKED_SESSIONS", "leader.GROUP_HEADER_BYTES", "core.FIRST_MAP_VERSION_MAX"),
         *("records.ATTACHED", "records.RECOVERING", "records.FROZEN", "records.TERMINATED", "nodes.FORMER_CLUSTER"),
@@ -44,10 +58,10 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "leader.EXTRA_SWEEPS_MAX",
         "raft.pacing.*",
         "unreferenced.CHECKS_MAX",
-        *("WINDOW_IN_TURN_MIN", "window.GROWTH_MAX", "window.FEW_MAX", "SLOW_RELEASES_KEPT"),
+        *("WINDOW_IN_TURN_MIN", "release_window.GROWTH_MAX", "release_window.FEW_MAX", "SLOW_RELEASES_KEPT"),
     ),
     "The simulator does not run this code.": (
-        *("admin.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),
+        *("node.http.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),
         *("health_port.*", "audit.retention.*", "audit.gzip_blocks.*"),
     ),
     "It is the threshold of a warning, which refuses nothing.": ("inodes.*", "LOSSES_NAMED_MAX"),
@@ -85,7 +99,8 @@ def constants_of(path):
 
 @cache
 def all_numbers():
-    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
+    paths = [path for package in PACKAGES for path in (ROOT / "raftstore" / package).rglob("*.py")]
+    paths += [ROOT / "raftstore" / f"{name}.py" for name in (*FILES, "protocol/formats", "protocol/table_limits")]
     settings = [LIMITS + one.name for one in fields(LimitsTable)] + [one.name for one in fields(RaftTiming)]
     return {*settings, *(name for path in paths for name in constants_of(path))}
 

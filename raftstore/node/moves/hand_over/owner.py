@@ -1,4 +1,4 @@
-"""Hands a session over to the node where its client has arrived. This runs on the owner, at the request of `requester.py`.
+"""Hands a session over to the node where its client has arrived. This runs on the owner.
 
 The owner only *releases* the session: it ends the handle, waits for the application, and responds with the version and
 the last value. It proposes nothing. The other node then *takes* that version with one operation of its own.
