@@ -72,7 +72,7 @@ def goodbyes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         except RaftstoreError as problem:
             outcomes.append(repr(problem))
 
-    monkeypatch.setattr(runtime, "STOP_STEP_MS", 20_000)
+    monkeypatch.setattr("raftstore.node.shutdown.STOP_STEP_MS", 20_000)
     monkeypatch.setattr(runtime.Runtime, "execute", execute_and_note)
     return outcomes
 

@@ -18,9 +18,10 @@ from raftstore.host.handle import REPLACED, BaseHandle
 from raftstore.host.release_window import ReleaseWindow
 from raftstore.host.worker.held import HeldHandles
 from raftstore.host.worker.worker import WorkerClient
-from raftstore.node.handles.binder import FirstLogin, Login, Reconnect
 from raftstore.node.handles.ending import End
+from raftstore.node.handles.login import FirstLogin, Login
 from raftstore.node.handles.origins import Origins
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.handles.release import Unreleased
 from raftstore.node.handles.ttl import KeepAlive
 from raftstore.node.moves.hand_over import requester as fetch

@@ -207,7 +207,7 @@ class Node(Caller):
         summary in the log counts those values, and any that are or may be lost. See "Stops and drains" in the manual.
         """
         runtime = self._runtime
-        runtime.set_release_timeout(release_timeout_ms)
+        runtime.shutdown.set_release_timeout(release_timeout_ms)
         if self._is_forked():
             return
         if runtime.dispatcher.loop is not None and not self._bridge.has_ended:

@@ -1,12 +1,8 @@
-"""Assembles a node from storage, audit files, connections and the core, and starts and stops them in the right order.
+"""Assembles a node from storage, audit files, connections and the core, and starts and closes them in the right order.
 
 `Runtime` also passes events between these components. Only `Node` and the status see all of it. The other parts get one
 of its bases, `Admission` or `ServingNode`. Everything here runs on the event loop that calls `open`. The storage
 worker, the audit writer and the watchdog have their own threads, and post their events to that loop.
-
-The shutdown order matters for "never two owners". A stopping node first gives up all sessions, then makes sure that the
-application knows this, and only then tells the cluster that it has left (`_leave`). From that moment on, other nodes
-may take over its sessions without waiting for its lease to expire.
 """
 
 from __future__ import annotations
@@ -15,7 +11,6 @@ import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from random import Random
 from weakref import WeakSet
 
@@ -26,11 +21,9 @@ from raftstore.config import ClusterConfig
 from raftstore.core.core import INCARNATION_BITS, Core
 from raftstore.core.lease import LOOP_STALLED
 from raftstore.core.levels import read_hold
-from raftstore.errors import RaftstoreError, StorageError, Unavailable
-from raftstore.host.arguments import RELEASE_TIMEOUT_MS
-from raftstore.host.dispatch import STOP_RELEASES_MAX_MS
+from raftstore.errors import StorageError, Unavailable
 from raftstore.members import HOLD_VARIABLE
-from raftstore.node import cluster_changes
+from raftstore.node import shutdown
 from raftstore.node.disk.first_start import begin_if_marked
 from raftstore.node.disk.persistence import POLLS_PER_S, Persistence
 from raftstore.node.environment import Environment
@@ -42,22 +35,18 @@ from raftstore.node.moves.takeover import Takeovers
 from raftstore.node.requests import polling
 from raftstore.node.requests.listing import EventStream
 from raftstore.node.serving.serving_node import ServingNode
-from raftstore.node.shutdown import LastReleases
 from raftstore.ownership import StateMachine
 from raftstore.ownership.events import Event
-from raftstore.protocol import ops
 from raftstore.storage.converted import LegacyMapping, is_converted
 from raftstore.storage.writer import CLOSE_MAX_S
 from raftstore.system.clock import Clock
 from raftstore.system.tasks import shielded
 from raftstore.system.threads import DaemonExecutor
-from raftstore.system.wording import counted
 from raftstore.transport.links import PeerLinks
 from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.node")
 
-STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take, unless its work grows with the sessions
 FILE_THREADS_MAX = 2  # for opening and closing files; the second cleans up after an open that hangs
 
 _RUNTIMES: WeakSet[Runtime] = WeakSet()  # all runtimes in this process, so that a forked child can disable its copies
@@ -74,7 +63,6 @@ class Runtime(ServingNode):
         self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
         self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They persist, so a stop starts none.
         self.is_stop_wanted = False
-        self._release_timeout_ms = STOP_RELEASES_MAX_MS  # for all releases of the stop
         self._insecure = insecure
         self._level_hold = read_hold(os.environ)
         self.bindings = Bindings(self)
@@ -84,6 +72,7 @@ class Runtime(ServingNode):
         self.hand_overs = HandOvers(self)
         self.takeovers = Takeovers(self)
         self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
+        self.shutdown = shutdown.Shutdown(self, self.bindings, self.drain, self.takeovers)
         self.releases.check_still_wanted = self.drain.check_still_wanted
         self._opening = asyncio.Lock()
         self._stop_task: asyncio.Task[None] | None = None
@@ -232,11 +221,6 @@ class Runtime(ServingNode):
             raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was stopped")
         return f"{self.failed[0]}: {self.failed[1]}"
 
-    def set_release_timeout(self, timeout_ms: int | None) -> None:
-        """Set how long the releases of the stop may take, unless they have begun. Any thread may call this."""
-        RELEASE_TIMEOUT_MS.validate(timeout_ms)
-        self._release_timeout_ms = timeout_ms or self._release_timeout_ms
-
     async def stop(self, *, drain: bool, may_announce_leave: bool = True) -> None:
         """Shut the node down gracefully. A second call waits for the first."""
         self.is_stop_wanted = True  # A start that is waiting for the data directory gives up.
@@ -256,11 +240,9 @@ class Runtime(ServingNode):
         if isinstance(self.drain, StickyDrain):
             self.drain.cancel()
         if core.stopped is None:
-            await self._leave(drain, may_announce_leave)
-        else:  # A node that has failed still owes its program the last `on_release`.
-            releases = LastReleases(self, self._release_timeout_ms)
-            await self.bindings.stop(STOP_STEP_MS, releases.until_ns)
-            releases.log_summary(self.bindings.unreleased.skipped)
+            await self.shutdown.leave(drain, may_announce_leave)
+        else:
+            await self.shutdown.release_after_failure()
         self.is_open = False
         self._has_ended.set()
         self._housekeeping.cancel()
@@ -275,75 +257,9 @@ class Runtime(ServingNode):
         await self._close_files()
         self.file_threads.shutdown()
 
-    async def _leave(self, drain: bool, may_announce_leave: bool) -> None:
-        core = self.core
-        if drain and not self.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
-            await self._drain_before_stop()
-        # The sessions are not served between their release and the `leave`, and an election would add to that time.
-        await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
-        await polling.regains_quorum(core, STOP_STEP_MS)
-        core.stop_taking()
-        self.comeback.cancel()
-        self.takeovers.cancel()
-        has_released = await self._give_up_all() and may_announce_leave
-        # From here on this node owns nothing. Only now may it announce that it has left, because the next owner may act
-        # as soon as that is committed. If any step fails, the node exits silently, and the others wait until its lease
-        # expires.
-        await self.promises.wait_for_all()
-        can_leave = has_released and core.replica.is_joined and await polling.regains_quorum(core, STOP_STEP_MS)
-        # A binding may still be in flight. The application must learn of it, and that it has already ended.
-        if can_leave and await polling.has_answered_all(core, STOP_STEP_MS) and await self._on_fenced_has_finished():
-            with suppress(RaftstoreError):  # The others then take over when the lease expires.
-                await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
-        core.close("stopped")
-
-    async def _give_up_all(self) -> bool:
-        """Stop acting for all sessions. Returns whether the application has released them."""
-        releases = LastReleases(self, self._release_timeout_ms)
-        has_released = await releases.run()
-        if releases.has_given_up:
-            self.bindings.unreleased.skip_the_rest()
-        await self.open_releases.wait_for_all()  # With the policy "terminate", `leave` would end a roaming session.
-        self.fenced(self.core.owned.give_up_all(), "NODE_STOPPING")
-        has_released &= await self.bindings.stop(STOP_STEP_MS, releases.until_ns)
-        releases.log_summary(self.bindings.unreleased.skipped)
-        return has_released
-
-    async def _on_fenced_has_finished(self) -> bool:
-        """Return whether `on_fenced` has finished for every session that was owned here.
-
-        The application may use the callback to stop the session's traffic. If its event loop hangs, the traffic may
-        continue. The node then does not announce that it has left, and the others wait until its lease expires.
-        """
-        heard = asyncio.Event()
-        if not self.dispatcher.after_fenced(lambda: self.post(heard.set)):
-            return True
-        try:
-            async with asyncio.timeout(STOP_STEP_MS / 1_000):
-                await heard.wait()
-        except TimeoutError:
-            log.warning(
-                "%s is stopping, but on_fenced has not finished or the event loop that started it is blocked, so other "
-                "nodes can take over its sessions only when its lease has expired",
-                self.node_id,
-            )
-            return False
-        return True
-
-    async def _drain_before_stop(self) -> None:
-        try:
-            progress = await self.drain.run(self.requests, None)
-        except RaftstoreError as problem:
-            self.report("DRAIN_INCOMPLETE", str(problem))
-            return
-        if progress["failed"]:
-            self.report(
-                "DRAIN_INCOMPLETE", f"{counted(progress['failed'], 'session')} did not move: {progress['last_problem']}"
-            )
-
     async def _close_files(self) -> None:
         loop = asyncio.get_running_loop()
-        await loop.run_in_executor(self.file_threads, lambda: self.audit.close(STOP_STEP_MS / 1000))
+        await loop.run_in_executor(self.file_threads, lambda: self.audit.close(shutdown.STOP_STEP_MS / 1000))
         await self.persistence.close()
 
     def forget_after_fork(self) -> None:

@@ -39,7 +39,7 @@ def resume_arrivals_with(node: Node, resume: Callable[[Session], None]) -> None:
 
 def set_release_timeout(node: Node, timeout_ms: int | None) -> None:
     """Set the default of `Node.stop`, which a gateway calls too. None keeps it."""
-    node._runtime.set_release_timeout(timeout_ms)
+    node._runtime.shutdown.set_release_timeout(timeout_ms)
 
 
 def extend_status(node: Node, more: GatewayStatus) -> None:

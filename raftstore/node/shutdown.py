@@ -1,12 +1,8 @@
-"""Lets the application release all sessions, because the node is stopping.
+"""The graceful shutdown of a node, up to the point at which `Runtime.stop` closes its connections and files.
 
-This goes on while the releases make progress, up to an overall limit. Each has its own timeout (dispatch.py), and a
-task that meets one starts no further release. Async callbacks that hang therefore end the stop.
-
-**Meanwhile the node keeps its lease, and so no other node can take a session.** It therefore still renews its sessions,
-and hands over any whose client has gone elsewhere (node/requests/overload.py). That gives nobody a second owner,
-because a hand-over releases its session like any other, and takes the same lock as the stop. A session that the stop
-has released counts as being given up from then on, so a failed hand-over does not bring it back.
+The order matters for "never two owners". A stopping node first gives up all sessions, then makes sure that the
+application knows this, and only then tells the cluster that it has left. From that moment on, other nodes
+may take over its sessions without waiting for its lease to expire.
 """
 
 from __future__ import annotations
@@ -15,26 +11,136 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Collection
+from contextlib import suppress
 from copy import copy
 
-from raftstore.errors import Unavailable
+from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.host import dispatch
-from raftstore.node.requests import scans
+from raftstore.host.arguments import RELEASE_TIMEOUT_MS
+from raftstore.node import cluster_changes
+from raftstore.node.handles.registry import Bindings
+from raftstore.node.moves.drain import Drain, StickyDrain
+from raftstore.node.moves.takeover import Takeovers
+from raftstore.node.requests import polling, scans
 from raftstore.node.requests.scans import for_each, living_sessions
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.ownership import ATTACHED
+from raftstore.protocol import ops
 from raftstore.system.wording import counted
 
 log = logging.getLogger("raftstore.node")
 
+STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take, unless its work grows with the sessions
 HUNG_SHARE = 0.9  # A failure after this share of a callback's time is a timeout, which a worker measures on its own.
 SAVE_AGAIN_S = 0.25  # how long a stop waits before it repeats the write of a last value
 
 _NS_PER_S = 1_000_000_000
 
 
+class Shutdown:
+    """The steps of one node's stop. They run on its event loop."""
+
+    def __init__(
+        self, runtime: ServingNode, bindings: Bindings, drain: Drain | StickyDrain, takeovers: Takeovers
+    ) -> None:
+        self._runtime = runtime
+        self._bindings = bindings
+        self._drain = drain
+        self._takeovers = takeovers
+        self._release_timeout_ms = dispatch.STOP_RELEASES_MAX_MS  # for all releases of the stop
+
+    def set_release_timeout(self, timeout_ms: int | None) -> None:
+        """Set how long the releases of the stop may take, unless they have begun. Any thread may call this."""
+        RELEASE_TIMEOUT_MS.validate(timeout_ms)
+        self._release_timeout_ms = timeout_ms or self._release_timeout_ms
+
+    async def release_after_failure(self) -> None:
+        """Call the last `on_release` of each handle, which a node that has failed still owes its program."""
+        releases = LastReleases(self._runtime, self._release_timeout_ms)
+        await self._bindings.stop(STOP_STEP_MS, releases.until_ns)
+        releases.log_summary(self._bindings.unreleased.skipped)
+
+    async def leave(self, drain: bool, may_announce_leave: bool) -> None:
+        """Give up all sessions, tell the cluster if that is safe, and close the core."""
+        core = self._runtime.core
+        if drain and not self._runtime.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
+            await self._drain_before_stop()
+        # The sessions are not served between their release and the `leave`, and an election would add to that time.
+        await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
+        await polling.regains_quorum(core, STOP_STEP_MS)
+        core.stop_taking()
+        self._runtime.comeback.cancel()
+        self._takeovers.cancel()
+        has_released = await self._give_up_all() and may_announce_leave
+        # From here on this node owns nothing. Only now may it announce that it has left, because the next owner may act
+        # as soon as that is committed. If any step fails, the node exits silently, and the others wait until its lease
+        # expires.
+        await self._runtime.promises.wait_for_all()
+        can_leave = has_released and core.replica.is_joined and await polling.regains_quorum(core, STOP_STEP_MS)
+        # A binding may still be in flight. The application must learn of it, and that it has already ended.
+        if can_leave and await polling.has_answered_all(core, STOP_STEP_MS) and await self._on_fenced_has_finished():
+            with suppress(RaftstoreError):  # The others then take over when the lease expires.
+                await self._runtime.execute(self._runtime.requests.make(ops.leave, (), STOP_STEP_MS))
+        core.close("stopped")
+
+    async def _give_up_all(self) -> bool:
+        """Stop acting for all sessions. Returns whether the application has released them."""
+        releases = LastReleases(self._runtime, self._release_timeout_ms)
+        has_released = await releases.run()
+        if releases.has_given_up:
+            self._bindings.unreleased.skip_the_rest()
+        await (
+            self._runtime.open_releases.wait_for_all()
+        )  # With the policy "terminate", `leave` would end a roaming session.
+        self._runtime.fenced(self._runtime.core.owned.give_up_all(), "NODE_STOPPING")
+        has_released &= await self._bindings.stop(STOP_STEP_MS, releases.until_ns)
+        releases.log_summary(self._bindings.unreleased.skipped)
+        return has_released
+
+    async def _on_fenced_has_finished(self) -> bool:
+        """Return whether `on_fenced` has finished for every session that was owned here.
+
+        The application may use the callback to stop the session's traffic. If its event loop hangs, the traffic may
+        continue. The node then does not announce that it has left, and the others wait until its lease expires.
+        """
+        heard = asyncio.Event()
+        if not self._runtime.dispatcher.after_fenced(lambda: self._runtime.post(heard.set)):
+            return True
+        try:
+            async with asyncio.timeout(STOP_STEP_MS / 1_000):
+                await heard.wait()
+        except TimeoutError:
+            log.warning(
+                "%s is stopping, but on_fenced has not finished or the event loop that started it is blocked, so other "
+                "nodes can take over its sessions only when its lease has expired",
+                self._runtime.node_id,
+            )
+            return False
+        return True
+
+    async def _drain_before_stop(self) -> None:
+        try:
+            progress = await self._drain.run(self._runtime.requests, None)
+        except RaftstoreError as problem:
+            self._runtime.report("DRAIN_INCOMPLETE", str(problem))
+            return
+        if progress["failed"]:
+            self._runtime.report(
+                "DRAIN_INCOMPLETE", f"{counted(progress['failed'], 'session')} did not move: {progress['last_problem']}"
+            )
+
+
 class LastReleases:
-    """The releases of one stop, which may take `timeout_ms`. Only the node's event loop uses it."""
+    """Lets the application release all sessions within `timeout_ms`. Only the node's event loop uses it.
+
+    This goes on while the releases make progress, up to an overall limit. Each has its own timeout (dispatch.py), and a
+    task that meets one starts no further release. Async callbacks that hang therefore end the stop.
+
+    **Meanwhile the node keeps its lease, and so no other node can take a session.** It therefore still renews its
+    sessions, and hands over any whose client has gone elsewhere (node/requests/overload.py). That gives nobody a second
+    owner, because a hand-over releases its session like any other, and takes the same lock as the stop. A session that
+    the stop has released counts as being given up from then on, so a failed hand-over does not bring it back.
+    """
 
     def __init__(self, node: ServingNode, timeout_ms: int) -> None:
         self._node = node

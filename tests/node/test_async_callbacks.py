@@ -10,7 +10,6 @@ import pytest
 from raftstore import Binding, InvalidArgument, blocking_local_cluster, local_cluster
 from raftstore.host import dispatch
 from raftstore.host.dispatch import Dispatcher
-from raftstore.node import runtime
 from raftstore.types import Table
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")
@@ -101,7 +100,7 @@ async def test_a_late_commit_is_kept_only_if_a_plain_function_returns_true(answe
 async def test_a_node_says_goodbye_only_after_on_fenced_has_finished(ends, monkeypatch) -> None:
     """Others may serve the client as soon as they see the goodbye."""
     if ends:
-        monkeypatch.setattr(runtime, "STOP_STEP_MS", 20_000)
+        monkeypatch.setattr("raftstore.node.shutdown.STOP_STEP_MS", 20_000)
     async with local_cluster(3) as nodes:
         node, other = nodes["vpn-1"], nodes["vpn-2"]
         left_meanwhile = []

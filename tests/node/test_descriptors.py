@@ -92,7 +92,7 @@ async def test_a_shortage_that_outlasts_the_reserve_is_waited_out(
 
 async def test_a_stop_does_not_wait_for_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything acknowledged is in the log, and the directory can be opened again."""
-    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 100)
+    monkeypatch.setattr("raftstore.node.shutdown.STOP_STEP_MS", 100)
     monkeypatch.setattr(descriptors, "SPARES_MAX", 0)
     monkeypatch.setattr(descriptors.RESERVE, "_spares", [])
     config = config_in(tmp_path)

@@ -54,7 +54,7 @@ async def test_a_node_does_not_leave_while_its_embedder_may_still_act(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If `on_fenced` cannot be called, the others must wait for the lease to lapse."""
-    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 50)
+    monkeypatch.setattr("raftstore.node.shutdown.STOP_STEP_MS", 50)
     async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
         await node.create("s", binding=BINDING)
         runtime, bridge = node._runtime, node._bridge
@@ -208,7 +208,7 @@ async def test_a_disk_that_hangs_during_a_stop_does_not_block_it(
 ) -> None:
     """The directory stays locked, because the write that hangs may still complete."""
     monkeypatch.setattr(worker, "CLOSE_MAX_S", 0.1)
-    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 100)
+    monkeypatch.setattr("raftstore.node.shutdown.STOP_STEP_MS", 100)
     answers = threading.Event()
     try:
         disk = DiskThatFails()

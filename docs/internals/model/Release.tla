@@ -32,7 +32,7 @@
    "hold"           The owner proposes no binding while its release is open.
                       OpenReleases.why_refused
    "wait"           A process leaves only when its release is closed.
-                      Runtime._give_up_all in raftstore/node/runtime.py
+                      Shutdown._give_up_all in raftstore/node/shutdown.py
    "in-hand"        A taker sends the last value that it has got with any later `take` of that version.
                       Fetch.of_lost_owner in raftstore/node/moves/hand_over/requester.py
    "save"           `keep` saves the last value.
@@ -40,7 +40,7 @@
    "purpose"        A release for an `end` goes only to another `end`.
                       _why_not_shared in raftstore/node/moves/hand_over/owner.py
    "seen"           A reconnect loses if a proof was spent since its `get`.
-                      Reconnect._check_race in raftstore/node/handles/binder.py
+                      Reconnect._check_race in raftstore/node/handles/reconnect.py
    "epoch"          Each binding for a new handle raises the epoch.
                       _reconnect in raftstore/ownership/transitions.py *)
 EXTENDS Integers, Sequences, FiniteSets

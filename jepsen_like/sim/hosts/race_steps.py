@@ -14,7 +14,8 @@ from jepsen_like.sim.hosts.writes import outcome_of, reason_of
 from raftstore import RaftstoreError
 from raftstore.core.hand_over_messages import HandOverRequest, Released
 from raftstore.core.proposals import Request
-from raftstore.node.handles.binder import Binder, Reconnect
+from raftstore.node.handles.binder import Binder
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.ownership import SessionRecord
 from raftstore.protocol import ops
 

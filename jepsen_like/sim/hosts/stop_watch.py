@@ -74,7 +74,7 @@ class StopWatch:
     def _started(self, process: Process) -> None:
         node: Any = process.node
         runtime = node._runtime
-        runtime._give_up_all = partial(self._stop_node, process, runtime._give_up_all)
+        runtime.shutdown._give_up_all = partial(self._stop_node, process, runtime.shutdown._give_up_all)
         runtime.drain.run = partial(self._drain, process, runtime.drain.run)
 
     # --- summaries -------------------------------------------------------------------------------------------

@@ -6,8 +6,8 @@ from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
 from raftstore.core.hand_over_messages import Released
-from raftstore.node.handles.binder import Reconnect
 from raftstore.node.handles.reconciler import Review
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.moves.claim import Claim
 from raftstore.node.moves.hand_over import owner as hand_over
 from raftstore.node.moves.hand_over.owner import HandOvers

@@ -9,14 +9,15 @@ from raftstore.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.errors import Rejected
 from raftstore.host import arguments
 from raftstore.host.handle import REPLACED, BaseHandle
-from raftstore.node.handles import binder as binders
+from raftstore.node.handles import reconnect
 from raftstore.node.handles.arrivals import Arrivals
-from raftstore.node.handles.binder import Binder, FirstLogin, Login, Reconnect
+from raftstore.node.handles.binder import Binder
 from raftstore.node.handles.ending import End
 from raftstore.node.handles.entries import HandleIndex
 from raftstore.node.handles.holder import HandleHolder
-from raftstore.node.handles.new_login import NewLogin
+from raftstore.node.handles.login import FirstLogin, Login, NewLogin
 from raftstore.node.handles.reconciler import Review
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.handles.registry import Bindings
 from raftstore.node.handles.release import Unreleased
 from raftstore.node.handles.retry import PatientCall
@@ -127,7 +128,7 @@ HOST_MUTANTS: dict[str, Defect] = {
         "Only the state machine checks a proof, after the owner has already released the session.",
         "host_rules",
         several(
-            attribute(binders, "why_stale", lambda _: _always_fresh),
+            attribute(reconnect, "why_stale", lambda _: _always_fresh),
             attribute(hand_over, "why_stale", lambda _: _always_fresh),
             edit(Reconnect._check_race, "is_stale or not may_continue", "False"),
         ),

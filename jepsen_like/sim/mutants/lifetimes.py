@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from jepsen_like.sim.patching import Defect, attribute, edit
-from raftstore.node.handles.binder import FirstLogin, Reconnect
 from raftstore.node.handles.holder import HandleHolder
+from raftstore.node.handles.login import FirstLogin
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.ownership import sweep, transitions
 
 LIFETIME_MUTANTS: dict[str, Defect] = {

@@ -14,9 +14,8 @@ from raftstore.host.worker.held import HeldHandles
 from raftstore.node.handles.release import Unreleased
 from raftstore.node.handles.ttl import KeepAlive
 from raftstore.node.handles.writes import HandleWrites
-from raftstore.node.runtime import Runtime
 from raftstore.node.serving.kept_values import KeptValues
-from raftstore.node.shutdown import LastReleases
+from raftstore.node.shutdown import LastReleases, Shutdown
 from raftstore.storage import last_values
 from raftstore.system.disk import Disk
 
@@ -53,7 +52,7 @@ STOP_MUTANTS: dict[str, Defect] = {
     "stop-skips-the-releases": Defect(
         "A stopping node gives up before it has called `on_release`.",
         "stops",
-        edit(Runtime._give_up_all, "await releases.run()", "False\nreleases.has_given_up = True"),
+        edit(Shutdown._give_up_all, "await releases.run()", "False\nreleases.has_given_up = True"),
     ),
     "worker-stop-skips-the-queue": Defect(
         "A stopping worker disconnects while its releases are still running.",

@@ -24,10 +24,11 @@ from raftstore.host.handle import BaseHandle
 from raftstore.host.methods import Page
 from raftstore.host.release_window import ReleaseWindow
 from raftstore.host.slots import Rank, Slot, Slots
-from raftstore.node.handles.binder import FirstLogin, Login, NothingToTakeUp, Reconnect, TakeUp
+from raftstore.node.handles.adoption import NothingToTakeUp, TakeUp
 from raftstore.node.handles.ending import end_session
 from raftstore.node.handles.entries import HandleEntry
-from raftstore.node.handles.new_login import NewLogin
+from raftstore.node.handles.login import FirstLogin, Login, NewLogin
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.handles.registry import Bindings
 from raftstore.node.handles.timeouts import CallTime
 from raftstore.node.handles.writes import is_transient

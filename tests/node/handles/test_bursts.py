@@ -6,7 +6,7 @@ import time
 import pytest
 
 from raftstore.host.release_window import WINDOW_MIN, ReleaseWindow
-from raftstore.node.handles.binder import TakeUp
+from raftstore.node.handles.adoption import TakeUp
 from raftstore.node.serving.releases import Releases
 from raftstore.node.workers.worker import RemoteWorker
 from raftstore.system import throttle

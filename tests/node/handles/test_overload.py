@@ -10,7 +10,7 @@ from raftstore import Reason, SessionState, Unavailable, WorkerHost
 from raftstore.host import pacing
 from raftstore.host.worker import application
 from raftstore.node.handles.binder import Binder
-from raftstore.node.handles.new_login import NewLogin
+from raftstore.node.handles.login import NewLogin
 from raftstore.node.workers.queues import RequestQueues
 from raftstore.node.workers.worker import RemoteWorker
 from raftstore.protocol import worker_wire as wire

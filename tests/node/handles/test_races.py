@@ -10,7 +10,7 @@ import pytest
 from raftstore import OutcomeUnknown, Reason, Rejected
 from raftstore.config.timings import TIMINGS
 from raftstore.host.dispatch import RELEASE_MAX_S
-from raftstore.node.handles.binder import Reconnect
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
 from tests.node.handles.held_commits import held
